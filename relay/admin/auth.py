@@ -367,9 +367,9 @@ class ApiKeyAuthenticator:
         if not permissions and not client:
             reason = "the token has no API role (role_claim of auth.jwt); it needs read, publish, operate or admin"
             raise HttpError(HTTPStatus.FORBIDDEN, reason)
-        who = f"{identity.user} (token {identity.token_id or 'without jti'})"
+        name = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
-            name=who, address=address, realm=identity.realm, permissions=permissions,
+            name=name, address=address, realm=identity.realm, permissions=permissions,
             name_permissions=identity.permissions,
             token=token, expires_at=identity.expires_at if until is None else until,
         )  # fmt: skip
@@ -473,11 +473,15 @@ def _permissions_of(identity: Identity) -> frozenset[Permission]:
     return next((found for role, found in PERMISSIONS.items() if role == identity.role), frozenset())
 
 
-def caller_for(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
+def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
     """Build the caller for an API key or certificate in the configuration."""
-    may = Permissions(_permit(config.names))
+    name_permissions = Permissions(_permit(config.names))
     return Caller(
-        name=who, realm=config.realm, permissions=PERMISSIONS[config.role], name_permissions=may, source=source
+        name=name,
+        realm=config.realm,
+        permissions=PERMISSIONS[config.role],
+        name_permissions=name_permissions,
+        source=source,
     )
 
 

@@ -99,15 +99,16 @@ def encode_cursor(rank_key: SortKey, name: str, ranked: bool) -> str:
     return f"{-rank_key[0]} {name}" if ranked else name
 
 
-def decode_cursor(after: str, ranked: bool, tie: Callable[[str], Any] = str) -> SortKey:
+def decode_cursor(after: str, ranked: bool, tie_breaker: Callable[[str], Any] = str) -> SortKey:
     """Decode a cursor into a sort key.
 
-    A malformed cursor is treated as having rank 0. ``tie`` converts a name to the value that orders rows of equal rank.
+    A malformed cursor is treated as having rank 0. ``tie_breaker`` converts a name to the value that orders rows of
+    equal rank.
     """
     if not ranked:
-        return 0, tie(after)
+        return 0, tie_breaker(after)
     if not after:
-        return -WHOLE_MAX, tie("")
+        return -WHOLE_MAX, tie_breaker("")
     weight, _, name = after.partition(" ")
     ranks = weight.isascii() and weight.isdecimal() and len(weight) < 17
-    return (-int(weight), tie(name)) if ranks else (0, tie(after))
+    return (-int(weight), tie_breaker(name)) if ranks else (0, tie_breaker(after))

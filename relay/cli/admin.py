@@ -23,9 +23,9 @@ from relay.cli.raft import init
 from relay.config.loader.schema import bare, description
 
 
-def group(noun: str, about: str) -> click.Group:
+def group(noun: str, help_text: str) -> click.Group:
     """Build a command group from the operations whose names start with ``noun``."""
-    group = click.Group(noun, help=about)
+    group = click.Group(noun, help=help_text)
     for operation in OPERATIONS.values():
         first, _, verb = operation.name.partition(".")
         if first == noun:
@@ -40,7 +40,7 @@ def _command(operation: Operation[Any, Any], noun: str) -> click.Command:
         raise SystemExit(run(operation, {name: options.pop(key) for key, name in names.items()}, options))
 
     built = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
-    taken = {each.name for each in built.params}
+    used_names = {each.name for each in built.params}
     names: dict[str, str] = {}
     options: list[click.Parameter] = []
     for field in _fields(operation.request):
@@ -51,7 +51,7 @@ def _command(operation: Operation[Any, Any], noun: str) -> click.Command:
             metavar = noun.upper() if field.required else f"[{noun.upper()}]"
             options.append(click.Argument([key], required=field.required, metavar=metavar))
         else:
-            key = f"of_{field.name}" if field.name in taken else field.name
+            key = f"of_{field.name}" if field.name in used_names else field.name
             options.append(_option(key, field))
         names[key] = field.name
     built.params = [*options, *built.params]
@@ -66,22 +66,22 @@ def _fields(struct: type) -> tuple[inspect.Field, ...]:
 
 def _option(key: str, field: inspect.Field) -> click.Option:
     """Build the option for a request field. An omitted option is not sent, so the node's default applies."""
-    shape, about = bare(field.type), description(field.type)
-    several = isinstance(shape, inspect.VarTupleType)
-    if isinstance(shape, inspect.VarTupleType):
-        shape = bare(shape.item_type)
-        about += "; may be repeated"
+    type_info, help_text = bare(field.type), description(field.type)
+    several = isinstance(type_info, inspect.VarTupleType)
+    if isinstance(type_info, inspect.VarTupleType):
+        type_info = bare(type_info.item_type)
+        help_text += "; may be repeated"
     name = "--" + key.replace("_", "-")
-    help_ = about[:1].upper() + about[1:] + "."
-    if isinstance(shape, inspect.BoolType):
+    help_ = help_text[:1].upper() + help_text[1:] + "."
+    if isinstance(type_info, inspect.BoolType):
         return click.Option([name, key], is_flag=True, default=None, help=help_)
     kind: Any = str
-    if isinstance(shape, inspect.IntType):
-        kind = click.IntRange(min=shape.ge, max=shape.le)
-    elif isinstance(shape, inspect.LiteralType):
-        kind = click.Choice([each for each in shape.values if each])
-    elif isinstance(shape, inspect.FloatType):
-        kind = FiniteRange(min=shape.ge, max=shape.le)
+    if isinstance(type_info, inspect.IntType):
+        kind = click.IntRange(min=type_info.ge, max=type_info.le)
+    elif isinstance(type_info, inspect.LiteralType):
+        kind = click.Choice([each for each in type_info.values if each])
+    elif isinstance(type_info, inspect.FloatType):
+        kind = FiniteRange(min=type_info.ge, max=type_info.le)
     if not field.required and field.default:
         help_ += f"  [default: {field.default}]"
     if field.required:  # Click would treat default=None as a default value.
@@ -94,8 +94,8 @@ def admin_group(*nouns: click.Group) -> click.Group:
 
     ``nouns`` contains command groups that have already been built, which are added instead of being built again.
     """
-    about = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
-    built = click.Group("admin", help=about)
+    help_text = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
+    built = click.Group("admin", help=help_text)
     built.add_command(trace, "trace")
     known = {each.name: each for each in nouns}
     for noun in dict.fromkeys(name.partition(".")[0] for name in OPERATIONS if "." in name):

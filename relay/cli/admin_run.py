@@ -29,8 +29,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     """Run one operation and return the exit status."""
 
     async def command(client: Client, options: Options) -> int:
-        given = {name: value for name, value in request.items() if value is not None}
-        reply: Row = (await client.call(f"{PREFIX}.{operation.name}", given)).value
+        arguments = {name: value for name, value in request.items() if value is not None}
+        reply: Row = (await client.call(f"{PREFIX}.{operation.name}", arguments)).value
         if options["as_json"]:
             print(json.dumps(reply, ensure_ascii=False))
         else:
@@ -43,12 +43,12 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
 
 def _streaming(operation: Operation[Any, Any], request: Row) -> Command:
     """Return a command that prints each reply of a streaming operation until it is interrupted."""
-    given = {name: value for name, value in request.items() if value is not None}
+    arguments = {name: value for name, value in request.items() if value is not None}
 
     async def command(client: Client, options: Options) -> int:
         while True:
             try:
-                async with client.call_stream(f"{PREFIX}.{operation.name}", given, timeout_s=FOLLOW_S) as replies:
+                async with client.call_stream(f"{PREFIX}.{operation.name}", arguments, timeout_s=FOLLOW_S) as replies:
                     async for reply in replies:
                         if reply.body:
                             row = reply.value
@@ -66,14 +66,14 @@ def _streaming(operation: Operation[Any, Any], request: Row) -> Command:
 def format_trace(row: Row) -> str:
     """Format a message trace (``relay.admin.schema.traces``) as one line."""
     at = datetime.fromtimestamp(row["at_ms"] / 1000, UTC).strftime("%H:%M:%S.%f")[:-3]
-    who = _text("user", row.get("user", "")) or row.get("session", "") or "the node"
+    sender = _text("user", row.get("user", "")) or row.get("session", "") or "the node"
     steps: list[str] = []
     for each in row["steps"]:
-        count, about = each.get("count", 0), _text("about", each.get("about", ""))
-        took = f"in {each['took_us']} µs" if steps else ""
-        words = (each["step"], str(count) if count else "", f"({about})" if about else "", took)
-        steps.append(" ".join(filter(None, words)))
-    return f"{at}  {row['kind']} {_text('name', row['name'])} from {who}, {row.get('size', 0)} B: {', '.join(steps)}"
+        count, detail = each.get("count", 0), _text("about", each.get("about", ""))
+        duration = f"in {each['took_us']} µs" if steps else ""
+        columns = (each["step"], str(count) if count else "", f"({detail})" if detail else "", duration)
+        steps.append(" ".join(filter(None, columns)))
+    return f"{at}  {row['kind']} {_text('name', row['name'])} from {sender}, {row.get('size', 0)} B: {', '.join(steps)}"
 
 
 def summary(row: Row) -> str:
@@ -86,8 +86,8 @@ def _print(reply: Row) -> None:
     missing = reply.pop("missing", ())
     answered = reply.pop("answered", 1)
     if missing:
-        whys = "; ".join(f"node {each['node']}: {each['why']}" for each in missing)
-        print(f"relay: {answered} of {answered + len(missing)} nodes answered; {whys}", file=sys.stderr)
+        reasons = "; ".join(f"node {each['node']}: {each['why']}" for each in missing)
+        print(f"relay: {answered} of {answered + len(missing)} nodes answered; {reasons}", file=sys.stderr)
     for name, value in reply.items():
         if isinstance(value, list):
             if value and not isinstance(value[0], dict):

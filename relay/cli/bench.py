@@ -97,7 +97,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 @click.option("--plot", type=click.Path(dir_okay=False), help="Write the latencies as an SVG.")
 def bench(
     workload: str, url: str | None, transport: str, form: str, reactor: str, as_json: bool, plot: str | None,
-    processes: int, rounds: int, **given: Any,
+    processes: int, rounds: int, **parameters: Any,
 ) -> None:  # fmt: skip
     """Run WORKLOAD against a node, and measure throughput, latency and CPU time.
 
@@ -109,101 +109,105 @@ def bench(
     --json.
     """
     if workload == RAFT:
-        _raft(reactor, rounds, as_json, given)
+        _raft(reactor, rounds, as_json, parameters)
         return
     if workload == ENGINE:
-        _engine(reactor, as_json, given)
+        _engine(reactor, as_json, parameters)
         return
     if workload in IN_PROCESS_WORKLOADS or (workload == "durable" and url is None):
         if url is not None:
             raise ConfigError(f"{workload} starts its own node, so it does not accept --url")
-        _run_in_process(workload, transport, reactor, as_json, given | {"rounds": rounds})
+        _run_in_process(workload, transport, reactor, as_json, parameters | {"rounds": rounds})
         return
-    _bench(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, given)
+    _bench(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, parameters)
 
 
 def _bench(
     workload: str, url: str | None, transport: str, dialect: str, reactor: str, processes: int, as_json: bool,
-    plot: str | None, given: dict[str, Any],
+    plot: str | None, parameters: dict[str, Any],
 ) -> None:  # fmt: skip
     """Run a workload with the load generator, starting and stopping a node if there is no ``url``."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(node(reactor, transport=transport)) if url is None else None
         address = server.addresses[transport] if server is not None else _validate_url(url or "")
-        asked = loads(workload, address, processes, dialect=dialect, **given)
+        requested_loads = loads(workload, address, processes, dialect=dialect, **parameters)
         why = generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
         if why:
             click.echo(f"relay: the load comes from Python and may be the limit: {why}", err=True)
         before = resident_bytes(server.pid) if server is not None else 0
         seen: list[tuple[float, float]] = []
-        shown = sys.stderr.isatty() and not as_json
-        result = run_all(asked, server.pid if server is not None else None, _progress(seen, shown))
-        if shown:
+        show_progress = sys.stderr.isatty() and not as_json
+        result = run_all(requested_loads, server.pid if server is not None else None, _progress(seen, show_progress))
+        if show_progress:
             click.echo("\r" + " " * 32 + "\r", nl=False, err=True)
     each = None
     if workload == "idle" and result.resident_bytes is not None:
-        each = (result.resident_bytes - before) / sum(load.connections for load in asked)
+        each = (result.resident_bytes - before) / sum(load.connections for load in requested_loads)
     reached = _targeted_measurements(workload, result)
     if as_json:
-        beside: dict[str, Any] = {"figures": [each.as_json() for each in reached]}
-        beside |= {"bytes_per_connection": each, "progress": seen, "generator": "python" if why else "go"}
-        click.echo(json.dumps({"workload": workload, **result.as_json(), **beside}))
+        extra: dict[str, Any] = {"figures": [each.as_json() for each in reached]}
+        extra |= {"bytes_per_connection": each, "progress": seen, "generator": "python" if why else "go"}
+        click.echo(json.dumps({"workload": workload, **result.as_json(), **extra}))
     else:
         _print(workload, result, each)
-        for figure in reached:
-            click.echo(figure.line())
+        for measurement in reached:
+            click.echo(measurement.line())
     if plot:
         Path(plot).write_text(_latencies(workload, result), "utf-8")
 
 
-def _raft(reactor: str, rounds: int, as_json: bool, given: dict[str, Any]) -> None:
+def _raft(reactor: str, rounds: int, as_json: bool, parameters: dict[str, Any]) -> None:
     """Run the Raft benchmark, which starts its own clusters."""
     from relay.bench import raft
 
-    outstanding = raft.OUTSTANDING if given["window"] is None else (given["window"],)
-    payload = given["payload"] or raft.PAYLOAD_BYTES
-    figures = raft.measure(outstanding, payload, given["seconds"], given["warmup"], rounds, reactor)
+    outstanding = raft.OUTSTANDING if parameters["window"] is None else (parameters["window"],)
+    payload = parameters["payload"] or raft.PAYLOAD_BYTES
+    measurements = raft.measure(outstanding, payload, parameters["seconds"], parameters["warmup"], rounds, reactor)
     if as_json:
-        click.echo(json.dumps({"workload": RAFT, **figures}))
+        click.echo(json.dumps({"workload": RAFT, **measurements}))
     else:
-        click.echo("\n".join(raft.table(figures)))
+        click.echo("\n".join(raft.table(measurements)))
 
 
-def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:
+def _engine(reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
     """Run the cluster backend benchmark, which starts its own nodes."""
     from relay.bench import cluster_backends
 
-    figures = cluster_backends.measure(
-        given["seconds"], given["warmup"], given["payload"] or cluster_backends.PAYLOAD_BYTES, reactor
+    measurements = cluster_backends.measure(
+        parameters["seconds"], parameters["warmup"], parameters["payload"] or cluster_backends.PAYLOAD_BYTES, reactor
     )
-    click.echo(json.dumps({"workload": ENGINE, **figures}) if as_json else "\n".join(cluster_backends.table(figures)))
+    click.echo(
+        json.dumps({"workload": ENGINE, **measurements}) if as_json else "\n".join(cluster_backends.table(measurements))
+    )
 
 
 def _run_in_process(
-    workload: str, transport: str, reactor: str, as_json: bool, given: dict[str, Any]
+    workload: str, transport: str, reactor: str, as_json: bool, parameters: dict[str, Any]
 ) -> None:  # fmt: skip
     """Run a workload that has its own module, and print its measurements with their targets."""
     # Imported lazily: the stores and the core take a third of a second to load, and other workloads do not need them.
     from relay.bench import api, files, history, proxy, recovery, rooms, tunnel
 
-    seconds: float = given["seconds"]
+    seconds: float = parameters["seconds"]
     load_before = os.getloadavg()[0] if hasattr(os, "getloadavg") else None
     if workload == "history":
         found = history.measure(seconds)
     elif workload == "cluster":
         from relay.bench import cluster
 
-        found = cluster.measure(reactor, seconds * CLUSTER_SHARE, given["rounds"])
+        found = cluster.measure(reactor, seconds * CLUSTER_SHARE, parameters["rounds"])
     elif workload == "dialects":
         from relay.bench import dialects
 
-        found = dialects.measure(reactor, seconds, given["rounds"], given["connections"] or dialects.CONNECTIONS)
+        found = dialects.measure(
+            reactor, seconds, parameters["rounds"], parameters["connections"] or dialects.CONNECTIONS
+        )
     elif workload == "queues":
         found = recovery.queues(reactor)
     elif workload == "turn":
         from relay.bench import turn
 
-        found = turn.measure(reactor, seconds, given["payload"], given["connections"])
+        found = turn.measure(reactor, seconds, parameters["payload"], parameters["connections"])
     elif workload == "api":
         found = api.measure(reactor, seconds)
     elif workload == "tunnel":
@@ -216,7 +220,7 @@ def _run_in_process(
         found = proxy.measure(reactor, seconds)
     else:
         with node(reactor) as server:
-            found = recovery.recovery(server) if workload == "recovery" else _durable(server, transport, given)
+            found = recovery.recovery(server) if workload == "recovery" else _durable(server, transport, parameters)
     if as_json:
         text = {"workload": workload, "load": load_before, "figures": [each.as_json() for each in found]}
         click.echo(json.dumps(text))
@@ -227,11 +231,13 @@ def _run_in_process(
         click.echo(f"load average before the run: {load_before:.1f}")
 
 
-def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Measurement]:
+def _durable(server: Server, transport: str, parameters: dict[str, Any]) -> list[Measurement]:
     from relay.bench import durable
 
-    wanted = {name: given[name] for name in ("connections", "window", "channels") if given[name] is not None}
-    return durable.measure(server, transport, given["seconds"], given["payload"] or 200, **wanted)
+    overrides = {
+        name: parameters[name] for name in ("connections", "window", "channels") if parameters[name] is not None
+    }
+    return durable.measure(server, transport, parameters["seconds"], parameters["payload"] or 200, **overrides)
 
 
 def _targeted_measurements(workload: str, result: Result) -> list[Measurement]:
@@ -255,12 +261,12 @@ def _validate_url(url: str) -> str:
     return url
 
 
-def _progress(seen: list[tuple[float, float]], shown: bool) -> Callable[[float, float], None]:
-    """Return a callback that records the rate every second, and displays it if ``shown`` is true."""
+def _progress(seen: list[tuple[float, float]], enabled: bool) -> Callable[[float, float], None]:
+    """Return a callback that records the rate every second, and displays it if ``enabled`` is true."""
 
     def progress(at_s: float, rate: float) -> None:
         seen.append((at_s, rate))
-        if shown:
+        if enabled:
             click.echo(f"\r{at_s:5.0f} s  {rate:12,.0f}/s ", nl=False, err=True)
 
     return progress

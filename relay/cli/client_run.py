@@ -125,8 +125,8 @@ class _StateReporter:
     def __call__(self, changed: Changed) -> None:
         if changed.state == "ready":
             if self._lost and not self._as_json:
-                how = "nothing was missed" if changed.resumed else "as a new session; messages may have been missed"
-                print(f"relay: connected again, {how}", file=sys.stderr)
+                outcome = "nothing was missed" if changed.resumed else "as a new session; messages may have been missed"
+                print(f"relay: connected again, {outcome}", file=sys.stderr)
             self._ready, self._lost = True, False
         elif changed.state == "waiting" and self._ready and not self._lost:
             self._lost = True
@@ -136,8 +136,8 @@ class _StateReporter:
 
 def _report_recovery(channel: str, recovered: bool) -> None:
     """Report on standard error whether a channel's missed events were recovered."""
-    how = "nothing was missed" if recovered else "the missed messages are no longer available"
-    print(f"relay: {channel}: {how}", file=sys.stderr)
+    outcome = "nothing was missed" if recovered else "the missed messages are no longer available"
+    print(f"relay: {channel}: {outcome}", file=sys.stderr)
 
 
 # --- values -------------------------------------------------------------------------------------------------------
@@ -145,8 +145,8 @@ def _report_recovery(channel: str, recovered: bool) -> None:
 
 def _value(options: Options) -> tuple[Any, str | None]:
     """Read the message value from the command line or standard input, and return it with its codec."""
-    given: str | None = options["value"]
-    return _parse_body(sys.stdin.buffer.read() if given in (None, "-") else os.fsencode(given), options["codec"])
+    argument: str | None = options["value"]
+    return _parse_body(sys.stdin.buffer.read() if argument in (None, "-") else os.fsencode(argument), options["codec"])
 
 
 def _parse_body(data: bytes, codec: str | None) -> tuple[Any, str | None]:
@@ -209,13 +209,13 @@ async def _pub(client: Client, options: Options) -> int:
             extras["idempotency_key"] = options["once"]
         done = await client.publish(channel, value, codec=codec, flags=flags, **extras)
         assert done is not None
-        place = {} if done.offset is None else {"offset": done.offset, "epoch": done.epoch}
-        how = f", {_count(done.reached, 'session')} reached"
+        position = {} if done.offset is None else {"offset": done.offset, "epoch": done.epoch}
+        outcome = f", {_count(done.reached, 'session')} reached"
         if done.repeated:
-            place["repeated"], how = True, EARLIER
+            position["repeated"], outcome = True, EARLIER
         show_result(
-            as_json, {"channel": channel, "reached": done.reached, **place},
-            f"published to {channel}{how}",
+            as_json, {"channel": channel, "reached": done.reached, **position},
+            f"published to {channel}{outcome}",
         )  # fmt: skip
 
     if not options["lines"]:
@@ -228,25 +228,25 @@ async def _pub(client: Client, options: Options) -> int:
 
 
 async def _sub(client: Client, options: Options) -> int:
-    wanted, as_json = options["count"], options["as_json"]
-    over: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
+    count_max, as_json = options["count"], options["as_json"]
+    finished: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
     printed = 0
 
     def end(error: RelayError | None) -> None:
-        if not over.done():
-            over.set_result(error)
+        if not finished.done():
+            finished.set_result(error)
 
     def show(event: Event) -> None:
         nonlocal printed
-        if over.done():
+        if finished.done():
             return
         try:
             _print_event(event, as_json)
         except (BrokenPipeError, CannotWrite) as error:
-            over.set_exception(error)
+            finished.set_exception(error)
             return
         printed += 1
-        if printed == wanted:
+        if printed == count_max:
             end(None)
 
     for pattern in options["pushes"]:
@@ -268,11 +268,11 @@ async def _sub(client: Client, options: Options) -> int:
     closed = asyncio.ensure_future(client.wait_closed())
     closed.add_done_callback(lambda done: None if done.cancelled() else end(done.result()))
     try:
-        error = await asyncio.wait_for(over, options["for_s"])
+        error = await asyncio.wait_for(finished, options["for_s"])
     except TimeoutError:
-        if wanted is None:
+        if count_max is None:
             return 0
-        raise DeadlineExceeded(f"{printed} of {wanted} messages came in {options['for_s']:g} s") from None
+        raise DeadlineExceeded(f"{printed} of {count_max} messages came in {options['for_s']:g} s") from None
     finally:
         closed.cancel()
     if error is not None:
@@ -362,9 +362,9 @@ async def _call(client: Client, options: Options) -> int:
     name, as_json = options["name"], options["as_json"]
 
     def show(event: Event) -> None:
-        shown, line = _format_event(event)
+        json_value, line = _format_event(event)
         if as_json:
-            show_result(True, {"value": shown, "codec": event.codec, "metadata": event.metadata}, "")
+            show_result(True, {"value": json_value, "codec": event.codec, "metadata": event.metadata}, "")
         elif event.codec == "raw" and not sys.stdout.isatty():
             show_bytes(event.body)
         else:
@@ -380,8 +380,8 @@ async def _call(client: Client, options: Options) -> int:
 
 
 async def _serve(client: Client, options: Options) -> int:
-    wanted, as_json = options["count"], options["as_json"]
-    over: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
+    count_max, as_json = options["count"], options["as_json"]
+    finished: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
     slots = asyncio.Semaphore(options["parallel"])
     answered = 0
 
@@ -390,28 +390,28 @@ async def _serve(client: Client, options: Options) -> int:
         async with slots:
             status, result = await run_shell(options["command"], pull)
         answered += 1
-        who = pull.sender_user or pull.sender_session[-8:]
+        sender = pull.sender_user or pull.sender_session[-8:]
         entry = {"name": pull.name, "user": pull.sender_user, "session": pull.sender_session, "status": status}
-        how = "answered" if status == 0 else f"failed with status {status}"
+        outcome = "answered" if status == 0 else f"failed with status {status}"
         try:
-            show_result(as_json, entry, f"{pull.name}  <{who}>  {how}")
+            show_result(as_json, entry, f"{pull.name}  <{sender}>  {outcome}")
         except (BrokenPipeError, CannotWrite) as error:  # The caller still gets the reply.
-            if not over.done():
-                over.set_exception(error)
-        if answered == wanted and not over.done():
-            over.set_result(None)
+            if not finished.done():
+                finished.set_exception(error)
+        if answered == count_max and not finished.done():
+            finished.set_result(None)
         if isinstance(result, RelayError):
             raise result
         return result
 
     def end(error: RelayError | None) -> None:
-        if not over.done():
-            over.set_result(error)
+        if not finished.done():
+            finished.set_result(error)
 
     await client.register(options["name"], answer, policy=options["policy"], on_end=end)
     if not as_json:
         print(f"relay: answering {options['name']}", file=sys.stderr)
-    error = await over
+    error = await finished
     if error is not None:
         raise error
     return 0
@@ -423,14 +423,14 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
         **trace_env.environment(os.environ, pull), "RELAY_PROCEDURE": pull.name, "RELAY_FROM_USER": pull.sender_user,
         "RELAY_FROM_SESSION": pull.sender_session, "RELAY_FROM_METADATA": json.dumps(pull.metadata),
     }  # fmt: skip
-    words = ("/bin/sh", "-c", command[0]) if len(command) == 1 else command
+    argv = ("/bin/sh", "-c", command[0]) if len(command) == 1 else command
     try:
         process = await asyncio.create_subprocess_exec(
-            *words, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+            *argv, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
             env=environment, start_new_session=True,
         )  # fmt: skip
     except OSError as error:
-        text = f"{words[0]}: {error.strerror}"
+        text = f"{argv[0]}: {error.strerror}"
         return 127, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
     try:
         output, stderr, _ = await asyncio.gather(_read(process.stdout), _read(process.stderr), _feed(process, pull))
@@ -490,10 +490,10 @@ async def _presence(client: Client, options: Options) -> int:
         return 0
     for member in members.members:
         user = member.user or "(anonymous)"
-        words = [user, member.device, member.role, f"since {local(member.since)}", member.session]
+        columns = [user, member.device, member.role, f"since {local(member.since)}", member.session]
         if member.info is not None:
-            words.append(json.dumps(member.info, ensure_ascii=False))
-        show_result(as_json, to_builtins(member), "  ".join(filter(None, words)))
+            columns.append(json.dumps(member.info, ensure_ascii=False))
+        show_result(as_json, to_builtins(member), "  ".join(filter(None, columns)))
     if members.count > len(members.members) and not as_json:
         print(f"relay: {members.count} in all", file=sys.stderr)
     return 0

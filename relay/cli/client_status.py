@@ -129,10 +129,10 @@ def status_of(url: str, timeout_s: float, as_json: bool, token: str = "") -> int
         keyed = {name: sums[name] for name, _ in _SHOWN if name in sums}
         print(json.dumps({"url": page, "healthy": healthy, "ready": is_ready, "problems": problems, "metrics": keyed}))
     else:
-        words = "ready" if healthy and is_ready else "running, not ready" if healthy else "not healthy"
+        summary = "ready" if healthy and is_ready else "running, not ready" if healthy else "not healthy"
         why = (state if healthy else health_text).strip()[:200]
         detail = "" if (healthy and is_ready) or why == "unready" else f": {why}"
-        print(f"{page} is {words}{detail}")
+        print(f"{page} is {summary}{detail}")
         for each in problems:
             print(f"  problem ({each.get('kind')}): {each.get('message')}")
         for label, value in numbers.items():

@@ -60,9 +60,9 @@ def lines(status: ClusterStatus) -> Iterator[str]:
 def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
     for node in (*views, *silent):
-        seen = [each for shown in views.values() for each in shown.nodes if each.node == node]
-        own = views.get(node, ClusterShown(by="alone"))
-        others = [each for each in own.nodes if each.up and not each.here]
+        seen = [each for view in views.values() for each in view.nodes if each.node == node]
+        node_view = views.get(node, ClusterShown(by="alone"))
+        others = [each for each in node_view.nodes if each.up and not each.here]
         rows.append({
             "node": node,
             "answers": node in views,
@@ -70,7 +70,7 @@ def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, 
             "address": next((each.address for each in seen if each.address), ""),
             "reaches": f"{len(others)} of {len(views) + len(silent) - 1}" if node in views else "",
             "through others": sum(bool(each.via) for each in others),
-            "leads": [str(each.group) for each in own.groups if each.leader == node],
+            "leads": [str(each.group) for each in node_view.groups if each.leader == node],
         })  # fmt: skip
     return rows
 
@@ -94,8 +94,8 @@ def _health(status: ClusterStatus) -> list[dict[str, object]]:
 
 def _links(views: dict[str, ClusterShown], nodes: list[str]) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
-    for node, shown in views.items():
-        seen = {each.node: each for each in shown.nodes}
+    for node, view in views.items():
+        seen = {each.node: each for each in view.nodes}
         rows.append({"round trip from": node, **{f"to {each}": _link(seen.get(each)) for each in nodes}})
     return rows if len(nodes) > 1 else []
 
@@ -105,16 +105,16 @@ def _link(seen: NodeSeen | None) -> str:
         return "no link"
     if seen.here:
         return "-"
-    took = f"{seen.round_trip_us / 1000:.1f} ms" if seen.round_trip_us else "linked"
-    return f"{took} via {', '.join(seen.via)}" if seen.via else took
+    latency = f"{seen.round_trip_us / 1000:.1f} ms" if seen.round_trip_us else "linked"
+    return f"{latency} via {', '.join(seen.via)}" if seen.via else latency
 
 
 def _groups(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
-    for number in sorted({each.group for shown in views.values() for each in shown.groups}):
-        copies = {node: each for node, shown in views.items() for each in shown.groups if each.group == number}
+    for number in sorted({each.group for view in views.values() for each in view.groups}):
+        copies = {node: each for node, view in views.items() for each in view.groups if each.group == number}
         newest = max(copies.values(), key=lambda each: (each.term, each.committed))
-        lacks = {node: newest.committed - each.applied for node, each in copies.items()}
+        lag = {node: newest.committed - each.applied for node, each in copies.items()}
         rows.append({
             "group": number,
             "holds": f"{newest.slots} slots" if newest.slots else "keys",
@@ -123,6 +123,6 @@ def _groups(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
             "entries": newest.committed,
             "voters": list(newest.voters),
             "learners": len(newest.learners),
-            "lagging": [f"node {node}: {count}" for node, count in lacks.items() if count > 0],
+            "lagging": [f"node {node}: {count}" for node, count in lag.items() if count > 0],
         })  # fmt: skip
     return rows

@@ -37,12 +37,12 @@ def check(file: str, as_json: bool) -> int:
     """
     from relay.cli.config_check import examine
 
-    found, noted = examine(file, os.environ)
+    found, remarks = examine(file, os.environ)
     if as_json:
-        more = {"notes": noted} if noted else {}
+        more = {"notes": remarks} if remarks else {}
         click.echo(json.dumps({"valid": not found, "problems": found, **more}, ensure_ascii=False))
     else:
-        for each in noted:
+        for each in remarks:
             click.echo(f"{file}: note: {each}", err=True)
         for each in found:
             click.echo(each, err=True)
@@ -58,8 +58,8 @@ def show(file: str | None, as_json: bool) -> None:
     """Print the effective configuration: FILE, the environment and the defaults. Secrets are masked."""
     from relay.cli.config_check import conflicts
 
-    shown = tree(config_load.mask_secrets(config_load.read(file, os.environ)))
-    click.echo(json.dumps(shown, ensure_ascii=False, indent=2) if as_json else dump_yaml(shown), nl=as_json)
+    document = tree(config_load.mask_secrets(config_load.read(file, os.environ)))
+    click.echo(json.dumps(document, ensure_ascii=False, indent=2) if as_json else dump_yaml(document), nl=as_json)
     for each in conflicts(file, os.environ):
         click.echo(f"# error: {each}", err=True)
 
@@ -136,11 +136,13 @@ def tree(value: Config) -> Any:
     return _trimmed(msgspec.to_builtins(value))
 
 
-def dump_yaml(shown: object) -> str:
-    """Format ``shown`` as YAML, preserving the order of its keys."""
+def dump_yaml(document: object) -> str:
+    """Format ``document`` as YAML, preserving the order of its keys."""
 
     def dump(as_it_is: bool) -> str:
-        return str(yaml.safe_dump(shown, sort_keys=False, allow_unicode=as_it_is, default_flow_style=False, width=120))
+        return str(
+            yaml.safe_dump(document, sort_keys=False, allow_unicode=as_it_is, default_flow_style=False, width=120)
+        )
 
     text = dump(True)
     # PyYAML does not escape these, and reads them as line breaks.

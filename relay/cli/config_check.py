@@ -26,20 +26,22 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
     Notes are warnings. They are collected only if there are no errors.
     """
     try:
-        config, found, places, _ = review(file, environ)
+        config, found, bad_paths, _ = review(file, environ)
     except ConfigError as error:
         return str(error).splitlines(), []
     # Skip errors that are only consequences of an invalid setting that was replaced by its default.
     more = [
-        each for each in (*problems(config), *_plugins(config, file)) if not any(follows(each, one) for one in places)
+        each
+        for each in (*problems(config), *_plugins(config, file))
+        if not any(follows(each, bad_path) for bad_path in bad_paths)
     ]
-    noted: list[str] = []
+    remarks: list[str] = []
     for message, always in unwritable_directories(config):
-        (more if always else noted).append(message)
+        (more if always else remarks).append(message)
     found += [f"{file}: {each}" for each in more]
     if found:
         return found, []
-    return found, [*file_notes(file), *(message for message, _ in notes(config)), *noted, *ports(config)]
+    return found, [*file_notes(file), *(message for message, _ in notes(config)), *remarks, *ports(config)]
 
 
 def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
@@ -48,8 +50,8 @@ def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
     Unlike ``examine``, this does not check plugins, directories or ports, and it ignores secrets that are not
     available.
     """
-    config, _, places, _ = review(file, environ)
-    return [each for each in problems(config) if not any(follows(each, one) for one in places)]
+    config, _, bad_paths, _ = review(file, environ)
+    return [each for each in problems(config) if not any(follows(each, bad_path) for bad_path in bad_paths)]
 
 
 def _plugins(config: Config, file: str) -> list[str]:
@@ -59,15 +61,15 @@ def _plugins(config: Config, file: str) -> list[str]:
     """
     add_config_directory_to_path(file)
     handlers = config.handlers
-    found = []
+    result = []
     for plugin in handlers.plugins:
         try:
             load_plugins(replace(handlers, plugins=(plugin,), discover=False))
         except ConfigError as error:
-            found.append(str(error))
+            result.append(str(error))
     try:
-        if not found:
+        if not result:
             load_plugins(handlers)
     except ConfigError as error:
-        found.append(str(error))
-    return found
+        result.append(str(error))
+    return result

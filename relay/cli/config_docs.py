@@ -76,64 +76,64 @@ _UNITS: Final = {"s": "seconds", "ms": "milliseconds", "bytes": "bytes"}
 def page() -> str:
     """Return the reference as Markdown."""
     parts = [INTRODUCTION]
-    places = sections()
-    for paths, shape in places.values():
-        parts.append("\n".join(_section(paths, shape, places)) + "\n")
+    all_sections = sections()
+    for paths, type_info in all_sections.values():
+        parts.append("\n".join(_section(paths, type_info, all_sections)) + "\n")
     parts.append(LIVE.format(restart=", ".join(f"`{each}`" for each in RESTART)))
     return "\n".join(parts)
 
 
 def sections() -> Sections:
     """Return each section type, in page order, with the paths at which it occurs."""
-    found: Sections = {}
+    result: Sections = {}
 
-    def visit(shape: inspect.StructType, path: str) -> None:
-        first = shape.cls not in found
-        found.setdefault(shape.cls, ([], shape))[0].append(path)
+    def visit(type_info: inspect.StructType, path: str) -> None:
+        first = type_info.cls not in result
+        result.setdefault(type_info.cls, ([], type_info))[0].append(path)
         if first:
-            for field in shape.fields:
+            for field in type_info.fields:
                 inner, is_list = _inner(field.type)
                 if inner is not None and inner.cls is not SecretRef:
                     visit(inner, f"{path}.{field.encode_name}".lstrip(".") + ("[]" if is_list else ""))
 
     visit(shapes.root(), "")
-    return found
+    return result
 
 
-def _inner(shape: inspect.Type) -> tuple[inspect.StructType | None, bool]:
+def _inner(type_info: inspect.Type) -> tuple[inspect.StructType | None, bool]:
     """Return the section type inside a setting, if any, and whether the setting is a list of them."""
-    for each in shapes.choices(shape):
+    for each in shapes.choices(type_info):
         if isinstance(each, inspect.VarTupleType):
             return shapes.section(each.item_type), True
-    return shapes.section(shape), False
+    return shapes.section(type_info), False
 
 
 Sections = dict[type, tuple[list[str], inspect.StructType]]
 
 
-def _section(paths: list[str], shape: inspect.StructType, places: Sections) -> Iterator[str]:
+def _section(paths: list[str], type_info: inspect.StructType, all_sections: Sections) -> Iterator[str]:
     yield f"## {_title(paths)}"
     yield ""
-    yield _text(shape)
+    yield _text(type_info)
     yield ""
     if len(paths) > 1:
         yield f"Used at {', '.join(f'`{each}`' for each in paths)}."
         yield ""
     yield "| setting | value | default | |"
     yield "|---|---|---|---|"
-    for field in shape.fields:
+    for field in type_info.fields:
         inner, _ = _inner(field.type)
-        value, about = describe_value(field), shapes.description(field.type)
-        if inner is not None and inner.cls in places:
-            value = value.replace("section", f"[section]({_anchor(places[inner.cls][0])})", 1)
-            about = about or _text(inner).partition("\n")[0]
-        cells = (f"`{field.encode_name}`", value, describe_default(field), about)
+        value, description = describe_value(field), shapes.description(field.type)
+        if inner is not None and inner.cls in all_sections:
+            value = value.replace("section", f"[section]({_anchor(all_sections[inner.cls][0])})", 1)
+            description = description or _text(inner).partition("\n")[0]
+        cells = (f"`{field.encode_name}`", value, describe_default(field), description)
         yield "| " + " | ".join(each.replace("|", "\\|") for each in cells) + " |"
 
 
-def _text(shape: inspect.StructType) -> str:
+def _text(type_info: inspect.StructType) -> str:
     """Return the docstring of a section's struct."""
-    return re.sub(r"\n\s*", "\n", (shape.cls.__doc__ or "").strip())
+    return re.sub(r"\n\s*", "\n", (type_info.cls.__doc__ or "").strip())
 
 
 def _title(paths: list[str]) -> str:
@@ -153,42 +153,42 @@ def _anchor(paths: list[str]) -> str:
 
 def describe_value(field: inspect.Field) -> str:
     """Describe a setting's type, unit and bounds."""
-    shape = field.type
-    if shapes.is_secret(shape):
-        return "secret" + (" or null" if _is_optional(shape) else "")
-    kinds = [_kind(field.encode_name, each) for each in shapes.choices(shape)]
+    type_info = field.type
+    if shapes.is_secret(type_info):
+        return "secret" + (" or null" if _is_optional(type_info) else "")
+    kinds = [_kind(field.encode_name, each) for each in shapes.choices(type_info)]
     return " or ".join(kinds)
 
 
-def _is_optional(shape: inspect.Type) -> bool:
-    return any(isinstance(each, inspect.NoneType) for each in shapes.choices(shape))
+def _is_optional(type_info: inspect.Type) -> bool:
+    return any(isinstance(each, inspect.NoneType) for each in shapes.choices(type_info))
 
 
-def _kind(name: str, shape: inspect.Type) -> str:
-    match shape:
+def _kind(name: str, type_info: inspect.Type) -> str:
+    match type_info:
         case inspect.IntType() | inspect.FloatType():
-            bounds = shapes.bounds(shape).replace(f" and at most {SECONDS_MAX}", "")
-            return (unit(name) or ("number" if isinstance(shape, inspect.FloatType) else "whole number")) + bounds
+            bounds = shapes.bounds(type_info).replace(f" and at most {SECONDS_MAX}", "")
+            return (unit(name) or ("number" if isinstance(type_info, inspect.FloatType) else "whole number")) + bounds
         case inspect.LiteralType():
-            return ", ".join(f"`{each}`" for each in shape.values)
+            return ", ".join(f"`{each}`" for each in type_info.values)
         case inspect.VarTupleType():
-            inner = shapes.section(shape.item_type)
-            least = ", at least one" if shape.min_length else ""
-            return ("list of sections" if inner is not None else f"list of {_items(shape.item_type)}") + least
+            inner = shapes.section(type_info.item_type)
+            minimum = ", at least one" if type_info.min_length else ""
+            return ("list of sections" if inner is not None else f"list of {_items(type_info.item_type)}") + minimum
         case inspect.DictType():
-            return f"names with {_items(shape.value_type)}"
+            return f"names with {_items(type_info.value_type)}"
         case inspect.StructType():
             return "section"
         case inspect.StrType(pattern=str(pattern)):
-            return shapes.words(shape).replace(pattern, f"`{pattern}`")  # Otherwise Markdown finds links in it.
-    return shapes.words(shape)
+            return shapes.words(type_info).replace(pattern, f"`{pattern}`")  # Otherwise Markdown finds links in it.
+    return shapes.words(type_info)
 
 
-def _items(shape: inspect.Type) -> str:
-    words = (shape.extra_json_schema or {}).get("enum") if isinstance(shape, inspect.Metadata) else None
-    if words:
-        return ", ".join(f"`{each}`" for each in words)
-    found = shapes.bare(shape)
+def _items(type_info: inspect.Type) -> str:
+    choices = (type_info.extra_json_schema or {}).get("enum") if isinstance(type_info, inspect.Metadata) else None
+    if choices:
+        return ", ".join(f"`{each}`" for each in choices)
+    found = shapes.bare(type_info)
     if isinstance(found, inspect.IntType):
         return "whole numbers"
     return _kind("", found) if isinstance(found, inspect.LiteralType) else "texts"

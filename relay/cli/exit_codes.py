@@ -45,11 +45,11 @@ def show_error(error: RelayError, as_json: bool) -> None:
     """Print ``error`` to standard error, as one line of text or a JSON object."""
     text = " ".join(str(error).split())
     if as_json:
-        facts = {
+        fields = {
             "error": error.label, "code": number_of(error), "message": text, "temporary": error.temporary,
             "outcome": error.outcome,
         }  # fmt: skip
-        print(json.dumps(facts, ensure_ascii=False), file=sys.stderr)
+        print(json.dumps(fields, ensure_ascii=False), file=sys.stderr)
     else:
         if isinstance(error, CannotConnect):
             text += next((f"; {hint}" for cause, hint in HINTS.items() if text.endswith(cause)), "")

@@ -139,20 +139,20 @@ class _Inbox:
 
     def received(self, received: Received) -> None:
         self.bar.clear()
-        facts = {"event": "received", "path": str(received.path), "user": received.user, "size": received.size}
+        fields = {"event": "received", "path": str(received.path), "user": received.user, "size": received.size}
         line = f"{received.path}  {size_text(received.size)} from {received.user or 'a client without a user'}"
-        show_result(self._options["as_json"], facts, line)
+        show_result(self._options["as_json"], fields, line)
         self._count += 1
         if self._count == self._options["count"]:
             self.limit_reached.set()
 
     async def _prompt(self, incoming: Incoming) -> bool:
         loop, typed = asyncio.get_running_loop(), asyncio.Event()
-        who = (incoming.user or "a client without a user").translate(IN_JSON)
+        sender = (incoming.user or "a client without a user").translate(IN_JSON)
         async with self._prompting:
             self.bar.clear()
             self.bar.hidden = True
-            question = f"{who} sends {incoming.name} ({size_text(incoming.size)}). Accept? [y/N] "
+            question = f"{sender} sends {incoming.name} ({size_text(incoming.size)}). Accept? [y/N] "
             print(question, end="", file=sys.stderr, flush=True)
             loop.add_reader(sys.stdin.fileno(), typed.set)
             try:

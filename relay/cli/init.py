@@ -96,5 +96,5 @@ def init(file: str) -> None:
         f"  operator         {operator_key}\n"
         "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console."
     )
-    for obstacle in ports(Config()):  # The file has the default addresses.
-        click.echo(f"\nnote: before you start the node: {obstacle}", err=True)
+    for reason in ports(Config()):  # The file has the default addresses.
+        click.echo(f"\nnote: before you start the node: {reason}", err=True)

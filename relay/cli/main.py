@@ -175,9 +175,9 @@ def completion(shell: str) -> None:
     zsh:   eval "$(relay completion zsh)"            in ~/.zshrc
     fish:  relay completion fish | source            in ~/.config/fish/config.fish
     """
-    of_shell = get_completion_class(shell)
-    assert of_shell is not None  # Click supports all three.
-    click.echo(of_shell(cli, {}, "relay", COMPLETION_VARIABLE).source())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None  # Click supports all three.
+    click.echo(completion_class(cli, {}, "relay", COMPLETION_VARIABLE).source())
 
 
 def run(arguments: list[str]) -> int:

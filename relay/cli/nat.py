@@ -43,7 +43,7 @@ async def _report(client: Client, options: dict[str, Any]) -> int:
     from relay.cli.output import show_result
 
     network = await client.network()
-    lines = "\n".join(textwrap.fill(sentence, 100) for sentence in describe_network(network))
+    lines = "\n".join(textwrap.fill(text, 100) for text in describe_network(network))
     show_result(options["as_json"], to_builtins(network), lines)
     return 0
 
@@ -64,8 +64,10 @@ def describe_network(network: NatReport) -> list[str]:
     text = [f"The node sees you as {network.outside}; your machine has {' and '.join(network.local)}."]
     text.append(PORTS[network.kind] if network.translated else "There is no NAT between you and the node.")
     if network.admits != "unknown":
-        whom = network.admits.removeprefix("known ")
-        text.append(f"Datagrams can reach you from {whom}{'' if whom == 'everybody' else ' that you have sent to'}.")
+        admitted = network.admits.removeprefix("known ")
+        text.append(
+            f"Datagrams can reach you from {admitted}{'' if admitted == 'everybody' else ' that you have sent to'}."
+        )
     text.append(PATHS["open" if network.admits in ("everybody", "known addresses") else network.kind])
     if network.kind in ("stepping", "random"):
         text.append(f"Browsers in this network mostly use {browsers}.")

@@ -117,10 +117,10 @@ class Output:
             except OSError as error:
                 raise cannot_write(error) from None
 
-    async def _wait_until(self, is_so: Callable[[], bool]) -> None:
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
         backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         for turn in range(sys.maxsize):
-            if is_so():
+            if condition():
                 return
             await asyncio.sleep(0 if turn < TURNS else backoff.next_s())
 

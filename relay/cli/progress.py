@@ -31,18 +31,18 @@ def line_of(progress: Progress, rate: float, columns: int) -> str:
     """Format the progress line. ``rate`` is in bytes per second, or 0 if it is not known yet."""
     part = progress.done / progress.size if progress.size else 1.0
     filled = int(part * BAR_LETTERS)
-    facts = [f"[{'#' * filled}{'-' * (BAR_LETTERS - filled)}] {int(part * 100):3d}% of {size_text(progress.size)}"]
+    fields = [f"[{'#' * filled}{'-' * (BAR_LETTERS - filled)}] {int(part * 100):3d}% of {size_text(progress.size)}"]
     if progress.path == "waiting":
-        facts.append(f"waiting: {progress.why}")
+        fields.append(f"waiting: {progress.why}")
     else:
         if rate > 0:
             minutes, seconds = divmod(round((progress.size - progress.done) / rate), 60)
-            facts += [f"{size_text(rate)}/s", f"{minutes}:{seconds:02d} left"]
+            fields += [f"{size_text(rate)}/s", f"{minutes}:{seconds:02d} left"]
         if progress.path:
-            facts.append(PATHS[progress.path])
-    text = "  ".join(facts)
-    room = max(8, columns - len(text) - 3)
-    name = progress.name if len(progress.name) <= room else f"{progress.name[: room - 1]}…"
+            fields.append(PATHS[progress.path])
+    text = "  ".join(fields)
+    name_width = max(8, columns - len(text) - 3)
+    name = progress.name if len(progress.name) <= name_width else f"{progress.name[: name_width - 1]}…"
     return "".join(each for each in f"{name}  {text}" if each.isprintable())[: columns - 1]
 
 

@@ -54,21 +54,21 @@ async def _put(client: Client, options: Options) -> int:
 
 
 async def _consume(client: Client, options: Options) -> int:
-    wanted, as_json, command = options["count"], options["as_json"], options["command"]
-    over: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
+    count_max, as_json, command = options["count"], options["as_json"], options["command"]
+    finished: asyncio.Future[RelayError | None] = asyncio.get_running_loop().create_future()
     output = Output()
-    begun = done = 0
+    started = done = 0
 
     def end(error: RelayError | None) -> None:
-        if not over.done():
-            over.set_result(error)
+        if not finished.done():
+            finished.set_result(error)
 
-    async def take(delivery: Delivery) -> None:
-        nonlocal begun, done
-        if over.done() or (wanted is not None and begun >= wanted):
+    async def handle(delivery: Delivery) -> None:
+        nonlocal started, done
+        if finished.done() or (count_max is not None and started >= count_max):
             await delivery.release()
             return
-        begun += 1
+        started += 1
         found, line = _describe_delivery(delivery)
         if command:
             status, _ = await run_shell(command, delivery)
@@ -80,23 +80,23 @@ async def _consume(client: Client, options: Options) -> int:
         except (BrokenPipeError, CannotWrite) as error:
             if not delivery.settled:
                 await delivery.release()
-            if not over.done():
-                over.set_exception(error)
+            if not finished.done():
+                finished.set_exception(error)
             return
         if not delivery.settled:
             await delivery.ack()
         done += 1
-        if done == wanted:
+        if done == count_max:
             end(None)
 
-    credits = options["credits"] if wanted is None else min(options["credits"], wanted)
+    credits = options["credits"] if count_max is None else min(options["credits"], count_max)
     consumption = client.consume(
-        options["queue"], take, credits=credits, lease_s=options["lease_s"], ack="explicit", on_end=end
+        options["queue"], handle, credits=credits, lease_s=options["lease_s"], ack="explicit", on_end=end
     )
     await consumption
     if not as_json:
         print(f"relay: consuming from {options['queue']}", file=sys.stderr)
-    error = await over
+    error = await finished
     if error is not None:
         raise error
     await consumption.stop()
@@ -110,8 +110,8 @@ def _describe_delivery(delivery: Delivery) -> tuple[dict[str, Any], str]:
         "queue": delivery.queue, "offset": delivery.offset, "deliveries": delivery.deliveries, "name": delivery.name,
         "user": delivery.sender_user, "codec": delivery.codec, "value": value, "metadata": delivery.metadata,
     }  # fmt: skip
-    again = f" ({_count(delivery.deliveries, 'delivery').replace('ys', 'ies')})" if delivery.deliveries > 1 else ""
-    return found, f"{delivery.offset}{again}  {delivery.name}  <{sender}>  {line}"
+    redelivery = f" ({_count(delivery.deliveries, 'delivery').replace('ys', 'ies')})" if delivery.deliveries > 1 else ""
+    return found, f"{delivery.offset}{redelivery}  {delivery.name}  <{sender}>  {line}"
 
 
 async def _command(client: Client, options: Options) -> int:
@@ -144,8 +144,8 @@ def _show_stored(found: dict[str, Any], as_json: bool) -> None:
         notes.append(f"deliveries {found['deliveries']}")
     if "reason" in found:
         notes.append(found["reason"])
-    about = f"  [{'; '.join(notes)}]" if notes else ""
-    line = f"{found['offset']}  {found.get('name', '')}  <{sender}>  {line}{about}"
+    suffix = f"  [{'; '.join(notes)}]" if notes else ""
+    line = f"{found['offset']}  {found.get('name', '')}  <{sender}>  {line}{suffix}"
     show_result(as_json, {**found, "value": value}, line)
 
 

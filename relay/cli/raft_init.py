@@ -56,15 +56,15 @@ def write_files(
     root.mkdir(parents=True, exist_ok=True)
     if not local:
         _write_secret(root / SECRET_FILE, force)
-    places = [
+    addresses = [
         (hosts[0] if one_machine else hosts[node - 1], cluster_port + node if one_machine else cluster_port)
         for node in range(1, nodes + 1)
     ]
     peers = "".join(
         f"    - {{node: {node}, address: {_text(f'tcp:{_escaped(host)}:{link}')}}}\n"
-        for node, (host, link) in enumerate(places, 1)
+        for node, (host, link) in enumerate(addresses, 1)
     )
-    for node, (file, (host, link)) in enumerate(zip(files, places, strict=True), 1):
+    for node, (file, (host, link)) in enumerate(zip(files, addresses, strict=True), 1):
         offset = node if one_machine else 0
         content = _FILE.format(
             node=node, nodes=nodes, file=file, name=_text(name), peers=peers,

@@ -38,8 +38,8 @@ def run(name: str, options: Options) -> int:
 
 async def call_raft(client: Client, name: str, **arguments: Any) -> Answer:
     """Call ``$raft.name`` with the arguments that are not None, and return the reply."""
-    given = {key: value for key, value in arguments.items() if value is not None}
-    answer: Answer = (await client.call(f"$raft.{name}", given)).value
+    body = {key: value for key, value in arguments.items() if value is not None}
+    answer: Answer = (await client.call(f"$raft.{name}", body)).value
     return answer
 
 
@@ -68,8 +68,8 @@ def _print(options: Options, answer: Answer | list[Answer], line: str) -> None:
 
 
 async def _put(client: Client, options: Options) -> int:
-    given = options["value"]
-    value = sys.stdin.buffer.read() if given in (None, "-") else os.fsencode(given)
+    argument = options["value"]
+    value = sys.stdin.buffer.read() if argument in (None, "-") else os.fsencode(argument)
     text, data = None, None
     try:
         text = value.decode()
@@ -124,8 +124,8 @@ async def _get(client: Client, options: Options) -> int:
 
 
 async def _delete(client: Client, options: Options) -> int:
-    which = {"prefix": options["name"]} if options["prefix"] else {"key": options["name"]}
-    answer = await call_raft(client, "delete", revision=options["revision"], **which)
+    selector = {"prefix": options["name"]} if options["prefix"] else {"key": options["name"]}
+    answer = await call_raft(client, "delete", revision=options["revision"], **selector)
     _print(options, answer, f"{answer['deleted']} deleted at revision {answer['revision']}")
     return 0 if answer["deleted"] else FAILED
 
@@ -134,9 +134,9 @@ async def _watch(client: Client, options: Options) -> int:
     revision: int = options["revision"]
     printed = 0
     while True:
-        asked = {"prefix": options["prefix"], "revision": revision}
+        request = {"prefix": options["prefix"], "revision": revision}
         try:
-            async with client.call_stream("$raft.watch", asked, timeout_s=WATCH_S) as answers:
+            async with client.call_stream("$raft.watch", request, timeout_s=WATCH_S) as answers:
                 async for event in answers:
                     if not event.body:
                         continue  # An empty reply ends the stream.
@@ -191,11 +191,11 @@ def _status(options: Options) -> int:
     for url in options["urls"]:
         found: list[Answer] = []
 
-        async def one(client: Client, _: Options, found: list[Answer] = found) -> int:
+        async def query_node(client: Client, _: Options, found: list[Answer] = found) -> int:
             found.append(await call_raft(client, "status"))
             return 0
 
-        status = run_command(one, {**options, "urls": [url]})
+        status = run_command(query_node, {**options, "urls": [url]})
         statuses.append(status or (0 if found[0]["leader"] else FAILED))
         if found:
             _print(options, {"url": url, **found[0]}, _describe(url, found[0]))
@@ -234,12 +234,14 @@ def _on_the_leader(name: str, options: Options) -> int:
     for url in urls:
         leads: list[bool] = []
 
-        async def one(client: Client, given: Options, leads: list[bool] = leads, last: bool = url == urls[-1]) -> int:
+        async def query_node(
+            client: Client, node_options: Options, leads: list[bool] = leads, last: bool = url == urls[-1]
+        ) -> int:
             leads.append((await call_raft(client, "status"))["leading"])
             # Run it on the last node regardless, because its error names the leader.
-            return await command(client, given) if leads[0] or last else 0
+            return await command(client, node_options) if leads[0] or last else 0
 
-        status = run_command(write_command(one), {**options, "urls": [url]})
+        status = run_command(write_command(query_node), {**options, "urls": [url]})
         if leads and leads[0]:
             return status
     return status

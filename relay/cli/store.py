@@ -110,14 +110,14 @@ def restore(copy: str, file: str, force: bool) -> int:
     """
     path = _path(file)
     try:
-        kept_as, report = restore_file(copy, path, even_if_damaged=force)
+        saved_as, report = restore_file(copy, path, even_if_damaged=force)
     except sqlite3.Error as error:
         _raise_unless_damage(copy, error)
         click.echo(f"{copy}: {error}", err=True)
         return 1
     click.echo(f"{path}: restored: {_contents(report)}")
-    if kept_as:
-        click.echo(f"the previous store is {kept_as} now: remove it when you do not need it")
+    if saved_as:
+        click.echo(f"the previous store is {saved_as} now: remove it when you do not need it")
     return 0
 
 
@@ -133,8 +133,8 @@ def repair(file: str) -> int:
     for problem in done.problems:
         click.echo(f"{path}: {problem}", err=True)
     if done.kept_as:
-        kept = ", ".join(f"{count} {table}" for table, count in done.rows.items() if count)
-        click.echo(f"{path}: rewritten with {kept or 'nothing'}; the damaged file is {done.kept_as}")
+        recovered = ", ".join(f"{count} {table}" for table, count in done.rows.items() if count)
+        click.echo(f"{path}: rewritten with {recovered or 'nothing'}; the damaged file is {done.kept_as}")
         if done.unread:
             click.echo(f"{path}: parts of {', '.join(done.unread)} could not be read")
         click.echo(f"{path}: every channel has a new epoch")

@@ -30,13 +30,14 @@ POLL_S: Final = 0.1
 def run_expose(options: Options) -> int:
     """Run ``relay expose`` and return its exit status. Raises ``ConfigError``."""
     plan = _read(options["file"]) if options["file"] else TunnelsFile()
-    given = {name: options[name] for name in Exposure.__struct_fields__ if options.get(name)}
+    settings = {name: options[name] for name in Exposure.__struct_fields__ if options.get(name)}
     try:
-        own = (msgspec.convert(given, Exposure),) if options["kind"] else ()
+        exposures = (msgspec.convert(settings, Exposure),) if options["kind"] else ()
     except msgspec.ValidationError as error:
-        raise mistake(error, given) from None
+        raise mistake(error, settings) from None
     return _run(
-        msgspec.structs.replace(plan, expose=(*plan.expose, *own), allow=(*plan.allow, *options["targets"])), options
+        msgspec.structs.replace(plan, expose=(*plan.expose, *exposures), allow=(*plan.allow, *options["targets"])),
+        options,
     )
 
 
@@ -63,7 +64,7 @@ def _run(plan: TunnelsFile, options: Options) -> int:
 async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
     lines = _Reporter(options["as_json"], options["quiet"])
     public = [each for each in plan.expose if not each.to]
-    lasts = bool(plan.allow or plan.forward or len(public) < len(plan.expose))
+    keeps_running = bool(plan.allow or plan.forward or len(public) < len(plan.expose))
     on_visit = None if options["quiet"] else lambda tunnel, visit: lines.visit(tunnel.wanted.name, visit)
     tunnels = Tunnels(client, plan.allow, on_visit, lines.change)
     async with AsyncExitStack() as stack:
@@ -75,7 +76,9 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
         if plan.allow:
             lines.emit({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
         try:
-            await _wait_until(lambda: client.state == "closed" or not (lasts or tunnels.tunnels or tunnels.streams))
+            await _wait_until(
+                lambda: client.state == "closed" or not (keeps_running or tunnels.tunnels or tunnels.streams)
+            )
         except asyncio.CancelledError:
             forwards.stop_accepting()
             with suppress(TimeoutError, RelayError):
@@ -93,8 +96,8 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
 async def _start_private_tunnels(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Reporter) -> None:
     for exposure in (each for each in plan.expose if each.to):
         name = forwards.offer(exposure)
-        words = f"{target_of(exposure.target)} is for {', '.join(exposure.to)}: relay forward PORT {user}:{name}"
-        lines.emit({"event": "offered", "name": name, "to": exposure.to}, words)
+        hint = f"{target_of(exposure.target)} is for {', '.join(exposure.to)}: relay forward PORT {user}:{name}"
+        lines.emit({"event": "offered", "name": name, "to": exposure.to}, hint)
     for forward in plan.forward:
         await forwards.forward(forward)
         listen, service = str(target_of(forward.listen)), f"{forward.user}:{forward.name}"
@@ -122,20 +125,20 @@ class _Reporter:
         self._quiet = quiet
         self._code = not (as_json or quiet) and sys.stdout.isatty()
 
-    def emit(self, facts: dict[str, object], line: str) -> None:
+    def emit(self, fields: dict[str, object], line: str) -> None:
         with suppress(BrokenPipeError, RelayError):
-            show_result(self._as_json, facts, line)
+            show_result(self._as_json, fields, line)
 
     def change(self, tunnel: Tunnel) -> None:
         name, target = tunnel.wanted.name, tunnel.service.target
-        facts = {"name": name, "url": tunnel.url, "target": str(target)}
+        fields = {"name": name, "url": tunnel.url, "target": str(target)}
         if tunnel.closed.is_set():
             why = str(tunnel.error or "")
-            self.emit({"event": "closed", **facts, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
+            self.emit({"event": "closed", **fields, "why": why}, f"{tunnel.url} is closed{why and ': '}{why}")
         elif not tunnel.told_healthy:
-            self.emit({"event": "down", **facts}, f"{target} does not answer; {tunnel.url} sends it no traffic")
+            self.emit({"event": "down", **fields}, f"{target} does not answer; {tunnel.url} sends it no traffic")
         else:
-            self.emit({"event": "open", **facts}, f"{tunnel.url} -> {target}")
+            self.emit({"event": "open", **fields}, f"{tunnel.url} -> {target}")
             if self._code and tunnel.wanted.kind == "http":
                 import segno
 
@@ -143,14 +146,14 @@ class _Reporter:
                 segno.make_qr(tunnel.url, error="L").terminal(compact=True, border=2)
 
     def path(self, forward: Forward, path: str) -> None:
-        how = "directly" if path == "direct" else "through the node"
-        self.emit({"event": "path", "user": forward.user, "path": path}, f"to {forward.user} {how}")
+        route = "directly" if path == "direct" else "through the node"
+        self.emit({"event": "path", "user": forward.user, "path": path}, f"to {forward.user} {route}")
 
     def visit(self, name: str, visit: AccessRecord) -> None:
         if self._quiet:
             return
-        what = visit.error or "connected"
+        outcome = visit.error or "connected"
         if visit.what:
-            what = f"{visit.status}  {visit.seconds * 1000:5.0f} ms  {visit.what}"
-        facts = {"event": "visit", "name": name, **visit._asdict()}
-        self.emit(facts, f"{time.strftime('%H:%M:%S')}  {visit.visitor:<15}  {what}")
+            outcome = f"{visit.status}  {visit.seconds * 1000:5.0f} ms  {visit.what}"
+        fields = {"event": "visit", "name": name, **visit._asdict()}
+        self.emit(fields, f"{time.strftime('%H:%M:%S')}  {visit.visitor:<15}  {outcome}")

@@ -181,7 +181,7 @@ def _scan(directory: str) -> Report:
     )
 
 
-def _never_read(place: int, payload_bytes: int) -> Record:
+def _never_read(offset: int, payload_bytes: int) -> Record:
     raise AssertionError("a check reads no entry twice")
 
 
@@ -213,8 +213,8 @@ def _as_line(segment: Segment, record: Record) -> str:
         return f"{line} vote={decode_vote(record.payload)}"
     if record.kind == RecordType.MARK or not record.payload:
         return line
-    shown = record.payload[:SHOWN_BYTES].hex()
-    return f"{line} bytes={len(record.payload)} {shown}{'…' if len(record.payload) > SHOWN_BYTES else ''}"
+    preview = record.payload[:SHOWN_BYTES].hex()
+    return f"{line} bytes={len(record.payload)} {preview}{'…' if len(record.payload) > SHOWN_BYTES else ''}"
 
 
 if __name__ == "__main__":

@@ -61,11 +61,11 @@ class ClusterClock:
         The result normally comes from the system clock. If the system clock is far from the cluster's time, the
         cluster's time is returned instead.
         """
-        own, agreed = self.system_s(), self._agreed_offset
+        system_time, agreed = self.system_s(), self._agreed_offset
         if agreed is None:
-            return own
+            return system_time
         agreed += self._steady_s()
-        return own if -SKEW_S_MAX <= own - agreed <= SKEW_S_MAX else agreed
+        return system_time if -SKEW_S_MAX <= system_time - agreed <= SKEW_S_MAX else agreed
 
     def confirmed(self) -> float:
         """Return ``now()``, or 0 if a majority of the clocks has not agreed yet.
@@ -129,11 +129,11 @@ class ClusterClock:
     def problems(self) -> Iterator[Problem]:
         """Yield the current problem with the clocks, if there is one."""
         if skew_s := self.skew_s:
-            way = "ahead of" if skew_s > 0 else "behind"
+            direction = "ahead of" if skew_s > 0 else "behind"
             yield Problem(
                 "clock",
-                f"the system clock is {abs(skew_s):.0f} s {way} the cluster's time, which this node uses instead; "
-                "synchronize it with NTP",
+                f"the system clock is {abs(skew_s):.0f} s {direction} the cluster's time, which this node uses "
+                "instead; synchronize it with NTP",
             )
         elif self._disputed:
             yield Problem(

@@ -62,12 +62,12 @@ class FeatureLevel:
         """Return whether this node may send data of ``level`` to the other nodes."""
         return self.active >= level
 
-    def require(self, level: int, what: str) -> None:
-        """Raise ``Unavailable`` unless ``level`` is allowed. ``what`` names the operation for the error message."""
+    def require(self, level: int, feature: str) -> None:
+        """Raise ``Unavailable`` unless ``level`` is allowed. ``feature`` names the operation for the error message."""
         if self.active < level:
             raise Unavailable(
-                f"{what} needs feature level {level}, but the cluster is at level {self.active}: the level rises once "
-                "every node has been upgraded and is running"
+                f"{feature} needs feature level {level}, but the cluster is at level {self.active}: the level rises "
+                "once every node has been upgraded and is running"
             )
 
     def raise_to(self, level: int) -> None:

@@ -127,9 +127,9 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not path.exists():
             sync_parents(directory)
-            made = NodeIdentity(path, cluster, node, random_bytes(INCARNATION_BYTES))
-            made.save()
-            return made
+            identity = NodeIdentity(path, cluster, node, random_bytes(INCARNATION_BYTES))
+            identity.save()
+            return identity
         content = json.loads(path.read_text("utf-8"))
     except OSError as error:
         raise ConfigError(f"{error.filename or path}: {error.strerror or error}") from None

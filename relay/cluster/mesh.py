@@ -103,12 +103,12 @@ class Mesh:
         return None
 
 
-def link_options(room: int, frame_bytes_max: int, nodes_max: int) -> LinkOptions:
+def link_options(buffer_bytes: int, frame_bytes_max: int, nodes_max: int) -> LinkOptions:
     """Return the link options for a mesh of up to ``nodes_max`` nodes.
 
     The limit on links is somewhat higher than ``nodes_max``, to allow for connections whose handshake has not finished.
-    ``room`` is the size of each send queue in bytes.
+    ``buffer_bytes`` is the size of each send queue in bytes.
     """
     return LinkOptions(
-        frame_bytes_max=frame_bytes_max, lane_bytes_max=(room,) * LANES, links_max=nodes_max + 2 * WAITING_MAX
+        frame_bytes_max=frame_bytes_max, lane_bytes_max=(buffer_bytes,) * LANES, links_max=nodes_max + 2 * WAITING_MAX
     )

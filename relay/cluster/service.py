@@ -112,7 +112,7 @@ class ClusterService(Service):
         self,
         config: Cluster,
         identity: NodeIdentity,
-        kept: ClusterStorage,
+        storage: ClusterStorage,
         machines: Mapping[int, IStateMachine],
         reactor: Any,
         *,
@@ -133,7 +133,7 @@ class ClusterService(Service):
         self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
         self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
         self.clock.compare(self.founders)
-        self.storage = kept
+        self.storage = storage
         self._machines = machines
         self._reactor = reactor
         self._random_bytes = random_bytes
@@ -333,7 +333,7 @@ class ClusterService(Service):
 
     def _hello(self, to: int) -> Hello:
         identity, ticket = self.identity, self.dynamic_members.ticket
-        own = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
+        own_address = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
             VERSION,
             identity.cluster,
@@ -341,7 +341,7 @@ class ClusterService(Service):
             identity.incarnation,
             self.boot,
             to,
-            own or str(self._port_number()),
+            own_address or str(self._port_number()),
             identity.founders,
             self._random_bytes(NONCE_BYTES),
             features=(*self.features, self.clock.feature, *(() if ticket is None else (ticket.feature,))),

@@ -105,12 +105,12 @@ class AdminService(NodeService):
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
         self.centrifugo = CentrifugoApi(dispatcher, keys, config.api.request_bytes_max, hub.wall)
-        of_workers = None
+        worker_metrics = None
         if node.worker is not None:
             from relay.node.workers import metrics
 
-            of_workers = metrics.MetricsAggregator(node, lambda: self.metrics.families()).collect_all
-        self.metrics = MetricsEndpoint(gate, self._listener_counts, node[StorageService].stores.figures, of_workers)
+            worker_metrics = metrics.MetricsAggregator(node, lambda: self.metrics.families()).collect_all
+        self.metrics = MetricsEndpoint(gate, self._listener_counts, node[StorageService].stores.figures, worker_metrics)
         for collector in node.collectors():
             self.metrics.add(collector)
 

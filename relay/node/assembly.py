@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity
 
 
-def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
+def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
     """Yield the service classes that ``config`` needs.
 
     Services are created and started in this order, and stopped in reverse. A service may use any service that comes
     before it.
 
     Args:
-        place: This process's worker identity, or None in a single-process node.
+        worker: This process's worker identity, or None in a single-process node.
     """
     # Optional services are imported only if they are configured.
     if config.log.syslog is not None or config.log.otlp is not None:
@@ -52,7 +52,7 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
         yield RedisService
     yield AuthService
     yield WebhookService
-    yield from _networking_services(config, place)
+    yield from _networking_services(config, worker)
     yield HandlerService
     yield DirectPathService
     yield ProxyService
@@ -75,7 +75,7 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
         from relay.node.rooms import RoomService
 
         yield RoomService
-    if place is not None:
+    if worker is not None:
         from relay.node.workers.connection_counts import ConnectionCountService
 
         yield ConnectionCountService
@@ -83,19 +83,19 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
     yield HealthService
     yield AdminService
     yield ListenersService
-    if place is not None and not place.number:
+    if worker is not None and not worker.number:
         from relay.node.workers.supervisor import WorkerSupervisor
 
         yield WorkerSupervisor
 
 
-def _networking_services(config: Config, place: WorkerIdentity | None) -> Iterator[type[NodeService]]:
+def _networking_services(config: Config, worker: WorkerIdentity | None) -> Iterator[type[NodeService]]:
     """Yield the services that connect this process to other workers, nodes and external systems."""
     if config.registry is not None:
         from relay.node.bridges.registry import RegistryService
 
         yield RegistryService
-    if config.cluster is not None and not (place and place.number):
+    if config.cluster is not None and not (worker and worker.number):
         from relay.node.cluster.service import ClusterNodeService
 
         yield ClusterNodeService
@@ -103,7 +103,7 @@ def _networking_services(config: Config, place: WorkerIdentity | None) -> Iterat
         from relay.node.cluster.mesh import MeshService
 
         yield MeshService
-    if place is not None:
+    if worker is not None:
         from relay.node.workers.health import WorkerHealthService
         from relay.node.workers.links import WorkerLinkService
         from relay.node.workers.shared_state import SharedStateService

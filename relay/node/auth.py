@@ -85,9 +85,9 @@ class AuthService(NodeService):
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
         self._authorize(config)
-        made = self._build_chain(config)
+        chain = self._build_chain(config)
         self._authentication.stop()
-        self._authentication = made
+        self._authentication = chain
         self.api_keys.configure(config.api)
         self._node[CoreService].sessions.rights.review_all()
         self._realms = _realms(config)
@@ -100,8 +100,8 @@ class AuthService(NodeService):
         """
         plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
         if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):
-            for sentence in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
-                log.warn("{sentence}", sentence=sentence)
+            for text in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
+                log.warn("{sentence}", sentence=text)
 
     def _authorize(self, config: Config) -> None:
         """Install the authorizer hook if an authorizer is configured.
@@ -120,9 +120,9 @@ class AuthService(NodeService):
             if self._users is None or not external_credential_setting(config)
             else (*core.plugins, self._users)
         )
-        asks = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
+        uses_http = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
         return AuthenticatorChain(
-            config.auth, self._node.reactor, core.http_client() if asks else None, self._threads, plugins,
+            config.auth, self._node.reactor, core.http_client() if uses_http else None, self._threads, plugins,
             core.hub.clock_watch.look, self.revocations.check, not external_credential_setting(config),
             ProcedureCaller(core.hub, core.router), config.listeners, self._passwords,
         )  # fmt: skip

@@ -23,18 +23,18 @@ def settings(config: Config) -> Iterator[SettingShown]:
 def _walk(value: msgspec.Struct, path: shapes.Path, before: msgspec.Struct | None) -> Iterator[SettingShown]:
     """Yield the settings of a section. ``before`` is the section's default value, if it has one."""
     for field in shapes.struct(type(value)).fields:
-        found, place = getattr(value, field.name), (*path, field.encode_name)
+        found, field_path = getattr(value, field.name), (*path, field.encode_name)
         default = getattr(before, field.name, _NONE) if before is not None else _default(field)
         if isinstance(found, msgspec.Struct):
-            yield from _walk(found, place, default if type(default) is type(found) else None)
+            yield from _walk(found, field_path, default if type(default) is type(found) else None)
         elif isinstance(found, tuple) and found and isinstance(found[0], msgspec.Struct):
             same = found == default
             for number, each in enumerate(found):
-                yield from _walk(each, (*place, number), each if same else None)
+                yield from _walk(each, (*field_path, number), each if same else None)
         else:
             text = msgspec.json.encode(found).decode()
-            about = shapes.description(field.type)
-            yield SettingShown(path=shapes.dotted(place), value=text, default=found == default, about=about)
+            description = shapes.description(field.type)
+            yield SettingShown(path=shapes.dotted(field_path), value=text, default=found == default, about=description)
 
 
 def _default(field: Any) -> Any:

@@ -85,14 +85,16 @@ class CoreService(NodeService):
         start = prefix
         if node.worker is not None:
             start = node.worker.start = node.worker.start or prefix
-        lasting = start if config.store.kind == "memory" else self.node_id
-        apart = node.worker is not None
+        epoch_source = start if config.store.kind == "memory" else self.node_id
+        has_workers = node.worker is not None
         if is_replicated(config):
-            lasting, start, apart = "", "", True  # the same on all nodes
+            epoch_source, start, has_workers = "", "", True  # the same on all nodes
         shared, seen = _shared_stores(node)
 
-        def histories(behind: FrameSequencer) -> HistoryManager:
-            return HistoryManager(hub, behind, _memory(node), _durable(node), lasting, start, lambda: shared, apart)
+        def histories(sequencer: FrameSequencer) -> HistoryManager:
+            return HistoryManager(
+                hub, sequencer, _memory(node), _durable(node), epoch_source, start, lambda: shared, has_workers
+            )
 
         self._queues = _queues(node)
         self.router = Router(hub, random.random, histories, seen)
@@ -103,12 +105,12 @@ class CoreService(NodeService):
         self.application.use(self.plugins)
         hub.provide(self.application.providers(), self.application.unknown())
         meta_api.add_procedures(hub, self.router)
-        figures = {
+        statistics = {
             "retained messages/count": lambda: self.router.last_values.count,
             "shared_subscriptions/count": lambda: len(self.router.channels.groups),
             "heap/current": _memory_bytes, "heap/maximum": _memory_bytes_most,
         }  # fmt: skip
-        hub.topics[SYSTEM] = SystemTopics(hub, release, figures).subscribe
+        hub.topics[SYSTEM] = SystemTopics(hub, release, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
 
     def provide(self, instance: object) -> None:

@@ -184,9 +184,9 @@ class RelayService(MultiService):
 
     def _build(self) -> NodeServices:
         if self.parts is None:
-            place = self._worker_identity()
+            worker = self._worker_identity()
             parts = NodeServices(
-                self.config, self.reactor, service_classes(self.config, place), self, place, self._levels,
+                self.config, self.reactor, service_classes(self.config, worker), self, worker, self._levels,
                 self._plugin_failed, self._has_defaults_only(),
             )  # fmt: skip
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
@@ -227,10 +227,12 @@ class RelayService(MultiService):
             ConfigError: If the configuration is invalid. The message lists every error.
         """
         parts = self._build()
-        found, messages, places, source = review(self.path, os.environ, sent)
+        found, messages, bad_paths, source = review(self.path, os.environ, sent)
         config = parts[ListenersService].run_time.overrides.apply_to(with_port_overrides(found, self._ports))
         messages += [
-            sourced(each, source) for each in problems(config) if not any(follows(each, place) for place in places)
+            sourced(each, source)
+            for each in problems(config)
+            if not any(follows(each, bad_path) for bad_path in bad_paths)
         ]
         if messages:
             raise ConfigError("\n".join(messages))
@@ -244,13 +246,13 @@ class RelayService(MultiService):
         parts = self._build()
         if self.path is None and not self._has_defaults_only():
             raise ConfigError("the service was created from a configuration object, so there is no file to reload")
-        whole, config = self._read(parts)
+        full_config, config = self._read(parts)
         before = parts.config
         live, restart = differences(before, config)
         # These settings keep their current values until a restart.
         config = msgspec.structs.replace(config, data=before.data, reactor=before.reactor)
         parts.reconfigure(config)
-        parts[ListenersService].run_time.overrides.prune(whole)
+        parts[ListenersService].run_time.overrides.prune(full_config)
         self.config = config
         log.info("applied the changed configuration: {live}", live=", ".join(live) or "no changes")
         if restart:
@@ -263,7 +265,7 @@ class RelayService(MultiService):
         The first is what the file contains. The second also reflects the listeners that were started or stopped at run
         time.
         """
-        whole = with_port_overrides(load(self.path, os.environ), self._ports)
-        config = parts[ListenersService].run_time.overrides.apply_to(whole)
+        full_config = with_port_overrides(load(self.path, os.environ), self._ports)
+        config = parts[ListenersService].run_time.overrides.apply_to(full_config)
         check(config)
-        return whole, config
+        return full_config, config

@@ -82,8 +82,8 @@ def _check_options(kind: str, options: dict[str, str], address: str) -> None:
     if kind in ("tcp", "tcp6"):
         port = options.get("port", "")
         if not port.isdecimal() or int(port) > PORT_MAX:
-            meant = endpoint_for(address.removeprefix(f"{kind}:"))
-            hint = f"; write `address: {meant}`" if meant and meant != address else ""
+            suggestion = endpoint_for(address.removeprefix(f"{kind}:"))
+            hint = f"; write `address: {suggestion}`" if suggestion and suggestion != address else ""
             raise ConfigError(f"{address}: expected a port from 0 to {PORT_MAX} after {kind}:, got {port!r}{hint}")
         interface = options.get("interface", "")
         if interface and interface != "localhost":
@@ -108,9 +108,9 @@ def _check_foreign(kind: str, address: str) -> None:
     """Validate any other type of endpoint, which Twisted or one of its plugins must be able to parse."""
     known = {each.prefix for each in getPlugins(IStreamServerEndpointStringParser)}
     if kind not in known:
-        meant = endpoint_for(address)
-        if meant:
-            raise ConfigError(f"{address}: not an endpoint; write `address: {meant}`")
+        suggestion = endpoint_for(address)
+        if suggestion:
+            raise ConfigError(f"{address}: not an endpoint; write `address: {suggestion}`")
         raise ConfigError(f"{address}: there is no endpoint type {kind!r}{nearest(kind, ENDPOINT_OPTIONS)}")
     try:
         serverFromString(cast(Any, None), address)  # only parses it, so no reactor is needed

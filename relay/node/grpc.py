@@ -49,7 +49,7 @@ class LazyGrpcService:
         return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, cable)
 
 
-def _pass_result(tell: Callable[[T], None], result: T) -> T:
+def _pass_result(callback: Callable[[T], None], result: T) -> T:
     """Pass ``result`` to a callback, and return it for the next one in the chain."""
-    tell(result)
+    callback(result)
     return result

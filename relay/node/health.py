@@ -62,8 +62,8 @@ class HealthService(NodeService):
         """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
         if self._node.draining or self._admission.draining.on or self._node.config.offline:
             return "draining"
-        place, remote_nodes = self._node.worker, self._hub.remote_nodes
-        if (place is not None and not place.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
+        worker, remote_nodes = self._node.worker, self._hub.remote_nodes
+        if (worker is not None and not worker.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
             return "starting"
         return "unready" if any(each.unready and each.kind not in exclude for each in self.current()) else READY
 

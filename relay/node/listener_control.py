@@ -105,7 +105,9 @@ class ListenerControl:
             from relay.node.workers.links import WorkerLinkService
 
             work = node[WorkerLinkService].work
-            work.register("send away", tuple[str, float], lambda worker, what, answer: self._disconnect_clients(*what))
+            work.register(
+                "send away", tuple[str, float], lambda worker, content, answer: self._disconnect_clients(*content)
+            )
             self._notify_workers = partial(work.notify_all, node.worker.count, "send away")
 
     def all_listeners(self) -> dict[str, Listener]:
@@ -124,20 +126,20 @@ class ListenerControl:
         """Start the known listener ``name``, or a new one if ``settings`` is given."""
         config, switched = self._node.config, self.overrides
         known = {each.label: each for each in config.listeners}
-        there: Listener | None
+        existing: Listener | None
         if settings is None:
-            there, listener = switched.stopped.get(name) or known.get(name), self.all_listeners().get(name)
+            existing, listener = switched.stopped.get(name) or known.get(name), self.all_listeners().get(name)
             if listener is None:
                 names = set(self.all_listeners())
                 raise NotFound(f"there is no listener {name!r}{nearest(name, names)}; a new one needs `settings`")
         else:
             listener = self._parse_listener(name, settings)
-            there = known.get(listener.label)
+            existing = known.get(listener.label)
             if _standby(config).get(listener.label, listener) != listener:
                 raise Conflict(f"a standby listener {listener.label} already exists; choose another name")
-            if there is None and listener.label not in switched.started:
-                there = switched.stopped.get(listener.label)
-            if there is not None and there != listener:
+            if existing is None and listener.label not in switched.started:
+                existing = switched.stopped.get(listener.label)
+            if existing is not None and existing != listener:
                 raise Conflict(f"a listener {listener.label} already exists; choose another name")
             if len({*switched.started, listener.label}) > STARTED_MAX:
                 raise LimitExceeded(f"at most {STARTED_MAX} listeners can be started at run time")
@@ -145,22 +147,22 @@ class ListenerControl:
         if label in self._listeners.listening:
             return self._state(label, listener)
         others = tuple(each for each in config.listeners if each.label != label)
-        wanted = msgspec.structs.replace(config, listeners=(*others, listener))
-        _check(wanted, config)
+        new_config = msgspec.structs.replace(config, listeners=(*others, listener))
+        _check(new_config, config)
         # These services come before the listeners, so ``changed`` does not reconfigure them. They must know the new
         # listener's access rules before it accepts a client.
         gate, auth = self._node[AdmissionService].gate, self._node[AuthService]
-        gate.listeners(wanted.listeners)
+        gate.listeners(new_config.listeners)
         try:
-            auth.reconfigure(wanted)
-            self._listeners.add(wanted, listener)
+            auth.reconfigure(new_config)
+            self._listeners.add(new_config, listener)
         except ConfigError as error:
             gate.listeners(config.listeners)
             raise Conflict(str(error)) from None
-        self._node.changed(wanted, self._listeners)
+        self._node.changed(new_config, self._listeners)
         switched.stopped.pop(label, None)
         self._listeners.failed.pop(label, None)
-        if there is None:
+        if existing is None:
             switched.started[label] = listener
         return self._state(label, listener)
 
@@ -175,9 +177,9 @@ class ListenerControl:
             raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
         others = tuple(each for each in config.listeners if each.label != name)
         left = [each for each in others if each.label in self._listeners.listening]
-        for what, leads in OPERATOR_ACCESS.items():
+        for access, leads in OPERATOR_ACCESS.items():
             if leads(listener) and not any(map(leads, left)):
-                raise Conflict(f"{name} is the only listener with {what}: start another one first")
+                raise Conflict(f"{name} is the only listener with {access}: start another one first")
         switched.stopped[name] = listener
         self._node.changed(msgspec.structs.replace(config, listeners=others), self._listeners)
         service = self._listeners.listening.pop(name, None)
@@ -201,9 +203,9 @@ class ListenerControl:
 
     def _parse_listener(self, name: str, settings: object) -> Listener:
         file = self._node.file
-        folder = os.path.dirname(file.path) if file is not None and file.path is not None else ""
+        directory = os.path.dirname(file.path) if file is not None and file.path is not None else ""
         try:
-            return read_listener(name, settings, os.environ, folder)
+            return read_listener(name, settings, os.environ, directory)
         except ConfigError as error:
             raise Conflict(str(error)) from None
 
@@ -231,19 +233,19 @@ def _standby(config: Config) -> dict[str, Listener]:
     return {each.label: each for each in config.standby_listeners}
 
 
-def _check(wanted: Config, config: Config) -> None:
+def _check(new_config: Config, config: Config) -> None:
     """Raise ``Conflict`` if adding a listener introduces a configuration problem.
 
-    ``config`` is the configuration without the listener, and ``wanted`` is the one with it.
+    ``config`` is the configuration without the listener, and ``new_config`` is the one with it.
     """
     from relay.node.checks.config import problems  # imported lazily: it loads most of relay
 
-    place = f"listeners[{len(wanted.listeners) - 1}]."
+    prefix = f"listeners[{len(new_config.listeners) - 1}]."
     before = problems(config)
-    for problem in problems(wanted):
+    for problem in problems(new_config):
         if problem not in before:
-            raise Conflict(problem.replace(place, "settings."))
+            raise Conflict(problem.replace(prefix, "settings."))
 
 
-def _ignore(what: object) -> None:
+def _ignore(access: object) -> None:
     """Do nothing, because there are no other workers to notify."""

@@ -110,24 +110,24 @@ class ListenersService(NodeService, MultiService):
         If a listener fails, the error is logged, and the listener is tried again at the next reload. The other
         listeners are not affected.
         """
-        wanted = {each.label: each for each in config.listeners}
+        configured = {each.label: each for each in config.listeners}
         self.failed = {}
         closing = []
         for name, service in list(self.listening.items()):
-            listener = wanted.get(name)
+            listener = configured.get(name)
             try:
-                stays = listener and service.reconfigure(listener, config.limits, config.timing, config.slow)
+                reconfigured = listener and service.reconfigure(listener, config.limits, config.timing, config.slow)
             except ConfigError as error:
                 log.error("listener {name} keeps its old settings: {error}", name=name, error=str(error))
                 continue
-            if not stays:
+            if not reconfigured:
                 del self.listening[name], self._core.listener_contexts[name]
                 closing.append(maybeDeferred(service.disownServiceParent))
             else:
                 service.listener_context.web = _web(config, service.listener_context.listener)
 
         def add(_: object) -> None:
-            for name, listener in wanted.items():
+            for name, listener in configured.items():
                 if name in self.listening:
                     continue
                 try:

@@ -56,9 +56,9 @@ def load_plugins(handlers: Handlers) -> list[Any]:
 
 def add_config_directory_to_path(path: str | None) -> None:
     """Append the directory of the configuration file ``path`` to ``sys.path``."""
-    folder = os.path.dirname(os.path.abspath(path)) if path else ""
-    if folder and folder not in sys.path:
-        sys.path.append(folder)
+    directory = os.path.dirname(os.path.abspath(path)) if path else ""
+    if directory and directory not in sys.path:
+        sys.path.append(directory)
 
 
 def attribute_of(reference: str, setting: str) -> Any:
@@ -109,10 +109,10 @@ def _check_message_names(plugin: str, patterns: object) -> None:
 
 
 def _check(plugin: Any) -> None:
-    what = f"the plugin {type(plugin).__name__}"
+    label = f"the plugin {type(plugin).__name__}"
     name = getattr(plugin, "name", None)
     if not isinstance(name, str) or not name.isprintable() or "." in name or not 0 < len(name) <= NAME_CHARACTERS_MAX:
-        raise ConfigError(f"{what} needs a name: 1-{NAME_CHARACTERS_MAX} characters without '.'")
+        raise ConfigError(f"{label} needs a name: 1-{NAME_CHARACTERS_MAX} characters without '.'")
     tick_s = getattr(plugin, "tick_s", TICK_S_MIN)
     if not isinstance(tick_s, int | float) or not TICK_S_MIN <= tick_s <= TICK_S_MAX:
         raise ConfigError(

@@ -72,12 +72,12 @@ class RoomCollector(Collector):
         rooms = GaugeMetricFamily("relay_rooms", "Rooms on this node.", labels=["pattern"])
         members = GaugeMetricFamily("relay_room_members", "Players and spectators in rooms.", labels=["pattern"])
         counted: Counter[str] = Counter()
-        seated: Counter[str] = Counter()
+        member_counts: Counter[str] = Counter()
         for stage in self._host.runners.values():
             counted[stage.kind.pattern] += 1
-            seated[stage.kind.pattern] += len(stage.occupants)
+            member_counts[stage.kind.pattern] += len(stage.occupants)
         for pattern in self._classes.by_pattern:
             rooms.add_metric([pattern], counted[pattern])
-            members.add_metric([pattern], seated[pattern])
+            members.add_metric([pattern], member_counts[pattern])
         yield from (rooms, members)
         yield CounterMetricFamily("relay_rooms_moved", "Rooms migrated to another node.", value=self._host.moved)

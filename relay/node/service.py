@@ -114,7 +114,7 @@ class NodeServices(MultiService):
         reactor: Any,
         kinds: Iterable[type[NodeService]],
         file: ConfigFile | None = None,
-        place: WorkerIdentity | None = None,
+        worker: WorkerIdentity | None = None,
         levels: LogLevelFilter | None = None,
         plugin_failed: Callable[[], object] = lambda: None,
         without_config_file: bool = False,
@@ -123,24 +123,24 @@ class NodeServices(MultiService):
         self.config = config
         self.reactor = reactor
         self.file = file
-        self.worker = place
+        self.worker = worker
         self.levels = levels or LogLevelFilter(config.log)
         self.plugin_failed = plugin_failed
         self.without_config_file = without_config_file
-        self.owns_data = place is None or not place.number
+        self.owns_data = worker is None or not worker.number
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.draining = False
         self._by_class: dict[type[NodeService], NodeService] = {}
         for kind in kinds:
-            made = self._by_class[kind] = kind(self)
-            made.name = made.name or _default_name(kind)
-            made.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
+            service = self._by_class[kind] = kind(self)
+            service.name = service.name or _default_name(kind)
+            service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def __getitem__(self, kind: type[ServiceT]) -> ServiceT:
         """Return the service of class ``kind``. Raise ``KeyError`` if it is absent or has not been created yet."""
-        made = self._by_class[kind]
-        assert isinstance(made, kind)
-        return made
+        service = self._by_class[kind]
+        assert isinstance(service, kind)
+        return service
 
     def collaborators(self) -> HubCollaborators:
         """Ask every service for the objects that it provides to the core's ``Hub``, and return them together."""
@@ -177,14 +177,14 @@ class NodeServices(MultiService):
             raise
         self.config = config
 
-    def changed(self, config: Config, by: NodeService) -> None:
-        """Adopt a configuration that the service ``by`` changed at run time.
+    def changed(self, config: Config, source: NodeService) -> None:
+        """Adopt a configuration that the service ``source`` changed at run time.
 
-        The services that come after ``by`` are reconfigured with it.
+        The services that come after ``source`` are reconfigured with it.
         """
         self.config = config
-        made = list(self._by_class.values())
-        for each in made[made.index(by) + 1 :]:
+        services = list(self._by_class.values())
+        for each in services[services.index(source) + 1 :]:
             each.reconfigure(config)
 
     def tick(self, now_s: float) -> None:

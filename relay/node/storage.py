@@ -57,9 +57,9 @@ class StorageService(NodeService):
 
     def tick(self, now_s: float) -> None:
         """Check whether the disk is full."""
-        figures = self.stores.figures()
-        self._store_full = bool(figures.get("full"))
-        if self._in_cluster or "full" in figures:  # Otherwise this process stores nothing on disk.
+        statistics = self.stores.figures()
+        self._store_full = bool(statistics.get("full"))
+        if self._in_cluster or "full" in statistics:  # Otherwise this process stores nothing on disk.
             self._disk_space = disk_space(self._data)
 
     def problems(self) -> Iterator[Problem]:

@@ -99,10 +99,10 @@ class FanoutCoordinator:
 
         ``handler`` is the local handler.
         """
-        own, nodes = self.select_nodes(operation, request)
-        pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, own)
+        local_node, nodes = self.select_nodes(operation, request)
+        pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, local_node)
         answers = await pending.send_all(nodes, request)
-        replies = _replies(answers, own)
+        replies = _replies(answers, local_node)
         reply: Any  # The operation's reply type.
         if operation.pages is None or len(replies) == 1:
             reply = merged(replies)
@@ -129,51 +129,64 @@ class FanoutCoordinator:
             NotFound: If the request names an unknown node.
             BadBody: If the request is for all nodes, but the operation can run on only one node at a time.
         """
-        named, remote_nodes = getattr(request, "node", ""), self._hub.remote_nodes
-        own = 0 if remote_nodes is None else remote_nodes.node
+        requested_node, remote_nodes = getattr(request, "node", ""), self._hub.remote_nodes
+        local_node = 0 if remote_nodes is None else remote_nodes.node
         if remote_nodes is not None and operation.nodes == LEADER:
             leader = self._leader()
-            return own, {
+            return local_node, {
                 leader: next((each for each in remote_nodes.others() if each.node == leader), NodeInfo(leader, 0, ()))
             }
-        together = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
-        if self._first and not named and together and operation.nodes in ("one", PROCESS):
-            named = str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""  # all workers
+        fans_out = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
+        if self._first and not requested_node and fans_out and operation.nodes in ("one", PROCESS):
+            requested_node = (
+                str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""
+            )  # all workers
         known: dict[int, NodeInfo | None] = {}
-        if remote_nodes is not None and not named and operation.nodes in (HERE, "one") and self._is_secondary_worker():
+        if (
+            remote_nodes is not None
+            and not requested_node
+            and operation.nodes in (HERE, "one")
+            and self._is_secondary_worker()
+        ):
             found = next((each for each in remote_nodes.others() if each.node == self._first), None)
-            return own, {self._first: found or NodeInfo(self._first, 0, ())}
-        if remote_nodes is not None and (named or operation.nodes in (ALL, PRIMARIES, PROCESS)):
+            return local_node, {self._first: found or NodeInfo(self._first, 0, ())}
+        if remote_nodes is not None and (requested_node or operation.nodes in (ALL, PRIMARIES, PROCESS)):
             known |= {each: NodeInfo(each, 0, ()) for each in self._members()}
             # Skip dead workers: either they are being restarted, or their whole node is reported missing.
             known |= {each.node: each for each in remote_nodes.others() if each.bit or not worker_of(each.node)}
-        known[own] = None
+        known[local_node] = None
         if operation.nodes == PRIMARIES and self._cluster:
             known = {node: each for node, each in known.items() if not worker_of(node)}
-        if named == ALL and not issubclass(operation.reply, FromNodes):
+        if requested_node == ALL and not issubclass(operation.reply, FromNodes):
             raise errors.BadBody(f"node: {operation.name} applies to one node at a time")
-        if named not in ("", ALL):
+        if requested_node not in ("", ALL):
             known = {
                 node: each for node, each in known.items()
-                if str(node_of(node)) == named and (together or not worker_of(node))
+                if str(node_of(node)) == requested_node and (fans_out or not worker_of(node))
             }  # fmt: skip
             if not known:
-                raise errors.NotFound(f"there is no node {named}; cluster.show lists them")
-        return own, known
+                raise errors.NotFound(f"there is no node {requested_node}; cluster.show lists them")
+        return local_node, known
 
 
 class FanoutRequest:
-    """One caller's operation in progress on a set of nodes. ``own`` is this node's number."""
+    """One caller's operation in progress on a set of nodes. ``local_node`` is this node's number."""
 
     def __init__(
-        self, hub: Hub, timeout_s: float, operation: Operation[Any, Any], caller: Caller, handler: Handler, own: int
+        self,
+        hub: Hub,
+        timeout_s: float,
+        operation: Operation[Any, Any],
+        caller: Caller,
+        handler: Handler,
+        local_node: int,
     ) -> None:
         self._hub = hub
         self._timeout_s = timeout_s
         self._operation = operation
         self._caller = caller
         self._handler = handler
-        self._local_node = own
+        self._local_node = local_node
         self._nodes: Mapping[int, NodeInfo | None] = {}
 
     async def send_all(self, nodes: Mapping[int, NodeInfo | None], request: Request) -> Answers:
@@ -236,9 +249,9 @@ class FanoutRequest:
         return set_origin(reply, str(node_of(node)))
 
 
-def _replies(answers: Answers, own: int) -> list[Reply]:
+def _replies(answers: Answers, local_node: int) -> list[Reply]:
     """Return the successful replies, starting with the one from this node. Raise ``RelayError`` if there are none."""
-    found = [answers[node] for node in sorted(answers, key=lambda node: (node != own, node))]
+    found = [answers[node] for node in sorted(answers, key=lambda node: (node != local_node, node))]
     replies = [each for each in found if isinstance(each, Reply)]
     if replies:
         return replies
@@ -254,9 +267,9 @@ def _missing(answers: Answers) -> dict[int, str]:
 
     A node is missing if it, or one of its workers, did not respond.
     """
-    found: dict[int, str] = {}
+    result: dict[int, str] = {}
     for process, each in sorted(answers.items()):
         if not isinstance(each, Reply | errors.NotFound):
             worker = worker_of(process)
-            found.setdefault(node_of(process), f"its worker {worker}: {each}" if worker else str(each))
-    return found
+            result.setdefault(node_of(process), f"its worker {worker}: {each}" if worker else str(each))
+    return result

@@ -54,21 +54,21 @@ def _node_fields(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...
     Each result is a pair of the field's name and a type. If the field contains nested structs that need the node
     number, the type is that of the nested structs. If the field itself holds the number, the type is None.
     """
-    found: list[tuple[str, type[Reply] | None]] = []
+    result: list[tuple[str, type[Reply] | None]] = []
     for each in _fields(kind):
         if _extra(each)["number"] == _NUMBER:
-            found.append((each.name, None))
+            result.append((each.name, None))
             continue
-        shape: Any = each.type
-        while not isinstance(shape, inspect.StructType):
-            shape = getattr(shape, "type", None) or getattr(shape, "item_type", None)
-            if shape is None:
+        field_type: Any = each.type
+        while not isinstance(field_type, inspect.StructType):
+            field_type = getattr(field_type, "type", None) or getattr(field_type, "item_type", None)
+            if field_type is None:
                 break
         else:
-            kind_of_row: Any = shape.cls
+            kind_of_row: Any = field_type.cls
             if _node_fields(kind_of_row):
-                found.append((each.name, kind_of_row))
-    return tuple(found)
+                result.append((each.name, kind_of_row))
+    return tuple(result)
 
 
 def _fields(kind: type[Reply]) -> tuple[inspect.Field, ...]:

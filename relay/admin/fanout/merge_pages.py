@@ -42,12 +42,12 @@ FetchPages = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Ans
 
 
 async def join(
-    pages: Pages, request: Any, answers: Answers, ask: FetchPages, cooperate: Callable[[], Awaitable[object]]
+    pages: Pages, request: Any, answers: Answers, fetch_pages: FetchPages, cooperate: Callable[[], Awaitable[object]]
 ) -> Any:
     """Merge the nodes' pages in ``answers`` into one reply that contains at most one page of sorted rows.
 
     Args:
-        ask: Sends follow-up requests to the nodes.
+        fetch_pages: Sends follow-up requests to the nodes.
         cooperate: Yields to the reactor.
     """
     order = getattr(request, "order", "")
@@ -72,17 +72,19 @@ async def join(
         if end is not None:
             positions = {each: at for each, at in positions.items() if at <= end[0]}
         if spread:
-            await _fetch_missing_rows(pages, request, rows, positions, ask)
-            wanted, positions = positions, {}
+            await _fetch_missing_rows(pages, request, rows, positions, fetch_pages)
+            row_keys, positions = positions, {}
             for table in rows.values():
                 _record_positions(positions, table, position_of)
-            positions = {each: positions[each] for each in wanted}
+            positions = {each: positions[each] for each in row_keys}
         await cooperate()
         keys = sorted((each for each, at in positions.items() if after < at), key=positions.__getitem__)
         if keys or end is None or number == ROUNDS_MAX - 1:
             break
-        onward = structs.replace(request, after=encode_cursor(end[0], key(end[1])[0], bool(column)), limit=PAGE_MAX)
-        answers = await ask(dict.fromkeys(rows, (onward, ())))
+        next_request = structs.replace(
+            request, after=encode_cursor(end[0], key(end[1])[0], bool(column)), limit=PAGE_MAX
+        )
+        answers = await fetch_pages(dict.fromkeys(rows, (next_request, ())))
     chosen = keys[: request.limit]
     next_ = ""
     if order in pages.whole:
@@ -92,10 +94,10 @@ async def join(
     elif end is not None:
         next_ = encode_cursor(end[0], key(end[1])[0], bool(column))
     await cooperate()
-    shown = [merged([each[name] for each in rows.values() if name in each]) for name in chosen]
+    merged_rows = [merged([each[name] for each in rows.values() if name in each]) for name in chosen]
     if spread:
-        shown.sort(key=lambda row: -getattr(row, column))
-    return structs.replace(reply, **{pages.rows: tuple(shown), "next": next_})
+        merged_rows.sort(key=lambda row: -getattr(row, column))
+    return structs.replace(reply, **{pages.rows: tuple(merged_rows), "next": next_})
 
 
 async def _read(
@@ -134,13 +136,17 @@ def _record_positions(
 
 
 async def _fetch_missing_rows(
-    pages: Pages, request: Any, rows: Mapping[int, MutableMapping[Key, Any]], wanted: Iterable[Key], ask: FetchPages
+    pages: Pages,
+    request: Any,
+    rows: Mapping[int, MutableMapping[Key, Any]],
+    row_keys: Iterable[Key],
+    fetch_pages: FetchPages,
 ) -> None:
-    """Fetch the rows in ``wanted`` that were not on a node's page, and add them to ``rows``."""
-    missing = {node: [each[0] for each in wanted if each not in table] for node, table in rows.items()}
-    plain = structs.replace(request, after="", limit=PAGE_MAX)
+    """Fetch the rows in ``row_keys`` that were not on a node's page, and add them to ``rows``."""
+    missing = {node: [each[0] for each in row_keys if each not in table] for node, table in rows.items()}
+    lookup_request = structs.replace(request, after="", limit=PAGE_MAX)
     while missing := {node: names for node, names in missing.items() if names}:
-        found = await ask({node: (plain, tuple(names[:PAGE_MAX])) for node, names in missing.items()})
+        found = await fetch_pages({node: (lookup_request, tuple(names[:PAGE_MAX])) for node, names in missing.items()})
         for node, reply in found.items():
             if isinstance(reply, Reply):
                 rows[node].update((key(row), row) for row in getattr(reply, pages.rows))

@@ -81,8 +81,10 @@ def encode_request(
 ) -> Message:
     """Encode a request as a message for other nodes."""
     permit, user = caller.name_permissions.permit, caller.name_permissions.user
-    may: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
-    forwarded = RemoteRequest(msgspec.Raw(_encode(request)), caller.name, caller.address, caller.realm, may, user, only)
+    allowed: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
+    forwarded = RemoteRequest(
+        msgspec.Raw(_encode(request)), caller.name, caller.address, caller.realm, allowed, user, only
+    )
     return Message(kinds.PULL, operation.name, _encode(forwarded), kinds.MSGPACK)
 
 
@@ -192,7 +194,9 @@ class RemoteRequestHandler:
         caller = Caller(
             name=forwarded.who, address=forwarded.address, realm=forwarded.realm, forwarded=True,
             only_rows=forwarded.only,
-            name_permissions=permissions_for(Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user),
+            name_permissions=permissions_for(
+                Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user
+            ),
         )  # fmt: skip
         work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
         return work.cancel if operation.reads else _ignore_cancel

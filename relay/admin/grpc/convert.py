@@ -81,29 +81,29 @@ class ProtobufConverter:
 
         self._reading[struct] = read
         for field, written in fields_of(struct):
-            shape = unwrap_type(field.type)
-            converters[written.number] = field.name, self._decoder_for(field.name, shape)
+            type_info = unwrap_type(field.type)
+            converters[written.number] = field.name, self._decoder_for(field.name, type_info)
             # Protocol Buffers omits empty lists and zeros, so fill them in. A missing string or message is an error.
             if field.required and written.label in ("repeated", "map"):
                 absent[field.name] = {} if written.label == "map" else []
-            elif field.required and isinstance(shape, inspect.BoolType | inspect.IntType | inspect.FloatType):
-                absent[field.name] = False if isinstance(shape, inspect.BoolType) else 0
+            elif field.required and isinstance(type_info, inspect.BoolType | inspect.IntType | inspect.FloatType):
+                absent[field.name] = False if isinstance(type_info, inspect.BoolType) else 0
         return read
 
-    def _decoder_for(self, name: str, shape: inspect.Type) -> Converter | None:
-        """Return the converter for incoming values of type ``shape``, or None if they need no conversion."""
-        match shape:
+    def _decoder_for(self, name: str, type_info: inspect.Type) -> Converter | None:
+        """Return the converter for incoming values of type ``type_info``, or None if they need no conversion."""
+        match type_info:
             case inspect.AnyType():
                 return partial(_json, name)
             case inspect.StructType():
-                return self._struct_decoder(shape.cls)
+                return self._struct_decoder(type_info.cls)
             case inspect.VarTupleType():
-                converter = self._decoder_for(name, unwrap_type(shape.item_type))
+                converter = self._decoder_for(name, unwrap_type(type_info.item_type))
                 return list if converter is None else partial(_convert_list, converter)
             case inspect.DictType():
-                if type_of(shape)[0] == LIST:
+                if type_of(type_info)[0] == LIST:
                     return lambda value: {key: list(each.texts) for key, each in value.items()}
-                converter = self._decoder_for(name, unwrap_type(shape.value_type))
+                converter = self._decoder_for(name, unwrap_type(type_info.value_type))
                 return dict if converter is None else partial(_convert_dict, converter)
         return None
 
@@ -116,31 +116,31 @@ class ProtobufConverter:
         converters: list[tuple[str, Converter | None]] = []
 
         def write(value: Any) -> Plain:
-            found = {}
+            result = {}
             for name, converter in converters:
                 each = getattr(value, name)
                 if each is not UNSET and each is not None:
-                    found[name] = each if converter is None else converter(each)
-            return found
+                    result[name] = each if converter is None else converter(each)
+            return result
 
         self._writing[struct] = write
         converters += [(field.name, self._encoder_for(unwrap_type(field.type))) for field, _ in fields_of(struct)]
         return write
 
-    def _encoder_for(self, shape: inspect.Type) -> Converter | None:
-        """Return the converter for outgoing values of type ``shape``, or None if they need no conversion."""
-        match shape:
+    def _encoder_for(self, type_info: inspect.Type) -> Converter | None:
+        """Return the converter for outgoing values of type ``type_info``, or None if they need no conversion."""
+        match type_info:
             case inspect.AnyType():
                 return _json_text
             case inspect.StructType():
-                return self._struct_encoder(shape.cls)
+                return self._struct_encoder(type_info.cls)
             case inspect.VarTupleType():
-                converter = self._encoder_for(unwrap_type(shape.item_type))
+                converter = self._encoder_for(unwrap_type(type_info.item_type))
                 return None if converter is None else partial(_convert_list, converter)
             case inspect.DictType():
-                if type_of(shape)[0] == LIST:
+                if type_of(type_info)[0] == LIST:
                     return lambda value: {key: {"texts": each} for key, each in value.items()}
-                converter = self._encoder_for(unwrap_type(shape.value_type))
+                converter = self._encoder_for(unwrap_type(type_info.value_type))
                 return None if converter is None else partial(_convert_dict, converter)
         return None
 

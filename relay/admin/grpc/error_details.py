@@ -51,9 +51,9 @@ def to_grpc_error(problem: Problem) -> status.GrpcError:
     }  # fmt: skip
     metadata = {key: value for key, value in metadata.items() if value}
     info = _classes["ErrorInfo"](reason=name.upper(), domain=DOMAIN, metadata=metadata).SerializeToString()
-    whole = _classes["Status"](code=code, message=problem.detail, details=[{"type_url": INFO, "value": info}])
+    status_message = _classes["Status"](code=code, message=problem.detail, details=[{"type_url": INFO, "value": info}])
     return status.GrpcError(code, problem.detail, [
         (b"relay-error", name.encode()),
         *((f"relay-{key}".encode(), status.escaped(value)) for key, value in metadata.items()),
-        (b"grpc-status-details-bin", b64encode(whole.SerializeToString())),
+        (b"grpc-status-details-bin", b64encode(status_message.SerializeToString())),
     ])  # fmt: skip

@@ -81,10 +81,10 @@ class Health:
             if state != last:
                 yield self._encode_response(state)
                 last = state
-            later: Deferred[None] = Deferred()
+            delay: Deferred[None] = Deferred()
             # mypy cannot infer the lambda
-            call = self._wheel.after(POLL_S, lambda later=later: later.callback(None))  # type: ignore[misc]
+            call = self._wheel.after(POLL_S, lambda delay=delay: delay.callback(None))  # type: ignore[misc]
             try:
-                await later
+                await delay
             finally:
                 call.cancel()

@@ -35,20 +35,20 @@ DESCRIPTION: Final = (
 )
 
 
-def unwrap_type(shape: inspect.Type) -> inspect.Type:
+def unwrap_type(type_info: inspect.Type) -> inspect.Type:
     """Strip the metadata from a type, and unwrap it if it is optional."""
-    while isinstance(shape, inspect.Metadata):
-        shape = shape.type
-    if isinstance(shape, inspect.UnionType):
-        left = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
+    while isinstance(type_info, inspect.Metadata):
+        type_info = type_info.type
+    if isinstance(type_info, inspect.UnionType):
+        left = [each for each in type_info.types if not isinstance(each, inspect.NoneType)]
         if len(left) == 1:
             return unwrap_type(left[0])
-    return shape
+    return type_info
 
 
-def type_of(shape: inspect.Type) -> tuple[str, Label]:
-    """Return the Protocol Buffers type and label for ``shape``. Raise ``TypeError`` if there is none."""
-    match unwrap_type(shape):
+def type_of(type_info: inspect.Type) -> tuple[str, Label]:
+    """Return the Protocol Buffers type and label for ``type_info``. Raise ``TypeError`` if there is none."""
+    match unwrap_type(type_info):
         case inspect.StrType() | inspect.LiteralType():
             return "string", ""
         case inspect.IntType():
@@ -73,7 +73,7 @@ def type_of(shape: inspect.Type) -> tuple[str, Label]:
                 return kind, "map"
             if (kind, label) == ("string", "repeated"):
                 return LIST, "map"
-    raise TypeError(f"Protocol Buffers has no type for {shape}")
+    raise TypeError(f"Protocol Buffers has no type for {type_info}")
 
 
 def fields_of(struct: type) -> tuple[tuple[inspect.Field, Field], ...]:
@@ -120,26 +120,26 @@ def structs() -> dict[type, inspect.StructType]:
 
     Raise ``TypeError`` if two have the same name.
     """
-    found: dict[type, inspect.StructType] = {}
+    result: dict[type, inspect.StructType] = {}
 
-    def add(shape: inspect.Type) -> None:
-        shape = unwrap_type(shape)
-        if isinstance(shape, inspect.VarTupleType):
-            add(shape.item_type)
-        elif isinstance(shape, inspect.DictType):
-            add(shape.value_type)
-        elif isinstance(shape, inspect.StructType) and shape.cls not in found:
-            found[shape.cls] = shape
-            for each in shape.fields:
+    def add(type_info: inspect.Type) -> None:
+        type_info = unwrap_type(type_info)
+        if isinstance(type_info, inspect.VarTupleType):
+            add(type_info.item_type)
+        elif isinstance(type_info, inspect.DictType):
+            add(type_info.value_type)
+        elif isinstance(type_info, inspect.StructType) and type_info.cls not in result:
+            result[type_info.cls] = type_info
+            for each in type_info.fields:
                 add(each.type)
 
     # Inspect all types in one call. Otherwise a nested struct is inspected again for each type that contains it.
     for each in inspect.multi_type_info([side for row in OPERATIONS.values() for side in (row.request, row.reply)]):
         add(each)
-    names = [each.__name__ for each in found]
-    if twice := sorted({each for each in names if names.count(each) > 1}):
-        raise TypeError(f"several structs have the name {', '.join(twice)}")
-    return found
+    names = [each.__name__ for each in result]
+    if duplicates := sorted({each for each in names if names.count(each) > 1}):
+        raise TypeError(f"several structs have the name {', '.join(duplicates)}")
+    return result
 
 
 def method_name(operation: Operation[Any, Any]) -> str:
@@ -156,12 +156,12 @@ def file() -> File:
         )
         for each in OPERATIONS.values()
     ]  # fmt: skip
-    shapes = [
+    proto_messages = [
         MessageDefinition(each.__name__, tuple(field for _, field in fields_of(each)), (each.__doc__ or "").strip())
         for each in structs()
     ]
-    if any(field.type == LIST for shape in shapes for field in shape.fields):
-        about = "A list of strings, used as a map value."
-        shapes.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), about))
+    if any(field.type == LIST for message in proto_messages for field in message.fields):
+        description = "A list of strings, used as a map value."
+        proto_messages.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), description))
     service = Service("Relay", (*methods, SESSION), "A node's admin operations, and client sessions.")
-    return File("relay.proto", PACKAGE, (*shapes, *FRAMES.shapes), service, DESCRIPTION)
+    return File("relay.proto", PACKAGE, (*proto_messages, *FRAMES.shapes), service, DESCRIPTION)

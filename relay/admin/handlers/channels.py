@@ -107,7 +107,7 @@ class ChannelOperations:
         ]
         found, after = await page(self._hub.clock, candidates, fits, request.after, request.limit, rank)
         stored = await self._stored.counts(realm, found) if request.stored else {}
-        shown = tuple(
+        rows = tuple(
             ChannelShown(
                 channel=each, members=members(each), stored=stored.get(each, 0), per_minute=per_minute(each),
                 rates=activity.rates(realm, each, request.samples),
@@ -115,7 +115,7 @@ class ChannelOperations:
             for each in found
             if request.stored or each in known
         )  # fmt: skip
-        return ChannelPage(channels=shown, next=after)
+        return ChannelPage(channels=rows, next=after)
 
     async def _idle_channels(
         self, request: ListChannels, caller: Caller, fits: Callable[[str], bool], rank: Callable[[str], int] | None
@@ -127,8 +127,8 @@ class ChannelOperations:
         realm = caller.realm or "default"
         active = set(self.activity.names(realm))
         if caller.only_rows or (request.pattern and not names.is_pattern(request.pattern)):
-            wanted = caller.only_rows or (request.pattern,)
-            return {*await self._stored.counts(realm, wanted), *active.intersection(wanted)}
+            patterns = caller.only_rows or (request.pattern,)
+            return {*await self._stored.counts(realm, patterns), *active.intersection(patterns)}
         # Channels that only a store knows have rank 0, so they follow all ranked ones, in the order of their names.
         ranked, after = decode_cursor(request.after, rank is not None)
         stored = await self._stored.first(

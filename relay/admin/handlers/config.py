@@ -68,12 +68,14 @@ class ConfigOperations:
     def _reload(self, request: ReloadConfig, caller: Caller) -> ConfigChanges:
         return self._run_on_file(caller, lambda file: file.reload())
 
-    def _run_on_file(self, caller: Caller, what: Callable[[ConfigFile], Changes], sent: bool = False) -> ConfigChanges:
+    def _run_on_file(
+        self, caller: Caller, action: Callable[[ConfigFile], Changes], sent: bool = False
+    ) -> ConfigChanges:
         caller.require_node_wide()
         if self._file is None or (self._file.path is None and not sent):
             raise Unsupported("this node was started without a configuration file: relay run --config=FILE")
         try:
-            live, restart = what(self._file)
+            live, restart = action(self._file)
         except ConfigError as error:
             # A request with an invalid configuration still matches the API schema, so it is not a ``BadBody``.
             raise (Conflict if sent else BadBody)(str(error)) from None

@@ -48,9 +48,9 @@ class DrainOperations:
     async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
         caller.require_node_wide()
         while True:
-            shown = await self._dispatcher.execute(table.SHOW_DRAIN, request, caller)
-            yield shown
-            if shown.state != "draining":
+            status = await self._dispatcher.execute(table.SHOW_DRAIN, request, caller)
+            yield status
+            if status.state != "draining":
                 return
             await deferLater(self._hub.clock, FOLLOW_S)
 

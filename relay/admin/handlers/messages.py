@@ -149,7 +149,7 @@ class MessageOperations:
     async def _batch(self, request: Batch, caller: Caller) -> Batched:
         """Start the batch's requests in order, and return their replies in the same order."""
 
-        async def one(step: Step) -> Stepped:
+        async def run_step(step: Step) -> Stepped:
             publish, push, call = step.publish, step.push, step.call
             if (publish is UNSET) + (push is UNSET) + (call is UNSET) != 2:
                 return Stepped(error=error_result(errors.BadBody("give exactly one of publish, push and call")))
@@ -167,7 +167,7 @@ class MessageOperations:
             except errors.RelayError as error:
                 return Stepped(error=error_result(error))
 
-        return Batched(replies=tuple(await self._run_concurrently(one, request.steps)))
+        return Batched(replies=tuple(await self._run_concurrently(run_step, request.steps)))
 
     async def _run_concurrently(self, function: Callable[[T], Coroutine[Any, Any, R]], request: Sequence[T]) -> list[R]:
         """Run ``function`` concurrently on every item, and return the results in order."""
@@ -186,8 +186,8 @@ class MessageOperations:
 
 def _check_target(request: Push) -> None:
     """Raise ``BadBody`` if a push has conflicting or incomplete targets."""
-    one = request.user or request.session or request.device
-    if (request.queue and (one or request.everybody)) or (request.everybody and one):
+    recipient = request.user or request.session or request.device
+    if (request.queue and (recipient or request.everybody)) or (request.everybody and recipient):
         raise errors.BadBody("give only one target: user, session, everybody or queue")
     if request.device and not request.user:
         raise errors.BadBody("device also requires user")

@@ -57,15 +57,15 @@ class ProcedureOperations:
             lambda name: fits(name) and is_allowed(caller.name_permissions, "call", "procedure", name), request.after,
             request.limit, None if request.order == "name" else rank,
         )  # fmt: skip
-        shown = [
+        rows = [
             ProcedureShown(
                 procedure=each.name, policy=each.policy, pending=_pending(each), provided=len(each.providers),
-                providers=tuple(one.session.id for one in each.providers[:SHOWN_MAX]),
+                providers=tuple(provider.session.id for provider in each.providers[:SHOWN_MAX]),
             )
             for each in (known.get(name) for name in found)
             if each is not None
         ]  # fmt: skip
-        return ProcedurePage(procedures=tuple(shown), next=after)
+        return ProcedurePage(procedures=tuple(rows), next=after)
 
     def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
         procedure = self._realm_procedures(caller).get(request.procedure)

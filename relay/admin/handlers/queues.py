@@ -78,13 +78,13 @@ class QueueOperations:
             lambda name: fits(name) and is_allowed(caller.name_permissions, "manage", "queue", name), request.after,
             request.limit, None if request.order == "name" else rank, names_of,
         )  # fmt: skip
-        shown: list[QueueShown] = []
+        rows: list[QueueShown] = []
         for start in range(0, len(found), READS_MAX):
             queues = [known[realm, name] for name in found[start : start + READS_MAX] if (realm, name) in known]
             reads = {each: self._oldest_ms(each) for each in queues if request.samples and each.waiting}
             ages = {queue: await read for queue, read in reads.items()}
-            shown += [self._row(each, request.samples, ages.get(each, 0)) for each in queues]
-        return QueuePage(queues=tuple(shown), next=after)
+            rows += [self._row(each, request.samples, ages.get(each, 0)) for each in queues]
+        return QueuePage(queues=tuple(rows), next=after)
 
     def _row(self, queue: Queue, count: int, oldest_ms: int) -> QueueShown:
         samples = self.activity.samples(queue.realm, queue.name, count)

@@ -36,28 +36,28 @@ def predicates(request: Sessions, realm: str, connections: Connections) -> list[
 
     ``realm`` is the caller's realm, or "" for all realms. Raise ``BadBody`` if a filter is invalid.
     """
-    found: list[Test] = []
+    result: list[Test] = []
     if realm:
-        found.append(lambda each: each.realm.name == realm)
-    found += [_is(name, value) for name in ("user", "device") if (value := getattr(request, name))]
-    found += [
+        result.append(lambda each: each.realm.name == realm)
+    result += [_is(name, value) for name in ("user", "device") if (value := getattr(request, name))]
+    result += [
         _is(f"identity.{name}", value)
         for name, value in (("method", request.method), ("token_id", request.token))
         if value
     ]
     # A disconnected session has no peer, so it matches none of these.
-    found += [
+    result += [
         _peer_filter(name, value)
         for name in ("listener", "dialect", "transport")
         if (value := getattr(request, name, ""))
     ]
     if client := request.client:
-        found.append(lambda each: each in connections and connections[each].client.startswith(client))
+        result.append(lambda each: each in connections and connections[each].client.startswith(client))
     if isinstance(request, ListSessions):
-        found += _list_filters(request, connections)
+        result += _list_filters(request, connections)
     if request.address:
-        found.append(_address_filter(request.address))
-    return found
+        result.append(_address_filter(request.address))
+    return result
 
 
 def _is(path: str, value: str) -> Test:
@@ -71,19 +71,19 @@ def _peer_filter(name: str, value: str) -> Test:
 
 
 def _list_filters(request: ListSessions, connections: Connections) -> list[Test]:
-    found: list[Test] = []
+    result: list[Test] = []
     if request.state:
-        found.append(STATES[request.state])
+        result.append(STATES[request.state])
     if idle_s := request.idle_s:
-        found.append(lambda each: each in connections and connections[each].idle_s >= idle_s)
+        result.append(lambda each: each in connections and connections[each].idle_s >= idle_s)
     if part := request.search.casefold():
 
         def contains(each: Session) -> bool:
             address = "" if each.peer is None else each.peer.address
             return part in f"{each.user}\n{each.device}\n{address}\n{each.id}".casefold()
 
-        found.append(contains)
-    return found
+        result.append(contains)
+    return result
 
 
 def _address_filter(address: str) -> Test:

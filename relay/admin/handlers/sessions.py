@@ -175,7 +175,7 @@ class SessionOperations:
         If the caller is collecting a page of results, it passes the page as ``newest``. Sessions that cannot belong on
         that page are then skipped.
         """
-        passed = session_filters.predicates(request, caller.realm, self._sessions.connections)
+        predicates = session_filters.predicates(request, caller.realm, self._sessions.connections)
         candidates = self._candidates(request, caller)
         for start in range(0, len(candidates), SCAN_BATCH_SIZE):
             if start:
@@ -183,7 +183,7 @@ class SessionOperations:
             found = candidates[start : start + SCAN_BATCH_SIZE]
             if newest is not None:
                 found = newest.eligible(found)
-            for test in passed:
+            for test in predicates:
                 found = [each for each in found if test(each)]
             yield [each for each in found if not each.ended]
 
@@ -205,25 +205,29 @@ class SessionOperations:
         return list(hub.sessions.values())[::-1]
 
     async def _describe_all(self, sessions: list[Session]) -> tuple[SessionShown, ...]:
-        found: list[SessionShown] = []
+        result: list[SessionShown] = []
         for start in range(0, len(sessions), SHOWN_MAX):
             if start:
                 await self._cooperate()
-            found += map(self._describe, sessions[start : start + SHOWN_MAX])
-        return tuple(found)
+            result += map(self._describe, sessions[start : start + SHOWN_MAX])
+        return tuple(result)
 
     def _describe(self, session: Session) -> SessionShown:
         identity, connection = session.identity, self._sessions.connections.get(session)
-        there: dict[str, Any] = {}
+        connection_fields: dict[str, Any] = {}
         if connection is not None:
             peer = connection.peer
-            there = {name: getattr(peer, name) for name in ("address", "listener", "transport", "dialect")}
-            there |= {"queued_bytes": peer.queued_bytes(), "client": connection.client, "idle_s": connection.idle_s}
+            connection_fields = {name: getattr(peer, name) for name in ("address", "listener", "transport", "dialect")}
+            connection_fields |= {
+                "queued_bytes": peer.queued_bytes(),
+                "client": connection.client,
+                "idle_s": connection.idle_s,
+            }
         return SessionShown(
             session=session.id, user=session.user, device=session.device, realm=session.realm.name,
             method=identity.method, token=identity.token_id, started_at_ms=int(session.started_at * 1000),
             expires_at_ms=int((identity.expires_at or 0) * 1000), connected=connection is not None,
-            subscriptions=len(session.subscriptions), registrations=len(session.registrations), **there,
+            subscriptions=len(session.subscriptions), registrations=len(session.registrations), **connection_fields,
         )  # fmt: skip
 
     async def _cooperate(self) -> None:

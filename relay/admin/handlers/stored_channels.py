@@ -30,27 +30,27 @@ class StoredChannels:
 
         The result contains the first ``count`` such names from each store. Raises ``RelayError``.
         """
-        found: list[str] = []
+        result: list[str] = []
         for catalog in list(self._catalogs()):
             cursor, missing = after, count
             while missing:
                 names, cursor = await _result(catalog.names, realm, cursor)
                 matching, _ = await page(self._clock, names, fits, after, missing)
-                found += matching
+                result += matching
                 missing -= len(matching)
                 if not cursor:
                     break
-        return found
+        return result
 
     async def counts(self, realm: str, names: Sequence[str]) -> dict[str, int]:
         """Return the number of stored publications for each channel in ``names``.
 
         Channels with no stored publications are omitted. Raises ``RelayError``.
         """
-        found: dict[str, int] = {}
+        result: dict[str, int] = {}
         for catalog in list(self._catalogs()) if names else ():
-            found |= await _result(catalog.counts, realm, names)
-        return found
+            result |= await _result(catalog.counts, realm, names)
+        return result
 
 
 def _result(query: Callable[[str, Any, Callable[[T | RelayError], None]], None], realm: str, what: Any) -> Deferred[T]:

@@ -67,7 +67,7 @@ class TraceOperations:
                 async for fragment in fragments:
                     yield self._assign_number(fragment.shown)
             return
-        own, nodes = coordinator.select_nodes(table.FOLLOW, request)
+        local_node, nodes = coordinator.select_nodes(table.FOLLOW, request)
         assembler = TraceAssembler(hub.wheel, subscriber.wake)
 
         def on_reply(node: int, packed: bytes) -> None:
@@ -80,12 +80,12 @@ class TraceOperations:
             while True:
                 while subscriber.traces:
                     fragment = self._tracer.next_fragment(subscriber)
-                    if own in nodes:
-                        assembler.add(str(node_of(own)), fragment)
+                    if local_node in nodes:
+                        assembler.add(str(node_of(local_node)), fragment)
                 while assembler.ready:
-                    shown = assembler.ready.popleft()
-                    skipped, assembler.skipped = shown.skipped + assembler.skipped, 0
-                    yield self._assign_number(structs.replace(shown, skipped=skipped, missing=streams.missing))
+                    trace = assembler.ready.popleft()
+                    skipped, assembler.skipped = trace.skipped + assembler.skipped, 0
+                    yield self._assign_number(structs.replace(trace, skipped=skipped, missing=streams.missing))
                 await subscriber.wait_for_traces()
         finally:
             streams.stop()
@@ -101,6 +101,6 @@ class TraceOperations:
         finally:
             self._tracer.remove_subscriber(subscriber)
 
-    def _assign_number(self, shown: TraceShown) -> TraceShown:
+    def _assign_number(self, trace: TraceShown) -> TraceShown:
         self._number += 1
-        return structs.replace(shown, number=self._number)
+        return structs.replace(trace, number=self._number)

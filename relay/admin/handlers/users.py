@@ -43,7 +43,7 @@ class UserOperations:
             request.limit,
             rank,
         )
-        shown = [
+        rows = [
             UserShown(
                 user=user, sessions=len(known[user]), connected=sum(each.peer is not None for each in known[user]),
                 since_at_ms=int(min(each.started_at for each in known[user]) * 1000),
@@ -51,7 +51,7 @@ class UserOperations:
             for user in found
             if known.get(user)
         ]  # fmt: skip
-        return UserPage(users=tuple(shown), next=after)
+        return UserPage(users=tuple(rows), next=after)
 
     async def _show(self, request: AskUser, caller: Caller) -> UserSeen:
         realm = caller.realm or "default"

@@ -119,9 +119,9 @@ class MessageTrace:
         """Return the trace ID, which is sent to other nodes."""
         return self.correlation_id
 
-    def step(self, now: float, name: StepName, about: str = "", count: int = 0) -> None:
+    def step(self, now: float, name: StepName, detail: str = "", count: int = 0) -> None:
         """Record a step that ended at ``now``."""
-        self.steps.append(StepShown(step=name, took_us=round((now - self.last) * 1e6), about=about, count=count))
+        self.steps.append(StepShown(step=name, took_us=round((now - self.last) * 1e6), about=detail, count=count))
         self.last = now
 
 
@@ -171,8 +171,10 @@ class TraceSubscriber:
             session = self._hub.sessions.get(request.session)
             return session is not None and session in receivers
         if request.user:
-            place = self._hub.realms.get(realm)
-            return place is not None and any(each in receivers for each in place.users.get(request.user, ()))
+            realm_state = self._hub.realms.get(realm)
+            return realm_state is not None and any(
+                each in receivers for each in realm_state.users.get(request.user, ())
+            )
         return False
 
     def _names(self, message: Message) -> bool:
@@ -367,11 +369,11 @@ class MessageTracer(MessageObserver):
         trace.subscribers += [each for each in others if each.matches_receivers(realm, message, receivers)]
 
     def _trace_unsolicited(
-        self, message: Message, receivers: Iterable[Session], realm: str, mark: str
+        self, message: Message, receivers: Iterable[Session], realm: str, correlation_id: str
     ) -> MessageTrace | None:
         """Start a trace for a message that did not come from a local client, if a subscriber wants it.
 
-        ``mark`` is the trace ID assigned by another node, if any.
+        ``correlation_id`` is the trace ID assigned by another node, if any.
         """
         if message.kind not in KINDS:
             return None
@@ -381,15 +383,18 @@ class MessageTracer(MessageObserver):
         else:
             user, id_ = sender.user, sender.session
         first = next(iter(receivers), None)
-        place = realm or (first.realm.name if first is not None else "")
+        realm_name = realm or (first.realm.name if first is not None else "")
         trace = self._new_trace(
             message, user, id_,
-            lambda each: each.matches_sender(place, message, user, id_) or each.matches_receivers(place, message, receivers),
-            (lambda each: each.needs_fragment(place, message)) if mark else None,
+            lambda each: (
+                each.matches_sender(realm_name, message, user, id_)
+                or each.matches_receivers(realm_name, message, receivers)
+            ),
+            (lambda each: each.needs_fragment(realm_name, message)) if correlation_id else None,
         )  # fmt: skip
         if trace is not None:
             trace.seq = 0  # No local session is waiting for a reply.
-            trace.correlation_id = mark
+            trace.correlation_id = correlation_id
         return trace
 
     def sent(self, session: Session, message: Message) -> None:
@@ -409,8 +414,10 @@ class MessageTracer(MessageObserver):
         if message.seq:
             trace = self._open.get((session, message.seq))
         else:
-            mine = (each for each in self._one_way_traces if (each.session, each.name) == (session.id, message.name))
-            trace = next(mine, None)
+            candidates = (
+                each for each in self._one_way_traces if (each.session, each.name) == (session.id, message.name)
+            )
+            trace = next(candidates, None)
         if trace is None:
             return
         if message.kind == kinds.ERROR:
@@ -424,17 +431,21 @@ class MessageTracer(MessageObserver):
     # --- helpers -------------------------------------------------------------------------------------------------
 
     def _new_trace(
-        self, message: Message, user: str, session: str, wants: Callable[[TraceSubscriber], bool],
-        belongs: Callable[[TraceSubscriber], bool] | None = None,
+        self, message: Message, user: str, session: str, matches: Callable[[TraceSubscriber], bool],
+        needs_fragment: Callable[[TraceSubscriber], bool] | None = None,
     ) -> MessageTrace | None:  # fmt: skip
         """Start a trace if a subscriber matches and the limit of traces per second has not been reached.
 
         Args:
-            wants: Selects the subscribers that want the trace.
-            belongs: Selects the subscribers that need it only as part of another node's trace.
+            matches: Selects the subscribers that want the trace.
+            needs_fragment: Selects the subscribers that need it only as part of another node's trace.
         """
-        subscribers = [each for each in self._subscribers if wants(each)]
-        others = [each for each in self._subscribers if each not in subscribers and belongs(each)] if belongs else []
+        subscribers = [each for each in self._subscribers if matches(each)]
+        others = (
+            [each for each in self._subscribers if each not in subscribers and needs_fragment(each)]
+            if needs_fragment
+            else []
+        )
         if not subscribers and not others:
             return None
         if self._budget <= 0:
@@ -456,12 +467,12 @@ class MessageTracer(MessageObserver):
         """Remove a subscriber's oldest buffered trace, and return it as a fragment (one node's part of a trace)."""
         trace = subscriber.traces.popleft()
         skipped, subscriber.skipped = subscriber.skipped, 0
-        marks = (trace.correlation_id,) if trace.nodes or not trace.first else ()
+        correlation_ids = (trace.correlation_id,) if trace.nodes or not trace.first else ()
         if trace.offset:
             # The offset in a history or queue identifies the message on every node.
-            marks = (*marks, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
+            correlation_ids = (*correlation_ids, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
         return TraceFragment(
-            shown=self._describe(trace, skipped), marks=tuple(filter(None, marks)), first=trace.first,
+            shown=self._describe(trace, skipped), marks=tuple(filter(None, correlation_ids)), first=trace.first,
             wanted=subscriber in trace.subscribers, nodes=trace.nodes,
         )  # fmt: skip
 

@@ -107,9 +107,13 @@ class RejectionLog:
     def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
         """Record a closed connection, unless it was closed for an ordinary reason."""
         if reason not in ORDINARY:
-            who = {} if session is None else {"user": session.user, "session": session.id, "realm": session.realm.name}
+            session_fields = (
+                {} if session is None else {"user": session.user, "session": session.id, "realm": session.realm.name}
+            )
             name = kinds.CLOSE_REASONS[reason][0]
-            self.record("connection", name, text, address=peer.address, listener=peer.listener, logged=False, **who)
+            self.record(
+                "connection", name, text, address=peer.address, listener=peer.listener, logged=False, **session_fields
+            )
 
     def arrival(self, address: str, listener: str, reason: int) -> None:
         """Record a connection that admission control closed immediately."""
@@ -126,10 +130,10 @@ class RejectionLog:
     def page(self, listener: str) -> Callable[[str, str, str], None]:
         """Return a callback that records the cross-origin requests rejected by ``listener``."""
 
-        def note(address: str, origin: str, text: str) -> None:
+        def record(address: str, origin: str, text: str) -> None:
             self.record("page", "unauthorized", text, name=origin, address=address, listener=listener)
 
-        return note
+        return record
 
     def record(
         self, what: RejectionKind, label: str, text: str, *, name: str = "", kind: str = "", user: str = "",

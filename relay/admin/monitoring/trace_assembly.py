@@ -86,45 +86,48 @@ class TraceAssembler:
             self._add(pending)
 
     def _begin(self, pending: PendingFragment) -> None:
-        for mark in pending.fragment.marks:
-            for other in self._unmatched.pop(mark, ()):
+        for correlation_id in pending.fragment.marks:
+            for other in self._unmatched.pop(correlation_id, ()):
                 if not other.merged:
                     other.merged = True
                     pending.remote_fragments.append((other.node, other.fragment))
-            self._first[mark] = pending
+            self._first[correlation_id] = pending
         if pending.complete:
             self._end(pending)
         else:
             self._wait(WAIT_S, lambda: self._end(pending))
 
     def _add(self, other: PendingFragment) -> None:
-        found = next((self._first[mark] for mark in other.fragment.marks if mark in self._first), None)
+        found = next(
+            (self._first[correlation_id] for correlation_id in other.fragment.marks if correlation_id in self._first),
+            None,
+        )
         if found is not None:
             found.remote_fragments.append((other.node, other.fragment))
             if found.complete:
                 self._end(found)
             return
-        for mark in other.fragment.marks:
-            self._unmatched.setdefault(mark, []).append(other)
+        for correlation_id in other.fragment.marks:
+            self._unmatched.setdefault(correlation_id, []).append(other)
         self._wait(CALL_S if other.fragment.shown.kind == "call" else WAIT_S, lambda: self._end(other))
 
     def _wait(self, seconds: float, function: Callable[[], object]) -> None:
         self._waiting += 1
 
-        def over() -> None:
+        def expired() -> None:
             self._waiting -= 1
             function()
 
-        self._wheel.after(seconds, over)
+        self._wheel.after(seconds, expired)
 
     def _end(self, pending: PendingFragment) -> None:
         """Stop waiting for related fragments, and emit this one unless it is already part of a trace."""
-        for mark in pending.fragment.marks:
-            if self._first.get(mark) is pending:
-                del self._first[mark]
-            left = [each for each in self._unmatched.pop(mark, ()) if each is not pending and not each.merged]
+        for correlation_id in pending.fragment.marks:
+            if self._first.get(correlation_id) is pending:
+                del self._first[correlation_id]
+            left = [each for each in self._unmatched.pop(correlation_id, ()) if each is not pending and not each.merged]
             if left:
-                self._unmatched[mark] = left
+                self._unmatched[correlation_id] = left
         if not pending.merged:
             pending.merged = True
             self._show(pending)

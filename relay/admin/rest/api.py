@@ -123,10 +123,10 @@ class RestApi:
             if not request.query:
                 return operation.request(**{path_field: request.rest, "data": data, "codec": codec})
             fields = _parameters(request.query, operation.request)
-            taken = {path_field, "data", "codec", "text", "body"} & fields.keys()
-            if taken:
+            reserved = {path_field, "data", "codec", "text", "body"} & fields.keys()
+            if reserved:
                 raise HttpError(
-                    422, f"{', '.join(sorted(taken))}: not allowed in the query; the path and the body set it"
+                    422, f"{', '.join(sorted(reserved))}: not allowed in the query; the path and the body set it"
                 )
             return msgspec.convert(
                 {**fields, path_field: request.rest, "data": data, "codec": codec}, operation.request, strict=False

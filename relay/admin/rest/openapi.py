@@ -72,14 +72,14 @@ EXAMPLES: Final[dict[str, Schema]] = {
 }
 
 
-def document(short: Mapping[str, str]) -> bytes:
+def document(shorthands: Mapping[str, str]) -> bytes:
     """Return the OpenAPI document as JSON.
 
     Streaming operations are omitted, because OpenAPI 3.1 cannot describe them.
 
     Args:
-        short: The operations that also have a short URL, such as ``publish/CHANNEL``. Each maps to the request field
-            that is taken from the URL path.
+        shorthands: The operations that also have a short URL, such as ``publish/CHANNEL``. Each maps to the request
+            field that is taken from the URL path.
     """
     rows = [each for each in OPERATIONS.values() if not each.follows]
     types = [*(each.request for each in rows), *(each.reply for each in rows), Problem, Listener]
@@ -103,8 +103,8 @@ def document(short: Mapping[str, str]) -> bytes:
         path = paths[f"/{operation.name}"] = {"post": _post(operation, schema, request_schema, reply_schema)}
         if operation.reads:
             path["get"] = _get(operation, schema, reply_schema)
-        if operation.name in short:
-            path_field = short[operation.name]
+        if operation.name in shorthands:
+            path_field = shorthands[operation.name]
             paths[f"/{operation.name}/{{{path_field}}}"] = {
                 "post": _shorthand_operation(operation, path_field, reply_schema)
             }

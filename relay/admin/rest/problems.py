@@ -86,9 +86,9 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
     """Convert a validation error to a ``Problem`` with a readable message, for either HTTP or gRPC."""
     detail, at = _split(str(error))
     if detail.startswith("Expected `str` matching regex"):
-        detail = next((words for regex, words in WORDS.items() if repr(regex)[1:-1] in detail), detail)
-    if word := _ENUM.fullmatch(detail):
-        detail = f"{_allowed_values(str(error), request_type)} is expected, not {word[1]}"
+        detail = next((explanation for regex, explanation in WORDS.items() if repr(regex)[1:-1] in detail), detail)
+    if match := _ENUM.fullmatch(detail):
+        detail = f"{_allowed_values(str(error), request_type)} is expected, not {match[1]}"
     unknown = _UNKNOWN.match(detail)
     if unknown is not None and not at:
         fields = request_type.__struct_fields__
@@ -109,30 +109,30 @@ def _allowed_values(message: str, request_type: type[msgspec.Struct]) -> str:
         kinds = _child_types(kinds, name)
     if match is not None and match["key"]:
         kinds = [inner for each in kinds if isinstance(each, inspect.DictType) for inner in _kinds(each.key_type)]
-    words = [str(word) for each in kinds if isinstance(each, inspect.LiteralType) for word in each.values if word]
-    return f"one of {', '.join(words)}" if words else "a different value"
+    allowed = [str(value) for each in kinds if isinstance(each, inspect.LiteralType) for value in each.values if value]
+    return f"one of {', '.join(allowed)}" if allowed else "a different value"
 
 
 def _child_types(kinds: list[inspect.Type], name: str) -> list[inspect.Type]:
     """Return the possible types of the struct field ``name``, or of the items of a list or dict."""
-    found: list[inspect.Type] = []
+    result: list[inspect.Type] = []
     for each in kinds:
         if isinstance(each, inspect.StructType):
-            found += [inner for field in each.fields if field.encode_name == name for inner in _kinds(field.type)]
+            result += [inner for field in each.fields if field.encode_name == name for inner in _kinds(field.type)]
         elif isinstance(each, inspect.VarTupleType):
-            found += _kinds(each.item_type)
+            result += _kinds(each.item_type)
         elif isinstance(each, inspect.DictType):
-            found += _kinds(each.value_type)
-    return found
+            result += _kinds(each.value_type)
+    return result
 
 
-def _kinds(shape: inspect.Type) -> list[inspect.Type]:
+def _kinds(type_info: inspect.Type) -> list[inspect.Type]:
     """Strip the metadata from a type, and expand a union into its members."""
-    while isinstance(shape, inspect.Metadata):
-        shape = shape.type
-    if isinstance(shape, inspect.UnionType):
-        return [inner for each in shape.types for inner in _kinds(each)]
-    return [shape]
+    while isinstance(type_info, inspect.Metadata):
+        type_info = type_info.type
+    if isinstance(type_info, inspect.UnionType):
+        return [inner for each in type_info.types for inner in _kinds(each)]
+    return [type_info]
 
 
 def _split(message: str) -> tuple[str, str]:

@@ -66,33 +66,33 @@ PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
 NAME_PATTERN: Final = r"^(?!(.*\.)?\*\*?(\.|$))[^\u0000-\u001f\u007f-\u009f]+$"
 
 
-def field(number: int, about: str, merged: Merged = "first", **bounds: Any) -> Meta:
+def field(number: int, description: str, merged: Merged = "first", **bounds: Any) -> Meta:
     """Return the annotation for a request or reply field.
 
     Args:
         number: The Protocol Buffers field number.
-        about: The description shown to users.
+        description: The description shown to users.
         merged: How values from several nodes are combined.
         bounds: Constraints for ``msgspec.Meta``.
     """
-    return Meta(description=about, extra={"number": number, "merged": merged}, **bounds)
+    return Meta(description=description, extra={"number": number, "merged": merged}, **bounds)
 
 
-def name(number: int, about: str, required: bool = False) -> Meta:
+def name(number: int, description: str, required: bool = False) -> Meta:
     """Annotate a field that holds a name. It may be empty unless ``required`` is True."""
     pattern = NAME_PATTERN if required else f"^$|{NAME_PATTERN}"
-    return Meta(description=about, extra={"number": number}, pattern=pattern, max_length=NAME_BYTES_MAX)
+    return Meta(description=description, extra={"number": number}, pattern=pattern, max_length=NAME_BYTES_MAX)
 
 
-def pattern(number: int, about: str, required: bool = False) -> Meta:
+def pattern(number: int, description: str, required: bool = False) -> Meta:
     """Annotate a field that holds a name or a pattern. It may be empty unless ``required`` is True."""
     regex = PATTERN_PATTERN if required else f"^$|{PATTERN_PATTERN}"
-    return Meta(description=about, extra={"number": number}, pattern=regex, max_length=NAME_BYTES_MAX)
+    return Meta(description=description, extra={"number": number}, pattern=regex, max_length=NAME_BYTES_MAX)
 
 
-def packed(number: int, about: str) -> Meta:
+def packed(number: int, description: str) -> Meta:
     """Annotate a bytes field, which is base64 in JSON."""
-    return Meta(description=about, extra={"number": number}, extra_json_schema={"pattern": BASE64_PATTERN})
+    return Meta(description=description, extra={"number": number}, extra_json_schema={"pattern": BASE64_PATTERN})
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

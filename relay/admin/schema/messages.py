@@ -154,8 +154,8 @@ class Step(Request, frozen=True, kw_only=True):
 
     def redacted(self) -> Step:
         """Remove the body and metadata, for logging."""
-        given = {each: getattr(self, each) for each in self.__struct_fields__}
-        return Step(**{name: each.redacted() for name, each in given.items() if each is not UNSET})
+        values = {each: getattr(self, each) for each in self.__struct_fields__}
+        return Step(**{name: each.redacted() for name, each in values.items() if each is not UNSET})
 
 
 class Batch(Request, frozen=True, kw_only=True):

@@ -66,8 +66,8 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
 
 
 def _link_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
-    for node, shown in views.items():
-        seen = {each.node: each for each in shown.nodes}
+    for node, view in views.items():
+        seen = {each.node: each for each in view.nodes}
         for other in views.keys() - {node}:
             link = seen.get(other)
             if link is None or not link.up:
@@ -81,19 +81,19 @@ def _all_group_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
 
     Every node's view is checked, because each node uses its own list of members to count votes.
     """
-    groups = {node: {each.group: each for each in shown.groups} for node, shown in views.items()}
+    groups = {node: {each.group: each for each in view.groups} for node, view in views.items()}
     keys = max((each[KEYS] for each in groups.values() if KEYS in each), key=lambda each: each.applied, default=None)
     numbers = {number for each in groups.values() for number in each}
-    for node, shown in views.items():
-        if shown.by != "cluster":
+    for node, view in views.items():
+        if view.by != "cluster":
             continue
-        if keys is None or not shown.begun:
+        if keys is None or not view.begun:
             yield f"node {node} has not bootstrapped: it is waiting for the other founding voters"
         elif node not in (*keys.voters, *keys.learners):
             yield f"node {node} is running but is not a member of the cluster: it was removed, or not added yet"
         else:
-            if lacking := sorted(numbers - groups[node].keys()):
-                yield f"node {node} does not have the groups {_join(lacking)} yet"
+            if missing := sorted(numbers - groups[node].keys()):
+                yield f"node {node} does not have the groups {_join(missing)} yet"
             for group in groups[node].values():
                 yield from _group_problems(node, group, keys)
     for number in sorted(numbers):

@@ -108,26 +108,26 @@ class HeartbeatElections:
         if len(self._elections) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
         candidacy = Candidacy(election, value, changed, self._withdraw)
-        race = self._elections[election] = _Election(candidacy, self._clock.seconds())
-        self._broadcast(race)
+        state = self._elections[election] = _Election(candidacy, self._clock.seconds())
+        self._broadcast(state)
         if self._tick is None:
             self._tick = self._clock.callLater(self._interval_s, self._send_heartbeats)
         return candidacy
 
     def stop(self) -> Deferred[None]:
-        for race in list(self._elections.values()):
-            self._withdraw(race.candidacy)
+        for state in list(self._elections.values()):
+            self._withdraw(state.candidacy)
         if self._tick is not None:
             self._tick.cancel()
             self._tick = None
         return succeed(None)
 
     def _withdraw(self, candidacy: Candidacy) -> Deferred[None]:
-        race = self._elections.get(candidacy.election)
-        if race is not None and race.candidacy is candidacy:
+        state = self._elections.get(candidacy.election)
+        if state is not None and state.candidacy is candidacy:
             del self._elections[candidacy.election]
             candidacy.become(OUT)
-            self._broadcast(race)
+            self._broadcast(state)
         return succeed(None)
 
     # --- heartbeats -----------------------------------------------------------------------------------------------
@@ -135,41 +135,43 @@ class HeartbeatElections:
     def receive(self, data: bytes) -> None:
         """Handle a heartbeat from another node. Raises ``RemoteProtocolError`` if it is malformed."""
         try:
-            beat = _decoder.decode(data)
+            heartbeat = _decoder.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RemoteProtocolError(f"malformed election heartbeat: {error}") from None
-        race = self._elections.get(beat.election)
-        if race is None or beat.candidate == self.candidate:
+        state = self._elections.get(heartbeat.election)
+        if state is None or heartbeat.candidate == self.candidate:
             return
-        if beat.state == OUT:
-            race.rivals.pop(beat.candidate, None)
-        elif beat.candidate in race.rivals or len(race.rivals) < OTHERS_MAX:
-            race.rivals[beat.candidate] = _RemoteCandidate(beat.epoch, beat.state == ELECTED, self._clock.seconds())
-        race.epoch = max(race.epoch, beat.epoch)
-        self._update_leader(race)
+        if heartbeat.state == OUT:
+            state.rivals.pop(heartbeat.candidate, None)
+        elif heartbeat.candidate in state.rivals or len(state.rivals) < OTHERS_MAX:
+            state.rivals[heartbeat.candidate] = _RemoteCandidate(
+                heartbeat.epoch, heartbeat.state == ELECTED, self._clock.seconds()
+            )
+        state.epoch = max(state.epoch, heartbeat.epoch)
+        self._update_leader(state)
 
     def _send_heartbeats(self) -> None:
         self._tick = self._clock.callLater(self._interval_s, self._send_heartbeats) if self._elections else None
-        for race in list(self._elections.values()):
-            self._update_leader(race)
-            self._broadcast(race)
+        for state in list(self._elections.values()):
+            self._update_leader(state)
+            self._broadcast(state)
 
-    def _broadcast(self, race: _Election) -> None:
-        candidacy = race.candidacy
-        epoch = candidacy.token[0] if candidacy.token else race.epoch
+    def _broadcast(self, state: _Election) -> None:
+        candidacy = state.candidacy
+        epoch = candidacy.token[0] if candidacy.token else state.epoch
         self._send(
             msgspec.msgpack.encode(
                 CandidateHeartbeat(VERSION, candidacy.election, self.candidate, epoch, candidacy.state)
             )
         )
 
-    def _update_leader(self, race: _Election) -> None:
+    def _update_leader(self, state: _Election) -> None:
         """Determine the leader from the heartbeats received, and update the candidacy."""
         now_s = self._clock.seconds()
-        candidacy = race.candidacy
-        for name in [name for name, each in race.rivals.items() if now_s - each.last_heartbeat_s >= self._timeout_s]:
-            del race.rivals[name]
-        claims = [(-each.epoch, name) for name, each in race.rivals.items() if each.is_leader]
+        candidacy = state.candidacy
+        for name in [name for name, each in state.rivals.items() if now_s - each.last_heartbeat_s >= self._timeout_s]:
+            del state.rivals[name]
+        claims = [(-each.epoch, name) for name, each in state.rivals.items() if each.is_leader]
         if candidacy.token is not None:
             claims.append((-candidacy.token[0], self.candidate))
         if claims:
@@ -177,11 +179,11 @@ class HeartbeatElections:
             first = min(claims)[1]
             if first != self.candidate:
                 candidacy.become(STANDBY, first)
-        elif now_s - race.listening_since_s < self._timeout_s:
+        elif now_s - state.listening_since_s < self._timeout_s:
             candidacy.become(BUSY)  # there may be a leader whose heartbeat has not arrived yet
-        elif min([self.candidate, *race.rivals]) == self.candidate:
-            race.epoch += 1
-            candidacy.become(ELECTED, self.candidate, (race.epoch, 0))
-            self._broadcast(race)
+        elif min([self.candidate, *state.rivals]) == self.candidate:
+            state.epoch += 1
+            candidacy.become(ELECTED, self.candidate, (state.epoch, 0))
+            self._broadcast(state)
         else:
             candidacy.become(BUSY)

@@ -328,19 +328,19 @@ class KeyValueProcedures:
     # --- leases and sessions --------------------------------------------------------------------------------------
 
     @app.pull
-    async def lease_grant(self, asked: TtlRequest) -> dict[str, int]:
+    async def lease_grant(self, request: TtlRequest) -> dict[str, int]:
         """Create a lease. Its keys are deleted if it is not renewed within ``ttl_s``."""
-        return {"lease": (await self._write(c.Grant(int(asked.ttl_s * 1000)))).ids[0]}
+        return {"lease": (await self._write(c.Grant(int(request.ttl_s * 1000)))).ids[0]}
 
     @app.pull
-    async def lease_keep(self, asked: LeasesRequest) -> dict[str, object]:
+    async def lease_keep(self, request: LeasesRequest) -> dict[str, object]:
         """Renew leases. The ``lost`` field of the response lists the leases that no longer exist."""
-        return {"lost": list((await self._write(c.KeepAlive(tuple(asked.leases)))).ids)}
+        return {"lost": list((await self._write(c.KeepAlive(tuple(request.leases)))).ids)}
 
     @app.pull
-    async def lease_revoke(self, asked: LeaseRequest) -> dict[str, object]:
+    async def lease_revoke(self, request: LeaseRequest) -> dict[str, object]:
         """Revoke a lease, and return the number of keys deleted with it."""
-        return {"deleted": (await self._write(c.Revoke(asked.lease))).outputs[0]}
+        return {"deleted": (await self._write(c.Revoke(request.lease))).outputs[0]}
 
     @app.pull
     async def session_open(self) -> dict[str, int]:
@@ -348,10 +348,10 @@ class KeyValueProcedures:
         return {"session": (await self._write(c.OpenSession())).ids[0]}
 
     @app.pull
-    async def session_close(self, asked: SessionRequest) -> dict[str, int]:
+    async def session_close(self, request: SessionRequest) -> dict[str, int]:
         """Close a session."""
-        await self._write(c.CloseSession(asked.session))
-        return {"session": asked.session}
+        await self._write(c.CloseSession(request.session))
+        return {"session": request.session}
 
     # --- elections ------------------------------------------------------------------------------------------------
 
@@ -381,21 +381,21 @@ class KeyValueProcedures:
 
     def _election_status(self, election: str, candidate: str) -> dict[str, object]:
         keys = self._keys.state.keys
-        duty = elections.leader_of(keys, election)
+        leader_record = elections.leader_of(keys, election)
         queue = [
             pair.key.removeprefix(elections.candidates_prefix(election))
             for pair in keys.with_prefix(elections.candidates_prefix(election))
         ]
         state = "out"
-        if duty is not None and duty.candidate == candidate:
+        if leader_record is not None and leader_record.candidate == candidate:
             state = "on-duty"
         elif candidate in queue:
             state = "standby"
         return {
             "election": election,
-            "candidate": "" if duty is None else duty.candidate,
-            "token": None if duty is None else duty.token,
-            "value": "" if duty is None else duty.value.decode(errors="replace"),
+            "candidate": "" if leader_record is None else leader_record.candidate,
+            "token": None if leader_record is None else leader_record.token,
+            "value": "" if leader_record is None else leader_record.value.decode(errors="replace"),
             "state": state,
             "candidates": queue[:PAIRS_MAX],
         }
@@ -418,24 +418,24 @@ class ClusterProcedures:
         return self._status()
 
     @app.pull
-    async def member_add(self, asked: NodeRequest) -> dict[str, object]:
+    async def member_add(self, request: NodeRequest) -> dict[str, object]:
         """Add a node as a learner, which receives the log but does not vote."""
-        return _members(await as_deferred(lambda done: self._group.add_learner(asked.node, done)))
+        return _members(await as_deferred(lambda done: self._group.add_learner(request.node, done)))
 
     @app.pull
-    async def member_promote(self, asked: NodeRequest) -> dict[str, object]:
+    async def member_promote(self, request: NodeRequest) -> dict[str, object]:
         """Make a learner a voter. The learner must have caught up with the log."""
-        return _members(await as_deferred(lambda done: self._group.promote(asked.node, done)))
+        return _members(await as_deferred(lambda done: self._group.promote(request.node, done)))
 
     @app.pull
-    async def member_remove(self, asked: NodeRequest) -> dict[str, object]:
+    async def member_remove(self, request: NodeRequest) -> dict[str, object]:
         """Remove a node permanently."""
-        return _members(await as_deferred(lambda done: self._group.remove(asked.node, done)))
+        return _members(await as_deferred(lambda done: self._group.remove(request.node, done)))
 
     @app.pull
-    async def transfer(self, asked: TransferRequest) -> dict[str, int]:
+    async def transfer(self, request: TransferRequest) -> dict[str, int]:
         """Transfer leadership to the given node, or to the most up-to-date voter if the node is 0."""
-        await as_deferred(lambda done: self._group.transfer(asked.node, done))
+        await as_deferred(lambda done: self._group.transfer(request.node, done))
         return {"leader": self._group.leader}
 
     @app.pull
@@ -504,18 +504,18 @@ def _bytes(value: str | None, data: bytes | None, optional: bool = False) -> byt
     return data or b""
 
 
-def _step(given: TxnStepRequest) -> c.Step:
-    match given.do:
+def _step(request: TxnStepRequest) -> c.Step:
+    match request.do:
         case "put":
-            return c.Put(given.key, _bytes(given.value, given.data), given.lease)
+            return c.Put(request.key, _bytes(request.value, request.data), request.lease)
         case "delete":
-            return c.Delete(given.key)
+            return c.Delete(request.key)
         case "delete_prefix":
-            return c.DeletePrefix(given.key)
+            return c.DeletePrefix(request.key)
         case "get":
-            return c.Get(given.key)
+            return c.Get(request.key)
 
 
-def _compare(given: CompareRequest) -> c.Compare:
-    operand = _bytes(given.value, given.data) if given.what == "value" else given.number
-    return c.Compare(given.key, given.what, given.relation, operand)
+def _compare(request: CompareRequest) -> c.Compare:
+    operand = _bytes(request.value, request.data) if request.what == "value" else request.number
+    return c.Compare(request.key, request.what, request.relation, operand)

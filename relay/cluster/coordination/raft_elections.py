@@ -57,7 +57,7 @@ class RaftElections:
 
     Args:
         candidate: The candidate's name, which must be unique in the cluster.
-        asleep: Returns the total seconds for which the host has been suspended.
+        suspended_s: Returns the total seconds for which the host has been suspended.
     """
 
     def __init__(
@@ -66,12 +66,12 @@ class RaftElections:
         candidate: str,
         ttl_s: float = TTL_S,
         candidacies_max: int = CANDIDACIES_MAX,
-        asleep: Callable[[], float] = asleep,
+        suspended_s: Callable[[], float] = asleep,
     ) -> None:
         self.candidate = candidate
         self._keys = keys
         self._clock = keys.clock
-        self._now: Callable[[], float] = lambda: float(keys.clock.seconds()) + asleep()
+        self._now: Callable[[], float] = lambda: float(keys.clock.seconds()) + suspended_s()
         self._ttl_s = ttl_s
         self._candidacies_max = candidacies_max
         self._candidacies: dict[str, Candidacy] = {}
@@ -104,7 +104,7 @@ class RaftElections:
         """Resign from every election and revoke the lease."""
         leaving = gatherResults([each.give_up() for each in list(self._candidacies.values())], consumeErrors=True)
 
-        def over(_: object) -> Deferred[None]:
+        def finished(_: object) -> Deferred[None]:
             lease = self._lease
             self._clear_lease()
             if self._end is not None:
@@ -112,7 +112,7 @@ class RaftElections:
                 self._end = None
             return Deferred.fromCoroutine(self._revoke(lease) if lease else _noop())
 
-        return leaving.addBoth(over)
+        return leaving.addBoth(finished)
 
     # --- the lease ------------------------------------------------------------------------------------------------
 
@@ -278,18 +278,18 @@ class RaftElections:
         if candidacy is None or not self._lease:
             return
         keys = self._keys.state.keys
-        duty = leader_of(keys, election)
-        own = keys.get(candidate_key(election, self.candidate))
-        if own is None:
+        leader_record = leader_of(keys, election)
+        own_pair = keys.get(candidate_key(election, self.candidate))
+        if own_pair is None:
             # It has not joined yet, or a delayed earlier resignation removed it.
             candidacy.become(BUSY)
             self._background(self._join(candidacy))
-        elif duty is None or own.lease != self._lease or self._now() >= self._valid_until_s:
+        elif leader_record is None or own_pair.lease != self._lease or self._now() >= self._valid_until_s:
             candidacy.become(BUSY)
-        elif duty.candidate == self.candidate:
-            candidacy.become(ELECTED, duty.candidate, duty.token)
+        elif leader_record.candidate == self.candidate:
+            candidacy.become(ELECTED, leader_record.candidate, leader_record.token)
         else:
-            candidacy.become(STANDBY, duty.candidate)
+            candidacy.become(STANDBY, leader_record.candidate)
 
     # --- in the background ----------------------------------------------------------------------------------------
 

@@ -63,10 +63,10 @@ class CoordinationService:
             self._shared.start(keys)
         self._lease_clock = LeaseClock(self.machine, keys, clock, settings.limits())
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
-        beats = self.heartbeat_elections = HeartbeatElections(
+        heartbeat_elections = self.heartbeat_elections = HeartbeatElections(
             f"node.{group.node}", clock, groups.broadcast, candidacies_max=settings.candidacies_max
         )
-        groups.set_broadcast_handler(beats.receive)
+        groups.set_broadcast_handler(heartbeat_elections.receive)
         application.add(KeyValueProcedures(keys, level), own=True)
         application.add(ClusterProcedures(keys, lambda: self._status(group)), own=True)
         self._hub.provide(application.providers())

@@ -44,8 +44,8 @@ class KeySpace:
 
     def between(self, start: str, end: str | None) -> Iterator[Pair]:
         """Yield the pairs with ``start <= key < end`` in order. Do not modify the keys while iterating."""
-        for place in range(bisect_left(self._order, start), len(self._order)):
-            key = self._order[place]
+        for position in range(bisect_left(self._order, start), len(self._order)):
+            key = self._order[position]
             if end is not None and key >= end:
                 return
             yield self._pairs[key]
@@ -80,8 +80,8 @@ class KeySpace:
         if before is not None:
             del self._order[bisect_left(self._order, key)]
             self.bytes -= utf8_bytes(key) + len(before.value)
-            gone = Pair(key, b"", before.create_revision, self.revision + 1, 0)
-            self._changes.append(Event(gone, deleted=True))
+            tombstone = Pair(key, b"", before.create_revision, self.revision + 1, 0)
+            self._changes.append(Event(tombstone, deleted=True))
         return before
 
     def changing(self) -> list[str]:

@@ -110,13 +110,13 @@ class Leases:
             found.deadline_ms = self.time_ms + found.ttl_ms
             heappush(self._deadlines, (found.deadline_ms, lease))
         self._unset.clear()
-        over = set()
+        expired = set()
         while self._deadlines and self._deadlines[0][0] <= self.time_ms:
             deadline_ms, lease = heappop(self._deadlines)
             moved = self._leases.get(lease)
             if moved is not None and moved.deadline_ms == deadline_ms:
-                over.add(lease)
-        return sorted(over)
+                expired.add(lease)
+        return sorted(expired)
 
     def needs_time_command(self, now_ms: int) -> bool:
         """Return whether the leader should propose a ``time`` command.

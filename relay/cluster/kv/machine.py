@@ -48,9 +48,10 @@ class KeyValueMachine:
     """Applies commands to a ``KeyValueState``.
 
     Attributes:
-        on_change: Called with the list of key changes after each batch of entries. It is called with None when a snapshot
-            replaces the state.
-        on_leadership: Called when the leader or term changes. The argument is the term if this node leads, and otherwise 0.
+        on_change: Called with the list of key changes after each batch of entries. It is called with None when a
+            snapshot replaces the state.
+        on_leadership: Called when the leader or term changes. The argument is the term if this node leads, and
+            otherwise 0.
     """
 
     def __init__(self) -> None:
@@ -164,10 +165,10 @@ class KeyValueMachine:
         self.state.leases.grant(index, grant.ttl_ms)
         return Result(0, ids=(index,))
 
-    def _keep_alive(self, term: int, index: int, keep: KeepAlive) -> Result:
-        if len(keep.leases) > self.state.limits.leases_max:
+    def _keep_alive(self, term: int, index: int, command: KeepAlive) -> Result:
+        if len(command.leases) > self.state.limits.leases_max:
             raise CommandRejected("limit", f"{self.state.limits.leases_max} leases are the limit")
-        return Result(0, ids=tuple(lease for lease in keep.leases if not self.state.leases.renew(lease)))
+        return Result(0, ids=tuple(lease for lease in command.leases if not self.state.leases.renew(lease)))
 
     def _revoke(self, term: int, index: int, revoke: Revoke) -> Result:
         if self.state.leases.get(revoke.lease) is None:

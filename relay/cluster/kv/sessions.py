@@ -25,13 +25,13 @@ def result_bytes(result: Result) -> int:
 
 
 class Session:
-    """The stored results of one client. ``last_used`` is the index of the last entry that used the session."""
+    """The stored results of one client. ``used`` is the index of the last entry that used the session."""
 
-    __slots__ = ("floor", "id", "last_used", "results")
+    __slots__ = ("floor", "id", "results", "used")
 
     def __init__(self, id_: int, used: int, floor: int = 0, results: Iterable[tuple[int, Result]] = ()) -> None:
         self.id = id_
-        self.last_used = used
+        self.used = used
         self.floor = floor
         self.results = dict(results)
 
@@ -41,7 +41,7 @@ class Sessions:
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
         self._sessions = {
-            each.id: each for each in sorted(sessions, key=lambda session: (session.last_used, session.id))
+            each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))
         }
         self.bytes = sum(result_bytes(result) for each in self._sessions.values() for result in each.results.values())
 
@@ -71,7 +71,7 @@ class Sessions:
         found = self._sessions.pop(session, None)
         if found is not None:
             self._sessions[session] = found
-            found.last_used = index
+            found.used = index
         return found
 
     def has(self, session: Session) -> bool:
@@ -83,10 +83,10 @@ class Sessions:
         if ack <= session.floor:
             return
         if ack - session.floor <= len(session.results):
-            gone: Iterable[int] = range(session.floor + 1, ack + 1)
+            acknowledged: Iterable[int] = range(session.floor + 1, ack + 1)
         else:
-            gone = [seq for seq in session.results if seq <= ack]
-        for seq in gone:
+            acknowledged = [seq for seq in session.results if seq <= ack]
+        for seq in acknowledged:
             result = session.results.pop(seq, None)
             if result is not None:
                 self.bytes -= result_bytes(result)

@@ -73,9 +73,7 @@ def write_snapshot(state: KeyValueState) -> Iterator[bytes]:
     """Capture ``state`` now, and return an iterator that lazily encodes it in chunks of at most 256 KiB."""
     head = _Head(state.keys.revision, state.leases.time_ms, state.keys.history.compacted, state.limits)
     leases = [_Lease(each.id, each.ttl_ms, each.deadline_ms) for each in state.leases.all()]
-    sessions = [
-        _Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in state.sessions.all()
-    ]
+    sessions = [_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]
     return _chunks(_records(head, state.keys.pairs(), leases, sessions, state.keys.history.events()))
 
 
@@ -83,8 +81,8 @@ def _records(
     head: _Head, pairs: list[Pair], leases: list[_Lease], sessions: list[_Session], events: list[Event]
 ) -> Iterator[tuple[str, object]]:
     yield "head", head
-    for some in _batches(pairs, [len(pair.key) + len(pair.value) for pair in pairs]):
-        yield "pairs", some
+    for batch in _batches(pairs, [len(pair.key) + len(pair.value) for pair in pairs]):
+        yield "pairs", batch
     yield "leases", leases
     for session in sessions:
         yield "sessions", session
@@ -95,11 +93,11 @@ def _records(
 def _batches(values: list[T], sizes: list[int]) -> Iterator[list[T]]:
     """Split ``values`` into batches of about ``RECORD_BYTES``."""
     first = size = 0
-    for place, value_bytes in enumerate(sizes):
+    for position, value_bytes in enumerate(sizes):
         size += value_bytes
         if size >= RECORD_BYTES:
-            yield values[first : place + 1]
-            first, size = place + 1, 0
+            yield values[first : position + 1]
+            first, size = position + 1, 0
     if first < len(values):
         yield values[first:]
 
@@ -192,32 +190,32 @@ def _parse_records(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
     """
     digest = hashlib.sha256()
     buffer = bytearray()
-    begun = False
+    header_seen = False
     count = 0
     end: Sequence[Any] | None = None
     for chunk in chunks:
         buffer += chunk
-        if not begun:
+        if not header_seen:
             if len(buffer) <= len(MAGIC):
                 continue
             if buffer[: len(MAGIC)] != MAGIC or buffer[len(MAGIC)] != VERSION:
                 raise BadSnapshot(f"not a snapshot of version {VERSION}")
             digest.update(buffer[: len(MAGIC) + 1])
             del buffer[: len(MAGIC) + 1]
-            begun = True
-        place = 0
+            header_seen = True
+        offset = 0
         for framed in _complete_records(buffer):
             if end is not None:
                 raise BadSnapshot("a snapshot has data after its end")
             kind, content = _record(framed)
-            place += len(framed)
+            offset += len(framed)
             if kind == "end":
                 end = content
                 continue
             digest.update(framed)
             count += 1
             yield kind, content
-        del buffer[:place]
+        del buffer[:offset]
     if buffer or end is None:
         raise BadSnapshot("a snapshot is truncated")
     if list(end) != [count, digest.digest()]:
@@ -226,16 +224,16 @@ def _parse_records(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
 
 def _complete_records(buffer: bytearray) -> Iterator[bytes]:
     """Yield the complete records at the start of ``buffer``, including their length prefixes."""
-    place = 0
-    while len(buffer) - place >= _LENGTH.size:
-        (length,) = _LENGTH.unpack_from(buffer, place)
+    offset = 0
+    while len(buffer) - offset >= _LENGTH.size:
+        (length,) = _LENGTH.unpack_from(buffer, offset)
         if length > RECORD_BYTES_MAX:
             raise BadSnapshot(f"a record of {length} bytes in a snapshot")
-        following = place + _LENGTH.size + length
+        following = offset + _LENGTH.size + length
         if following > len(buffer):
             return
-        yield bytes(buffer[place:following])
-        place = following
+        yield bytes(buffer[offset:following])
+        offset = following
 
 
 def _record(framed: bytes) -> tuple[str, Any]:

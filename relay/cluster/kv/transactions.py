@@ -41,9 +41,9 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
     # Reads run first, so that they see the state from before the transaction.
     get = state.keys.get
     outputs: list[Pair | int | None] = [get(step.key) if isinstance(step, Get) else None for step in steps]
-    for place, step in enumerate(steps):
+    for position, step in enumerate(steps):
         if not isinstance(step, Get):
-            outputs[place] = _write(state, step)
+            outputs[position] = _write(state, step)
     return Result(0, succeeded=succeeded, outputs=tuple(outputs))
 
 

@@ -50,11 +50,11 @@ class WatchHistory:
 
     def append(self, events: list[Event], limits: Limits) -> None:
         """Append the events of the next revision, discarding the oldest revisions to stay within ``limits``."""
-        kept = self._events
-        kept += events
+        history = self._events
+        history += events
         for event in events:
             self._bytes += EVENT_BYTES + pair_bytes(event.pair)
-        while len(kept) - self._first > limits.history_events_max or self._bytes > limits.history_bytes_max:
+        while len(history) - self._first > limits.history_events_max or self._bytes > limits.history_bytes_max:
             self._evict(self._events[self._first].revision)
         if self._first >= _TRIM and self._first * 2 >= len(self._events):
             del self._events[: self._first]
@@ -86,8 +86,8 @@ class WatchHistory:
         found: list[Event] = []
         size = 0
         seen = 0  # of the events of ``revision``
-        for place in range(bisect_left(self._events, revision, self._first, key=_revision), len(self._events)):
-            event = self._events[place]
+        for position in range(bisect_left(self._events, revision, self._first, key=_revision), len(self._events)):
+            event = self._events[position]
             if event.revision != revision:
                 revision, seen, skip = event.revision, 0, 0
             seen += 1

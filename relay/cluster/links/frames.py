@@ -3,20 +3,23 @@
 The first byte is the frame's kind. One frame can carry messages for many Raft groups.
 
     1  RAFT        Repeated ``group u32 · length u32 · message``, little-endian (see ``raft.codec``).
-    2  HEARTBEATS       MessagePack ``[[group, term, commit, context, quiet]…]``: the leader heartbeats (MsgHeartbeat) of all
+    2  HEARTBEATS  MessagePack ``[[group, term, commit, context, quiet]…]``: the leader heartbeats (MsgHeartbeat) of all
                    groups in one frame. An empty list is a keepalive. ``quiet`` means that the whole log is replicated,
                    so the leader will pause its heartbeats.
-    3  HEARTBEAT_RESPONSES  ``[[group, term, context]…]``: MsgHeartbeatResp.
+    3  HEARTBEAT_RESPONSES
+                   ``[[group, term, context]…]``: MsgHeartbeatResp.
     4  PROPOSE     ``[group, boot, number, [data…]]``: commands forwarded to the leader. Each process numbers its
                    commands in increasing order, and ``number`` belongs to the first command in the frame. ``boot`` is
                    an ID that changes whenever the sending process restarts.
-    5  PROPOSE_RESPONSE      ``[group, boot, number, count, index, term]``: the response to PROPOSE. The leader appended the
+    5  PROPOSE_RESPONSE
+                   ``[group, boot, number, count, index, term]``: the response to PROPOSE. The leader appended the
                    commands at ``index`` in ``term``. An ``index`` of 0 means that it did not append them.
     6  CHUNK       ``[group, index, term, number, last, message, data]``: chunk ``number`` (from 0) of the snapshot at
                    ``(index, term)``. In the first chunk, ``message`` is Raft's snapshot message (MsgSnap). ``data`` may
                    be empty.
-    7  CHUNK_RESPONSE  ``[group, index, term, number, accepted]``: the response to a chunk.
-    8  BROADCAST        A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
+    7  CHUNK_RESPONSE
+                   ``[group, index, term, number, accepted]``: the response to a chunk.
+    8  BROADCAST   A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
     9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
                    ``forked`` means that the snapshot must replace the sender's Raft log as well.
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
@@ -150,12 +153,12 @@ _KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(CLOCK + 1))
 T = TypeVar("T")
 
 
-def encode_heartbeats(beats: Sequence[Heartbeat]) -> bytes:
-    return _KIND_BYTES[HEARTBEATS] + _encode(beats)
+def encode_heartbeats(heartbeats: Sequence[Heartbeat]) -> bytes:
+    return _KIND_BYTES[HEARTBEATS] + _encode(heartbeats)
 
 
-def encode_heartbeat_responses(beats: Sequence[HeartbeatResponse]) -> bytes:
-    return _KIND_BYTES[HEARTBEAT_RESPONSES] + _encode(beats)
+def encode_heartbeat_responses(heartbeats: Sequence[HeartbeatResponse]) -> bytes:
+    return _KIND_BYTES[HEARTBEAT_RESPONSES] + _encode(heartbeats)
 
 
 def encode_raft(parts: Sequence[bytes]) -> bytes:

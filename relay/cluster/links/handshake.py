@@ -142,12 +142,12 @@ class LinkRefused(RemoteProtocolError):
     """
 
     def __init__(
-        self, refusal: int, reason: str, *, theirs: bool = False, sure: bool = False, proof: bytes | None = None
+        self, refusal: int, reason: str, *, by_peer: bool = False, trusted: bool = False, proof: bytes | None = None
     ) -> None:
         super().__init__(reason)
         self.refusal = refusal
-        self.by_peer = theirs
-        self.trusted = sure
+        self.by_peer = by_peer
+        self.trusted = trusted
         self.proof = proof
 
 
@@ -225,7 +225,7 @@ class Handshake:
         except (msgspec.DecodeError, RecursionError):
             raise _unreadable(frame) from None
         if isinstance(message, Refusal):
-            raise LinkRefused(message.code, message.reason, theirs=True, sure=self._is_authentic(message))
+            raise LinkRefused(message.code, message.reason, by_peer=True, trusted=self._is_authentic(message))
         if isinstance(message, Hello) and self.peer is None:
             return self._receive_hello(message, frame)
         if isinstance(message, Proof) and self.peer is not None and not self.done:
@@ -342,10 +342,10 @@ def _unreadable(frame: bytes) -> LinkRefused:
     return LinkRefused(REFUSED_PROTOCOL, "not a relay link")
 
 
-def _version_mismatch(who: str, version: int, least: int) -> str:
+def _version_mismatch(peer: str, version: int, version_min: int) -> str:
     """Format the reason for a version mismatch."""
-    theirs = str(version) if least >= version else f"{least} to {version}"
-    return f"{who} speaks version {theirs} of the link, this one {VERSION_MIN} to {VERSION}"
+    peer_versions = str(version) if version_min >= version else f"{version_min} to {version}"
+    return f"{peer} speaks version {peer_versions} of the link, this one {VERSION_MIN} to {VERSION}"
 
 
 def encode_hello(hello: Hello) -> bytes:

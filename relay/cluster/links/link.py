@@ -7,9 +7,9 @@ Each frame starts with its length, as a little-endian u32. The link is ended if 
 2. Up. The ``OutgoingLink`` sends frames, and the ``IncomingLink`` passes them to its receiver.
 3. Ended. The handshake was refused or the connection was lost. An ``IncomingLink`` is also ended if its peer is silent.
 
-A link's ``ended`` attribute is set once it no longer sends or receives frames, and ``gone`` is set once the connection
-has closed. To end an established link, this module aborts the connection. A graceful close could wait forever, either
-for the registered Twisted producer or for the peer.
+A link's ``ended`` attribute is set once it no longer sends or receives frames, and ``disconnected`` is set once the
+connection has closed. To end an established link, this module aborts the connection. A graceful close could wait
+forever, either for the registered Twisted producer or for the peer.
 
 If the cluster has a secret, frames are encrypted as they are written, using the stream records of
 ``relay.wire.secure_records``.
@@ -147,9 +147,9 @@ class IncomingLink(_Link):
     """The accepting end of a link, which receives frames.
 
     Args:
-        up: Called when the handshake completes.
+        on_up: Called when the handshake completes.
         received: Called with the sending node and each frame.
-        lost: Called when the connection closes, with the protocol error if there was one.
+        on_lost: Called when the connection closes, with the protocol error if there was one.
         source: The remote address. ``TcpTransport`` limits the number of unfinished handshakes from each address.
     """
 
@@ -157,9 +157,9 @@ class IncomingLink(_Link):
         self,
         handshake: Handshake,
         frame_bytes_max: int,
-        up: Callable[[IncomingLink, Hello], object],
+        on_up: Callable[[IncomingLink, Hello], object],
         received: Callable[[int, bytes], object],
-        lost: Callable[[IncomingLink, RemoteProtocolError | None], object],
+        on_lost: Callable[[IncomingLink, RemoteProtocolError | None], object],
         source: str = "",
     ) -> None:
         super().__init__(handshake)
@@ -168,9 +168,9 @@ class IncomingLink(_Link):
         self.source = source
         self.data_arrived = True  # data has arrived since the last poll
         self._frame_bytes_max = frame_bytes_max
-        self._on_up = up
+        self._on_up = on_up
         self.received = received
-        self._on_lost = lost
+        self._on_lost = on_lost
         self._error: RemoteProtocolError | None = None
         self._opener: StreamOpener | None = None  # set after the handshake, if there is a secret
 
@@ -223,16 +223,16 @@ class OutgoingLink(_Link):
     """The dialling end of a link, which sends frames.
 
     Args:
-        up: Called when the handshake completes.
-        lost: Called once when the connection closes, with the protocol error if there was one.
+        on_up: Called when the handshake completes.
+        on_lost: Called once when the connection closes, with the protocol error if there was one.
     """
 
     def __init__(
         self,
         handshake: Handshake,
         lane_bytes_max: tuple[int, ...],
-        up: Callable[[OutgoingLink, Hello], object],
-        lost: Callable[[OutgoingLink, RemoteProtocolError | None], object],
+        on_up: Callable[[OutgoingLink, Hello], object],
+        on_lost: Callable[[OutgoingLink, RemoteProtocolError | None], object],
     ) -> None:
         super().__init__(handshake)
         self.is_up = False
@@ -242,8 +242,8 @@ class OutgoingLink(_Link):
         self.lane_bytes = [0] * LANES
         self._lane_bytes_max = lane_bytes_max
         self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in range(LANES))
-        self._on_up = up
-        self._on_lost = lost
+        self._on_up = on_up
+        self._on_lost = on_lost
         self._error: RemoteProtocolError | None = None
         self._sealer: StreamSealer | None = None  # set after the handshake, if there is a secret
 

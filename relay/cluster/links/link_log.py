@@ -75,27 +75,27 @@ class LinkLog:
         if self._nodes.allows((node, "not reached")):
             log.info("node {node} at {address} cannot be reached: {why}", node=node, address=address, why=why)
 
-    def changed(self, node: int, *, stands: bool) -> None:
+    def changed(self, node: int, *, is_up: bool) -> None:
         """Log that the link to ``node`` went up or down."""
         count, _ = self._changes.pop(node, (0, False))
-        if not self._nodes.allows((node, stands)):
-            self._changes[node] = (count + 1, stands)
+        if not self._nodes.allows((node, is_up)):
+            self._changes[node] = (count + 1, is_up)
             return
-        form = "linked to node {node}{purpose}" if stands else "the link to node {node}{purpose} is down"
-        form += ", {count} times since the last line" if count else ""
-        log.info(form, node=node, count=count, purpose=self._purpose)
+        template = "linked to node {node}{purpose}" if is_up else "the link to node {node}{purpose} is down"
+        template += ", {count} times since the last line" if count else ""
+        log.info(template, node=node, count=count, purpose=self._purpose)
 
     def log_summaries(self) -> None:
         """Log summaries of the suppressed messages. The summaries are throttled too."""
         if self._inbound_throttle.overflow and self._nodes.allows("left out"):
             count, self._inbound_throttle.overflow = self._inbound_throttle.overflow, 0
             log.warn("{count} more messages about refused cluster links were suppressed", count=count)
-        for node, (count, stands) in list(self._changes.items()):
+        for node, (count, is_up) in list(self._changes.items()):
             if not (self._nodes.logged_recently((node, True)) or self._nodes.logged_recently((node, False))):
                 del self._changes[node]
-                how = "is up" if stands else "is down"
+                state = "is up" if is_up else "is down"
                 log.info("the link to node {node}{purpose} went up or down {count} more times, and {how}",
-                         node=node, count=count, how=how, purpose=self._purpose)  # fmt: skip
+                         node=node, count=count, how=state, purpose=self._purpose)  # fmt: skip
 
 
 def _kind(error: RemoteProtocolError | str) -> object:

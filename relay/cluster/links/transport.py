@@ -93,7 +93,7 @@ class TcpTransport:
     Args:
         hello: Builds this node's hello (its first handshake message) for the given peer.
         check: Examines a peer's hello, and returns ``(code, reason)`` to refuse the peer or None to accept it.
-        met: Called with the peer's hello after each successful handshake.
+        on_hello: Called with the peer's hello after each successful handshake.
         refused: Called when the handshake of an outgoing link is refused.
     """
 
@@ -103,7 +103,7 @@ class TcpTransport:
         secret: bytes,
         hello: Callable[[int], Hello],
         check: Callable[[Hello], tuple[int, str] | None],
-        met: Callable[[Hello], object],
+        on_hello: Callable[[Hello], object],
         refused: Callable[[int, LinkRefused], object],
         random: Callable[[], float],
         random_bytes: Callable[[int], bytes],
@@ -126,7 +126,7 @@ class TcpTransport:
         self._secret_for = secret_for
         self._hello = hello
         self._check = check
-        self._on_hello = met
+        self._on_hello = on_hello
         self._on_refused = refused
         self._random = random
         self._random_bytes = random_bytes
@@ -209,19 +209,19 @@ class TcpTransport:
         for each in self.incoming:
             if not each.node:
                 waiting.setdefault(each.source, []).append(each)
-        own, evicted = waiting.get(source, []), None
-        if len(own) >= WAITING_MAX:
-            evicted = own[0]
+        from_source, evicted = waiting.get(source, []), None
+        if len(from_source) >= WAITING_MAX:
+            evicted = from_source[0]
         elif len(self.incoming) >= self.options.links_max:
             # Evict from the source with the most pending handshakes. An attacker can then block a node only by using as
             # many addresses as there are free links, or the node's own address.
-            most = max(waiting.values(), key=len, default=None)
-            if most is None:
+            largest = max(waiting.values(), key=len, default=None)
+            if largest is None:
                 self.refusals += 1
                 why = f"there are {self.options.links_max} links, the limit (cluster.links_max)"
                 self.link_log.inbound_refused(_host(address), why)
                 return None
-            evicted = most[0]
+            evicted = largest[0]
         if evicted is not None:
             del self.incoming[evicted]
             evicted.end()
@@ -280,13 +280,13 @@ class TcpTransport:
     def linked(self, node: int, hello: Hello) -> None:
         """Report that the link to ``node`` is established."""
         self._on_hello(hello)
-        self.link_log.changed(node, stands=True)
+        self.link_log.changed(node, is_up=True)
         if self.receiver is not None:
             self.receiver.linked(node)
 
     def unlinked(self, node: int) -> None:
         """Report that the established link to ``node`` was lost."""
-        self.link_log.changed(node, stands=False)
+        self.link_log.changed(node, is_up=False)
         if self.receiver is not None:
             self.receiver.unlinked(node)
 

@@ -1,6 +1,6 @@
 """Peer discovery through DNS and multicast, implementing :class:`relay.interfaces.IRegistry`.
 
-Every ``look_s`` seconds, each node multicasts an announcement. It consists of the MessagePack array
+Every ``poll_s`` seconds, each node multicasts an announcement. It consists of the MessagePack array
 ``[1, name, port]``, followed by a signature. The signature is the HMAC-SHA-256 of the string "mesh" and the encoded
 array, keyed with the shared secret. Receivers take the node's host from the source address of the datagram. An
 announcement cannot be forged without the secret, but it can be recorded and replayed.
@@ -83,7 +83,7 @@ class MulticastDiscovery(DatagramProtocol):
         name: str,
         group: tuple[str, int],
         interface: str,
-        look_s: float,
+        poll_s: float,
         reactor: Any,
         section: str = "mesh",
     ) -> None:
@@ -92,7 +92,7 @@ class MulticastDiscovery(DatagramProtocol):
         self._name = name
         self._group = group
         self._interface = interface
-        self._interval_s = look_s
+        self._interval_s = poll_s
         self._reactor = reactor
         self._datagram = b""
         self._on_found: OnFound | None = None
@@ -168,13 +168,13 @@ class DnsDiscovery:
     def __init__(
         self,
         names: Iterable[tuple[str, int]],
-        look_s: float,
+        poll_s: float,
         reactor: Any,
         section: str = "mesh",
     ) -> None:
         self._section = section
         self._names = tuple(names)
-        self._interval_s = look_s
+        self._interval_s = poll_s
         self._reactor = reactor
         self._log_throttle = LogThrottle(reactor, REPEAT_S)
         self._resolving: set[tuple[str, int]] = set()

@@ -67,23 +67,23 @@ class LearnerAdmission:
     It acts only while this node is the group's leader.
     """
 
-    def __init__(self, group: RaftGroup, there: Callable[[], set[int]], absences: AbsenceTracker) -> None:
+    def __init__(self, group: RaftGroup, connected: Callable[[], set[int]], absences: AbsenceTracker) -> None:
         self._group = group
-        self._connected = there
+        self._connected = connected
         self._absences = absences
         self._change_pending = False
 
     def poll(self) -> None:
         """Make the pending membership changes, one at a time."""
-        group, there = self._group, self._connected()
+        group, connected = self._group, self._connected()
         learners = {node for node in group.status().learners if node in MEMBERS} if group.leading else set()
-        gone = self._absences.overdue(learners - there)
+        overdue = self._absences.overdue(learners - connected)
         if self._change_pending or not group.leading:
             return
-        if there - learners:
-            self._change(group.add_learner, min(there - learners), "member {node} has joined the cluster")
-        elif gone:
-            self._change(group.remove, gone[0], "member {node} was absent for too long and has been removed")
+        if connected - learners:
+            self._change(group.add_learner, min(connected - learners), "member {node} has joined the cluster")
+        elif overdue:
+            self._change(group.remove, overdue[0], "member {node} was absent for too long and has been removed")
 
     def _change(self, ask: Callable[..., object], node: int, line: str) -> None:
         def done(members: object, error: RelayError | None) -> None:
@@ -121,8 +121,10 @@ class DynamicMembers:
         self._messages = messages
         self._wall_s = wall_s
         self._refuse = refuse
-        own = config.members
-        options = PeerFinderOptions(nodes_max=config.links_max, direct_max=own.direct_max, forget_s=own.forget_s)
+        section = config.members
+        options = PeerFinderOptions(
+            nodes_max=config.links_max, direct_max=section.direct_max, forget_s=section.forget_s
+        )
         self._finders = [
             PeerFinder(config.node, each, random, options, self._is_permanent) for each in (messages, raft)
         ]
@@ -180,9 +182,9 @@ class DynamicMembers:
             return REFUSED_NODE, f"another member has the ID {hello.node}: restart this one to pick a new ID"
         if config.alone:
             return REFUSED_PROTOCOL, "a single-node cluster accepts no members: add more nodes to cluster.peers"
-        there = {node for node in self._messages.connected_nodes() if node in MEMBERS}
-        if not config.is_member and len(there - {hello.node}) >= config.members.count_max:
-            return REFUSED_PROTOCOL, f"the cluster has {len(there)} members, the limit (cluster.members.count_max)"
+        connected = {node for node in self._messages.connected_nodes() if node in MEMBERS}
+        if not config.is_member and len(connected - {hello.node}) >= config.members.count_max:
+            return REFUSED_PROTOCOL, f"the cluster has {len(connected)} members, the limit (cluster.members.count_max)"
         return None
 
     def hello_received(self, hello: Hello) -> None:

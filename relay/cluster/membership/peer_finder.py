@@ -114,13 +114,13 @@ class AbsenceTracker:
         self._forget_s = forget_s
         self._since: dict[int, float] = {}
 
-    def overdue(self, away: Iterable[int]) -> list[int]:
-        """Record that the nodes in ``away`` are currently absent.
+    def overdue(self, absent: Iterable[int]) -> list[int]:
+        """Record that the nodes in ``absent`` are currently absent.
 
         Return the nodes that have been absent without interruption for more than ``forget_s`` seconds.
         """
         now = self._now_s()
-        self._since = {node: self._since.get(node, now) for node in away}
+        self._since = {node: self._since.get(node, now) for node in absent}
         return [node for node, since in self._since.items() if now - since > self._forget_s]
 
 
@@ -195,7 +195,7 @@ class PeerFinderOptions:
 class PeerFinder:
     """Decides which discovered nodes this node dials.
 
-    Absent nodes are eventually dropped, except those for which the function ``stays`` returns True.
+    Absent nodes are eventually dropped, except those for which the function ``is_permanent`` returns True.
     """
 
     def __init__(
@@ -204,13 +204,13 @@ class PeerFinder:
         links: DialBackTransport,
         random: Callable[[], float],
         options: PeerFinderOptions,
-        stays: Callable[[int], bool] = lambda node: False,
+        is_permanent: Callable[[int], bool] = lambda node: False,
     ) -> None:
         self._node = node
         self._links = links
         self._random = random
         self._options = options
-        self._is_permanent = stays
+        self._is_permanent = is_permanent
         self._node_by_address: dict[str, int] = {}  # which node was found at an address
         self._probes: dict[str, AddressProbe] = {}
         self._advertised: Mapping[int, PathAdvertisement] = {}

@@ -87,8 +87,10 @@ class RemovedNodes:
                 self._configurations[number] = configuration
                 changed = True
         if changed:
-            every = self._configurations.values()
-            self._members = frozenset().union(*(each.incoming | each.outgoing | each.learners for each in every))
+            configurations = self._configurations.values()
+            self._members = frozenset().union(
+                *(each.incoming | each.outgoing | each.learners for each in configurations)
+            )
             # DynamicMembers removes the non-voting members.
             self._ever_members |= {node for node in self._members if node not in MEMBERS}
 

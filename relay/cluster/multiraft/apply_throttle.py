@@ -4,7 +4,7 @@ The Raft core (the consensus algorithm in ``relay.cluster.raft``) delivers commi
 messages. If the state machine has too many disk writes pending, these messages are queued. The queue is bounded,
 because the core stops delivering entries while too many are unapplied.
 
-    core ── MsgStorageApply ─▶ ``take`` ─▶ applied ─▶ the core releases the next entries
+    core ── MsgStorageApply ─▶ ``submit`` ─▶ applied ─▶ the core releases the next entries
                                  │ too many writes are pending
                                  ▼
                                queued, up to the core's limit on unapplied entries; the rest stays in the log
@@ -24,17 +24,17 @@ class ApplyThrottle:
 
     Args:
         apply: Applies a MsgStorageApply and responds to the core.
-        mark: Schedules a call to ``proceed``.
+        wake: Schedules a call to ``proceed``.
     """
 
     __slots__ = ("_apply", "_machine", "_wake", "waiting")
 
     def __init__(
-        self, machine: IFileReplicaMachine, apply: Callable[[Message], object], mark: Callable[[], object]
+        self, machine: IFileReplicaMachine, apply: Callable[[Message], object], wake: Callable[[], object]
     ) -> None:
         self._machine = machine
         self._apply = apply
-        self._wake = mark
+        self._wake = wake
         self.waiting: deque[Message] = deque()
 
     def submit(self, message: Message) -> None:

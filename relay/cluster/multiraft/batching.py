@@ -1,8 +1,8 @@
 """Batches the I/O of all Raft groups on a node.
 
-A replica, the local member of a Raft group, calls ``mark`` when it has work to do. At the end of the reactor iteration,
-all marked replicas run. Their log writes are then submitted together, and their messages are combined into a few frames
-for each peer node.
+A replica, the local member of a Raft group, calls ``schedule`` when it has work to do. At the end of the reactor
+iteration, all marked replicas run. Their log writes are then submitted together, and their messages are combined into a
+few frames for each peer node.
 
 ::
 
@@ -108,9 +108,9 @@ class ReadyBatcher:
 
     # --- SnapshotHost -----------------------------------------------------------------------------------------------
 
-    def warn(self, form: str, **values: object) -> None:
+    def warn(self, template: str, **values: object) -> None:
         """Log a warning."""
-        log.warn(form, **values)
+        log.warn(template, **values)
 
     # --- flushing ---------------------------------------------------------------------------------------------------
 
@@ -132,8 +132,8 @@ class ReadyBatcher:
 
     def _work(self) -> None:
         for _ in range(ROUNDS_MAX):
-            marked, self._dirty = self._dirty, {}
-            for replica in marked:
+            dirty, self._dirty = self._dirty, {}
+            for replica in dirty:
                 replica.work()
             self.blocked = not self.queue.flush()
             for node, group in self.outbound.flush():

@@ -40,15 +40,15 @@ class FastFailover:
         ticks, options = self._host.ticks, self._host.options
         if ticks - self._last.get(node, -options.election_ticks) < options.election_ticks:
             return
-        led = [each for each in replicas if each.raw.raft.lead == node and each.raw.raft.role != LEADER]
-        if not led:
+        followers = [each for each in replicas if each.raw.raft.lead == node and each.raw.raft.role != LEADER]
+        if not followers:
             return
         self._last[node] = ticks
-        for replica in led:
+        for replica in followers:
             replica.wake()
             replica.raw.forget_leader()
             self._host.schedule(replica)
-        self._schedule_campaign({each: each.raw.raft.term for each in led}, 1, ticks + options.election_ticks)
+        self._schedule_campaign({each: each.raw.raft.term for each in followers}, 1, ticks + options.election_ticks)
 
     def stop(self) -> None:
         """Cancel all scheduled campaigns."""

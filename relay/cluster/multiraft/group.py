@@ -198,19 +198,19 @@ class RaftGroup:
         replica = self._replica
         raft = replica.raw.raft
         pr = raft.progress.get(node)
-        lacking = raft.log.last_index - pr.match if pr is not None else 0
+        lag = raft.log.last_index - pr.match if pr is not None else 0
         if pr is None or not pr.is_learner:
             self._complete(done, Conflict(f"node {node} is not a learner"))
         elif node in MEMBERS:
             error = Conflict(f"node {node} is a member that discards its log at each start and cannot vote")
             self._complete(done, error)
         elif raft.role == LEADER and (
-            pr.state != REPLICATE or not pr.recent_active or lacking > replica.host.options.catch_up_entries_max
+            pr.state != REPLICATE or not pr.recent_active or lag > replica.host.options.catch_up_entries_max
         ):
             if pr.state == SNAPSHOT:
                 why = "it is still receiving a snapshot"
-            elif lacking > replica.host.options.catch_up_entries_max:
-                why = f"it lacks {lacking} entries"
+            elif lag > replica.host.options.catch_up_entries_max:
+                why = f"it lacks {lag} entries"
             else:
                 why = "it has not responded to the leader recently"
             self._complete(done, Conflict(f"node {node} has not caught up: {why}; try again later", temporary=True))

@@ -43,7 +43,8 @@ class FrameDispatcher:
 
     Attributes:
         unknown: The number of messages dropped because their group does not exist here.
-        on_broadcast: The handler for broadcasts that do not belong to any Raft group. It may raise ``RemoteProtocolError``.
+        on_broadcast: The handler for broadcasts that do not belong to any Raft group. It may raise
+            ``RemoteProtocolError``.
         on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
@@ -112,16 +113,16 @@ class FrameDispatcher:
                 replica.receive(message)
 
     def _handle_heartbeats(self, node: int, frame: bytes) -> None:
-        for beat in frames.decode_heartbeats(frame):
-            replica = self._replica(beat.group)
+        for heartbeat in frames.decode_heartbeats(frame):
+            replica = self._replica(heartbeat.group)
             if replica is not None:
-                replica.receive_heartbeat(node, beat)
+                replica.receive_heartbeat(node, heartbeat)
 
     def _handle_heartbeat_responses(self, node: int, frame: bytes) -> None:
-        for beat in frames.decode_heartbeat_responses(frame):
-            replica = self._replica(beat.group)
+        for heartbeat in frames.decode_heartbeat_responses(frame):
+            replica = self._replica(heartbeat.group)
             if replica is not None:
-                replica.receive_heartbeat_response(node, beat)
+                replica.receive_heartbeat_response(node, heartbeat)
 
     def _handle_propose(self, node: int, frame: bytes) -> None:
         propose = frames.decode_propose(frame)
@@ -130,11 +131,11 @@ class FrameDispatcher:
             replica.receive_propose(node, propose)
 
     def _handle_propose_response(self, node: int, frame: bytes) -> None:
-        placed = frames.decode_propose_response(frame)
-        replica = self._replica(placed.group)
-        if replica is not None and placed.boot == self._host.boot:
-            index, applied = placed.index, replica.applier.index
-            replica.proposals.leader_responded(placed.number, index, placed.term, applied, self._host.ticks)
+        response = frames.decode_propose_response(frame)
+        replica = self._replica(response.group)
+        if replica is not None and response.boot == self._host.boot:
+            index, applied = response.index, replica.applier.index
+            replica.proposals.leader_responded(response.number, index, response.term, applied, self._host.ticks)
             self._host.schedule(replica)
 
     def _handle_chunk(self, node: int, frame: bytes) -> None:
@@ -143,6 +144,6 @@ class FrameDispatcher:
             self._snapshots[chunk.group].receiving.receive(node, chunk)
 
     def _handle_chunk_response(self, node: int, frame: bytes) -> None:
-        back = frames.decode_chunk_response(frame)
-        if self._replica(back.group) is not None:
-            self._snapshots[back.group].sending.acknowledged(node, back)
+        response = frames.decode_chunk_response(frame)
+        if self._replica(response.group) is not None:
+            self._snapshots[response.group].sending.acknowledged(node, response)

@@ -71,13 +71,13 @@ class LeaderBalancer:
                 self._groups[number].transfer(0, self._transfer_done)
 
     def _retire_step(self) -> None:
-        led = [number for number, replica in self._replicas.items() if self._can_transfer(replica)]
-        if not led or self._host.ticks >= self._deadline:
+        transferable = [number for number, replica in self._replicas.items() if self._can_transfer(replica)]
+        if not transferable or self._host.ticks >= self._deadline:
             retired, self._on_retired = self._on_retired, None
             if retired is not None:
                 retired()
             return
-        for number in led:
+        for number in transferable:
             if self._replicas[number].raw.raft.lead_transferee == NONE:
                 self._groups[number].transfer(0, self._transfer_done)
 
@@ -88,33 +88,33 @@ class LeaderBalancer:
 
     def _balance_step(self) -> None:
         for number, node in self._transfer_targets.items():
-            kept = self._replicas[number].raw.raft.lead == node
-            (self._failed_targets.discard if kept else self._failed_targets.add)(node)
+            succeeded = self._replicas[number].raw.raft.lead == node
+            (self._failed_targets.discard if succeeded else self._failed_targets.add)(node)
         self._transfer_targets.clear()
-        led: Counter[int] = Counter({self._host.node: 0})
-        mine = []
+        leader_counts: Counter[int] = Counter({self._host.node: 0})
+        led_here = []
         for number, replica in self._replicas.items():
             raft = replica.raw.raft
             if raft.lead != NONE:
-                led[raft.lead] += 1
+                leader_counts[raft.lead] += 1
             if raft.role == LEADER:
-                mine.append(number)
+                led_here.append(number)
                 for node in raft.configuration.incoming:
                     if self._host.outbound.linked_to(node):
-                        led[node] += 0
-        share = -(-len(self._replicas) // len(led))
-        for number in mine[: min(TRANSFERS_MAX, len(mine) - share)] if len(mine) > share else ():
+                        leader_counts[node] += 0
+        share = -(-len(self._replicas) // len(leader_counts))
+        for number in led_here[: min(TRANSFERS_MAX, len(led_here) - share)] if len(led_here) > share else ():
             raft = self._replicas[number].raw.raft
             last = raft.log.last_index
-            able = [
-                (node in self._failed_targets, led[node], node)
+            eligible = [
+                (node in self._failed_targets, leader_counts[node], node)
                 for node, pr in raft.peers
                 if node in raft.configuration.incoming and pr.match == last and self._host.outbound.linked_to(node)
-                and led[node] < share and node not in self._replicas[number].copying_to
+                and leader_counts[node] < share and node not in self._replicas[number].copying_to
             ]  # fmt: skip
-            if able and raft.lead_transferee == NONE:
-                target = self._transfer_targets[number] = min(able)[2]
-                led[target] += 1
+            if eligible and raft.lead_transferee == NONE:
+                target = self._transfer_targets[number] = min(eligible)[2]
+                leader_counts[target] += 1
                 self._groups[number].transfer(target, self._transfer_done)
 
     def _transfer_done(self, _: object, error: RelayError | None) -> None:

@@ -90,11 +90,11 @@ class LogQueue:
         waiting = self._waiting
         while waiting:
             submission = waiting[0]
-            answers = submission.responses
+            responses = submission.responses
             try:
                 if submission.must_sync:
-                    self._log.submit(submission.writes, partial(self._done, answers))
-                    self._in_flight.append(answers)
+                    self._log.submit(submission.writes, partial(self._done, responses))
+                    self._in_flight.append(responses)
                 elif submission.writes:
                     self._log.submit(submission.writes, must_sync=False)
             except Full:
@@ -103,17 +103,17 @@ class LogQueue:
             if submission.must_sync:
                 continue
             if self._in_flight:
-                self._in_flight[-1].extend(answers)
+                self._in_flight[-1].extend(responses)
             else:
-                self._release_responses(answers)
+                self._release_responses(responses)
         return True
 
-    def _done(self, answers: Responses) -> None:
-        taken = self._in_flight.popleft()
-        assert taken is answers, "the log must complete submissions in order"
+    def _done(self, responses: Responses) -> None:
+        oldest = self._in_flight.popleft()
+        assert oldest is responses, "the log must complete submissions in order"
         self.written += 1
-        self._release_responses(answers)
+        self._release_responses(responses)
 
-    def _release_responses(self, answers: Responses) -> None:
-        for replica, message in answers:
+    def _release_responses(self, responses: Responses) -> None:
+        for replica, message in responses:
             self._appended(replica, message)

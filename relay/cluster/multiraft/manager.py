@@ -86,15 +86,15 @@ class MultiRaft:
         """
         if number in self.groups:
             raise Conflict(f"group {number} was already added")
-        turn = self.batcher
-        start = begin(turn.stores, number, machine)
-        audit(number, turn.stores.log.group(number), start.conf_state, start.applied, file=voters)
-        replica = Replica(number, turn, machine, start.storage, start.applied)
+        batcher = self.batcher
+        start = begin(batcher.stores, number, machine)
+        audit(number, batcher.stores.log.group(number), start.conf_state, start.applied, file=voters)
+        replica = Replica(number, batcher, machine, start.storage, start.applied)
         self.replicas[number] = replica
-        self.snapshots[number] = GroupSnapshots(replica, turn, start.storage, start.available)
+        self.snapshots[number] = GroupSnapshots(replica, batcher, start.storage, start.available)
         group = self.groups[number] = RaftGroup(replica, self.snapshots[number])
-        turn.wake(replica)
-        turn.schedule(replica)
+        batcher.wake(replica)
+        batcher.schedule(replica)
         return group
 
     def start(self) -> None:
@@ -105,12 +105,12 @@ class MultiRaft:
         """Broadcast ``data`` to all connected nodes, independently of any Raft group. Delivery is not guaranteed."""
         self.batcher.outbound.broadcast(data)
 
-    def set_broadcast_handler(self, said: Callable[[bytes], object]) -> None:
+    def set_broadcast_handler(self, handler: Callable[[bytes], object]) -> None:
         """Register the handler for the data that other nodes broadcast with ``broadcast``.
 
         The handler may raise ``RemoteProtocolError``.
         """
-        self.inbound.on_broadcast = said
+        self.inbound.on_broadcast = handler
 
     def retire(self, done: Callable[[], object]) -> None:
         """Reject new proposals and transfer all leaderships. Call ``done`` when finished or timed out."""
@@ -119,8 +119,8 @@ class MultiRaft:
 
     def stop(self) -> None:
         """Stop ticking, and fail all pending requests."""
-        turn = self.batcher
-        turn.stopped = True
+        batcher = self.batcher
+        batcher.stopped = True
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
         self.campaigns.stop()
@@ -128,9 +128,9 @@ class MultiRaft:
             replica.proposals.end("the node is stopping")
             replica.reads.end(Unavailable("the node is stopping"))
             replica.changes.end("the node is stopping")
-        turn.run_callbacks()
+        batcher.run_callbacks()
         # Ignore writes that complete from now on: no request is waiting, and the log is about to close.
-        turn.closed = True
+        batcher.closed = True
 
     def _tick(self) -> None:
         """Advance all groups by one tick.
@@ -138,31 +138,31 @@ class MultiRaft:
         Ticks that were missed because the timer fired late are not made up for. Otherwise a stall of this process could
         trigger elections.
         """
-        turn = self.batcher
-        if turn.failed is not None:
+        batcher = self.batcher
+        if batcher.failed is not None:
             return
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
-        turn.ticks += 1
+        batcher.ticks += 1
         try:
-            for replica in list(turn.active.values()):
+            for replica in list(batcher.active.values()):
                 replica.tick()
-            if turn.sending or turn.receiving:
+            if batcher.sending or batcher.receiving:
                 for snapshots in self.snapshots.values():
                     snapshots.tick()
-            if turn.ticks % self.options.election_ticks == 0:
+            if batcher.ticks % self.options.election_ticks == 0:
                 for snapshots in self.snapshots.values():
                     snapshots.rebuilding.poll()
-            if turn.queue.blocked:
-                turn.blocked = not turn.queue.flush()
-            if turn.ticks % self.options.election_ticks == 0 and turn.stores.log.disk_full is not None:
+            if batcher.queue.blocked:
+                batcher.blocked = not batcher.queue.flush()
+            if batcher.ticks % self.options.election_ticks == 0 and batcher.stores.log.disk_full is not None:
                 self._free_log_space()
-                if turn.blocked:
+                if batcher.blocked:
                     self.balancer.transfer_all()
-            for node in turn.outbound.live(turn.ticks, self.options.election_ticks):
+            for node in batcher.outbound.live(batcher.ticks, self.options.election_ticks):
                 self._node_lost(node)
             self.balancer.tick()
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
-            turn.fail(error)
+            batcher.fail(error)
 
     def _free_log_space(self) -> None:
         """Free disk space by taking a snapshot of each group that still needs the oldest segment of the log.
@@ -177,11 +177,11 @@ class MultiRaft:
 
     def received(self, node: int, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises RemoteProtocolError if it is invalid."""
-        turn = self.batcher
-        if turn.closed:
+        batcher = self.batcher
+        if batcher.closed:
             return
-        outbound = turn.outbound.nodes.get(node) or turn.outbound.batch_for(node)
-        outbound.last_received_tick = turn.ticks
+        outbound = batcher.outbound.nodes.get(node) or batcher.outbound.batch_for(node)
+        outbound.last_received_tick = batcher.ticks
         if outbound.silent:
             outbound.silent = False
             self._wake(node)
@@ -190,7 +190,7 @@ class MultiRaft:
         except RemoteProtocolError:
             raise
         except Exception as error:  # noqa: BLE001 - as in _tick
-            turn.fail(error)
+            batcher.fail(error)
 
     def linked(self, node: int) -> None:
         """Mark ``node`` as reachable, and wake its groups."""
@@ -202,14 +202,14 @@ class MultiRaft:
 
     def unlinked(self, node: int) -> None:
         """Handle the loss of the connection to ``node``. The proposals and snapshot transfers that used it fail."""
-        turn = self.batcher
-        turn.outbound.batch_for(node).linked = False
+        batcher = self.batcher
+        batcher.outbound.batch_for(node).linked = False
         for number, replica in self.replicas.items():
             replica.proposals.link_lost(node)
             self.snapshots[number].unlinked(node)
             if node in replica.raw.raft.progress:
                 replica.raw.report_unreachable(node)
-            turn.schedule(replica)
+            batcher.schedule(replica)
         self._wake(node)
 
     def unreachable(self, node: int) -> None:

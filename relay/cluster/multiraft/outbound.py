@@ -73,9 +73,9 @@ class PeerBatch:
         else:
             self._urgent.append(raft_part(group, encode_message(message)))
 
-    def add_heartbeat(self, beat: Heartbeat) -> None:
+    def add_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Add the last heartbeat of an idle group that is about to stop sending heartbeats."""
-        self._heartbeats.append(beat)
+        self._heartbeats.append(heartbeat)
 
     def flush(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
         """Send the batch, and return the numbers of the groups whose appends could not be sent."""
@@ -107,15 +107,15 @@ class PeerBatch:
         size, self._appends_bytes = self._appends_bytes, 0
         if size <= frame_bytes_max:  # fast path
             return [] if transport.send(node, BULK, encode_raft(parts)) else list(groups)
-        taken = True
+        accepted = True
         start = size = 0
         for at, part in enumerate(parts):
             if size and size + len(part) > frame_bytes_max:
-                taken = transport.send(node, BULK, encode_raft(parts[start:at])) and taken
+                accepted = transport.send(node, BULK, encode_raft(parts[start:at])) and accepted
                 start, size = at, 0
             size += len(part)
-        taken = transport.send(node, BULK, encode_raft(parts[start:])) and taken
-        return [] if taken else list(groups)
+        accepted = transport.send(node, BULK, encode_raft(parts[start:])) and accepted
+        return [] if accepted else list(groups)
 
 
 class PeerBatches:
@@ -145,9 +145,9 @@ class PeerBatches:
         """Queue a message from the Raft core."""
         self._touch(message.to).add(group, message)
 
-    def send_heartbeat(self, node: int, beat: Heartbeat) -> None:
+    def send_heartbeat(self, node: int, heartbeat: Heartbeat) -> None:
         """Queue the last heartbeat of an idle group that is about to stop sending heartbeats."""
-        self._touch(node).add_heartbeat(beat)
+        self._touch(node).add_heartbeat(heartbeat)
 
     def send_propose(self, node: int, frame: Propose) -> bool:
         """Forward commands to the leader. Return False if they could not be sent."""
@@ -189,9 +189,9 @@ class PeerBatches:
         """
         if not self._dirty:
             return []
-        touched, self._dirty = self._dirty, {}
+        dirty, self._dirty = self._dirty, {}
         lost = []
-        for node, outbound in touched.items():
+        for node, outbound in dirty.items():
             lost += [(node, group) for group in outbound.flush(self._transport, node, self._frame_bytes_max)]
         return lost
 

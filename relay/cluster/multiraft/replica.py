@@ -2,8 +2,8 @@
 
 ::
 
-    receive, tick, propose, appended ──▶ mark ──▶ work, once per reactor iteration:
-        requests ─▶ core ─▶ Ready ─┬─▶ host.out.send   messages to other nodes, batched by node
+    receive, tick, propose, appended ──▶ schedule ──▶ work, once per reactor iteration:
+        requests ─▶ core ─▶ Ready ─┬─▶ host.outbound   messages to other nodes, batched by node
                                    ├─▶ host.write      MsgStorageAppend, batched over all groups; then ``appended``
                                    └─▶ machine.apply   MsgStorageApply; completes proposals and reads
 
@@ -103,8 +103,8 @@ class ReplicaHost(Protocol):
 class Replica:
     """The local member of one Raft group.
 
-    The attribute ``raw`` is the group's Raft core, a ``RawNode``. After calling any of its methods, call ``host.mark``
-    so that the resulting messages and writes are processed.
+    The attribute ``raw`` is the group's Raft core, a ``RawNode``. After calling any of its methods, call
+    ``host.schedule`` so that the resulting messages and writes are processed.
 
     Attributes:
         file_machine: The state machine, if it is stored in a file.
@@ -200,27 +200,28 @@ class Replica:
             return  # its sender has just been removed
         self.host.schedule(self)
 
-    def receive_heartbeat(self, node: int, beat: Heartbeat) -> None:
+    def receive_heartbeat(self, node: int, heartbeat: Heartbeat) -> None:
         """Handle a heartbeat. Stop ticking if the leader has flagged it as the final heartbeat of an idle group."""
         raft = self.raw.raft
         if self.quiet:
-            if beat.quiet and beat.term == raft.term and node == raft.lead:
+            if heartbeat.quiet and heartbeat.term == raft.term and node == raft.lead:
                 return
             self.wake()
         message = Message(
-            MSG_HEARTBEAT, self.host.node, node, beat.term, 0, 0, (), beat.commit, NONE, False, 0, beat.context
-        )
+            MSG_HEARTBEAT, self.host.node, node, heartbeat.term, 0, 0, (), heartbeat.commit,
+            NONE, False, 0, heartbeat.context
+        )  # fmt: skip
         self.raw.step(message)
         self.host.schedule(self)
-        if beat.quiet and beat.term == raft.term and node == raft.lead and self._is_idle():
+        if heartbeat.quiet and heartbeat.term == raft.term and node == raft.lead and self._is_idle():
             self._quiesce()
 
-    def receive_heartbeat_response(self, node: int, beat: HeartbeatResponse) -> None:
+    def receive_heartbeat_response(self, node: int, heartbeat: HeartbeatResponse) -> None:
         """Handle a heartbeat response, unless it answers the final heartbeat of an idle group."""
-        if self.quiet and beat.term <= self.raw.raft.term:
+        if self.quiet and heartbeat.term <= self.raw.raft.term:
             return
         message = Message(
-            MSG_HEARTBEAT_RESP, self.host.node, node, beat.term, 0, 0, (), 0, NONE, False, 0, beat.context
+            MSG_HEARTBEAT_RESP, self.host.node, node, heartbeat.term, 0, 0, (), 0, NONE, False, 0, heartbeat.context
         )
         self.receive(message)
 
@@ -379,18 +380,18 @@ class Replica:
             if host.blocked and raft.role == LEADER:
                 return
             if self.can_append():
-                data, dones = proposals.pop_batch(host.options.message_bytes_max)
+                data, callbacks = proposals.pop_batch(host.options.message_bytes_max)
                 index = self._append(data)
                 if index:
-                    proposals.appended(index, raft.term, dones, host.ticks)
+                    proposals.appended(index, raft.term, callbacks, host.ticks)
                 else:
                     proposals.fail(
-                        dones,
+                        callbacks,
                         Unavailable("too many commands are uncommitted, or this node was removed from the cluster"),
                     )
             elif raft.lead not in (NONE, host.node) and raft.role == FOLLOWER:
-                data, dones = proposals.pop_batch(host.options.message_bytes_max)
-                number = proposals.forwarded(raft.lead, dones, host.ticks)
+                data, callbacks = proposals.pop_batch(host.options.message_bytes_max)
+                number = proposals.forwarded(raft.lead, callbacks, host.ticks)
                 if not host.outbound.send_propose(raft.lead, Propose(self.number, host.boot, number, data)):
                     proposals.leader_responded(number, 0, 0, 0, 0)
             else:

@@ -50,10 +50,10 @@ class ProposalBlock:
 
     __slots__ = ("callbacks", "first", "term", "tick")
 
-    def __init__(self, first: int, term: int, dones: Sequence[Done], tick: int) -> None:
+    def __init__(self, first: int, term: int, callbacks: Sequence[Done], tick: int) -> None:
         self.first = first
         self.term = term
-        self.callbacks = dones
+        self.callbacks = callbacks
         self.tick = tick
 
 
@@ -108,30 +108,30 @@ class Proposals:
 
     def pop_batch(self, bytes_max: int) -> tuple[list[bytes], list[Done]]:
         """Remove and return as many of the oldest queued proposals as fit in ``bytes_max``, but at least one."""
-        queued, dones = self.queued, self.queued_callbacks
+        queued, callbacks = self.queued, self.queued_callbacks
         size = 0
         for at, data in enumerate(queued):
             size += len(data)
             if size > bytes_max and at:
-                self.queued, self.queued_callbacks = queued[at:], dones[at:]
-                return queued[:at], dones[:at]
+                self.queued, self.queued_callbacks = queued[at:], callbacks[at:]
+                return queued[:at], callbacks[:at]
         self.queued, self.queued_callbacks = [], []
-        return queued, dones
+        return queued, callbacks
 
-    def appended(self, first: int, term: int, dones: Sequence[Done], tick: int) -> None:
+    def appended(self, first: int, term: int, callbacks: Sequence[Done], tick: int) -> None:
         """Record the position of proposals in the leader's log."""
-        block = ProposalBlock(first, term, dones, tick)
+        block = ProposalBlock(first, term, callbacks, tick)
         blocks = self._appended
         if not blocks or blocks[-1].first <= first:
             blocks.append(block)
             return
         self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))
 
-    def forwarded(self, node: int, dones: Sequence[Done], tick: int) -> int:
+    def forwarded(self, node: int, callbacks: Sequence[Done], tick: int) -> int:
         """Record that proposals are being forwarded to ``node``. Return the sequence number of the first."""
         number = self._number + 1
-        self._number += len(dones)
-        self._forwarded[number] = (node, dones, tick)
+        self._number += len(callbacks)
+        self._forwarded[number] = (node, callbacks, tick)
         return number
 
     def leader_responded(self, number: int, index: int, term: int, applied: int, tick: int) -> None:
@@ -139,22 +139,22 @@ class Proposals:
         waiting = self._forwarded.pop(number, None)
         if waiting is None:
             return
-        dones = waiting[1]
+        callbacks = waiting[1]
         if not index:
-            self.fail(dones, Unavailable("the node is no longer the leader, or its log is full"))
+            self.fail(callbacks, Unavailable("the node is no longer the leader, or its log is full"))
         elif index <= applied:
-            self.fail(dones, Unavailable("applied before its log index was known", outcome="unknown"))
+            self.fail(callbacks, Unavailable("applied before its log index was known", outcome="unknown"))
         else:
-            self.appended(index, term, dones, tick)
+            self.appended(index, term, callbacks, tick)
 
-    def fail(self, dones: Sequence[Done], error: RelayError) -> None:
+    def fail(self, callbacks: Sequence[Done], error: RelayError) -> None:
         """Fail the given proposals with ``error``."""
-        self.count -= len(dones)
+        self.count -= len(callbacks)
         if error.outcome == "not_done":
-            self.not_done += len(dones)
+            self.not_done += len(callbacks)
         else:
-            self.unknown += len(dones)
-        self._outcomes.extend(zip(dones, repeat(None), repeat(error)))
+            self.unknown += len(callbacks)
+        self._outcomes.extend(zip(callbacks, repeat(None), repeat(error)))
 
     def applied(self, entries: Sequence[Entry], results: Sequence[object]) -> None:
         """Handle newly applied ``entries``, by completing the proposals whose outcome they decide.
@@ -165,14 +165,14 @@ class Proposals:
         if not blocks:
             return
         first, last = entries[0].index, entries[-1].index
-        kept: list[ProposalBlock] = []
+        remaining: list[ProposalBlock] = []
         while blocks and blocks[0].first <= last:
             block = blocks.popleft()
             at = block.first - first
             count = min(len(block.callbacks), len(entries) - at)
             rest = block.callbacks[count:]
             if rest:
-                kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))
+                remaining.append(ProposalBlock(last + 1, block.term, rest, block.tick))
             term = block.term
             if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match
                 self._outcomes.extend(zip(block.callbacks[:count], results[at : at + count], repeat(None)))
@@ -186,7 +186,7 @@ class Proposals:
                     self.done += 1
                 else:
                     self.fail((done,), Unavailable(OVERWRITTEN))
-        blocks.extendleft(reversed(kept))
+        blocks.extendleft(reversed(remaining))
         while blocks and blocks[0].term < entries[-1].term:  # an idle group would never reach their indexes
             self.fail(blocks.popleft().callbacks, Unavailable(OVERWRITTEN))
 
@@ -205,8 +205,8 @@ class Proposals:
     def link_lost(self, node: int) -> None:
         """Handle the loss of the link to ``node``: proposals forwarded on it fail with an unknown outcome."""
         for number in [each for each, (to, _, _) in self._forwarded.items() if to == node]:
-            dones = self._forwarded.pop(number)[1]
-            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))
+            callbacks = self._forwarded.pop(number)[1]
+            self.fail(callbacks, Unavailable("the connection to the leader was lost", outcome="unknown"))
 
     def leader_changed(self, leader: int) -> None:
         """Fail the proposals that were forwarded to an earlier leader.
@@ -214,14 +214,14 @@ class Proposals:
         Their outcome is unknown, because that leader may have appended them without responding.
         """
         for number in [each for each, (to, _, _) in self._forwarded.items() if to != leader]:
-            dones = self._forwarded.pop(number)[1]
-            self.fail(dones, Unavailable("the leader was replaced before it answered", outcome="unknown"))
+            callbacks = self._forwarded.pop(number)[1]
+            self.fail(callbacks, Unavailable("the leader was replaced before it answered", outcome="unknown"))
 
     def expire(self, before: int) -> None:
         """Time out the proposals that have been waiting since before the tick ``before``."""
         if self.queued and self._queued_tick < before:
-            dones, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
-            self.fail(dones, DeadlineExceeded("no leader was found in time", outcome="not_done"))
+            callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
+            self.fail(callbacks, DeadlineExceeded("no leader was found in time", outcome="not_done"))
         for number in [each for each, (_, _, tick) in self._forwarded.items() if tick < before]:
             self.fail(self._forwarded.pop(number)[1], DeadlineExceeded("the leader did not answer"))
         while self._appended and self._appended[0].tick < before:
@@ -229,8 +229,8 @@ class Proposals:
 
     def end(self, reason: str) -> None:
         """Fail all proposals, because the group is stopping on this node."""
-        dones, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
-        self.fail(dones, Unavailable(reason))
+        callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
+        self.fail(callbacks, Unavailable(reason))
         for _, forwarded, _ in self._forwarded.values():
             self.fail(forwarded, Unavailable(reason, outcome="unknown"))
         self._forwarded.clear()
@@ -272,14 +272,14 @@ class PendingReads:
         self._waiting.append(done)
         self.count += 1
 
-    def start_request(self, tick: int, again_ticks: int) -> bytes | None:
+    def start_request(self, tick: int, retry_ticks: int) -> bytes | None:
         """Start a ReadIndex request for the waiting reads, and return the bytes that identify it (its "context").
 
         Return None if no read is waiting, or if a request is already in flight. A request that has no response after
-        ``again_ticks`` is repeated. The repeat also covers the reads that have arrived in the meantime.
+        ``retry_ticks`` is repeated. The repeat also covers the reads that have arrived in the meantime.
         """
         if self._in_flight:
-            if tick - self._requested_tick < again_ticks:
+            if tick - self._requested_tick < retry_ticks:
                 return None
         elif self._waiting:
             self._since = self._waiting_tick
@@ -314,23 +314,25 @@ class PendingReads:
         """Time out the reads that have been waiting since before the tick ``before``."""
         error = DeadlineExceeded("no leader confirmed the read", outcome="not_done")
         if self._in_flight and self._since < before:
-            dones, self._in_flight = self._in_flight, []
-            self._end(dones, error)
+            callbacks, self._in_flight = self._in_flight, []
+            self._end(callbacks, error)
         if self._waiting and self._waiting_tick < before:
-            dones, self._waiting = self._waiting, []
-            self._end(dones, error)
+            callbacks, self._waiting = self._waiting, []
+            self._end(callbacks, error)
         while self._ready and self._ready[0][2] < before:
             self._end(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))
 
     def end(self, error: RelayError) -> None:
         """Fail all reads with ``error``."""
-        self._end([*self._in_flight, *self._waiting, *(done for _, dones, _ in self._ready for done in dones)], error)
+        self._end(
+            [*self._in_flight, *self._waiting, *(done for _, callbacks, _ in self._ready for done in callbacks)], error
+        )
         self._in_flight, self._waiting = [], []
         self._ready.clear()
 
-    def _end(self, dones: Sequence[Done], error: RelayError | None) -> None:
-        self.count -= len(dones)
-        self._outcomes.extend(zip(dones, repeat(None), repeat(error)))
+    def _end(self, callbacks: Sequence[Done], error: RelayError | None) -> None:
+        self.count -= len(callbacks)
+        self._outcomes.extend(zip(callbacks, repeat(None), repeat(error)))
 
     def _context(self) -> bytes:
         return self._boot + self._count.to_bytes(8, "little")

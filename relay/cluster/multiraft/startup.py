@@ -82,18 +82,18 @@ def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> 
         ConfigError: The log belongs to another directory, or has been deleted.
     """
     log = stores.log.group(MARKER)
-    told = log.initial_state()[1]
-    wanted = ConfState((node,), (incarnation >> 64, incarnation & (1 << 64) - 1))
-    if told == wanted:
+    recorded = log.initial_state()[1]
+    expected = ConfState((node,), (incarnation >> 64, incarnation & (1 << 64) - 1))
+    if recorded == expected:
         return []
-    if told != ConfState():
-        raise ConfigError(f"the log belongs to node {told.voters[0]}, or to another data directory of node {node}")
+    if recorded != ConfState():
+        raise ConfigError(f"the log belongs to node {recorded.voters[0]}, or to another data directory of node {node}")
     if used:
         raise ConfigError(
             "the log is empty, but this data directory had one: the node cannot return under its id; add it under a "
             "new one"
         )
-    return [stores.write(MARKER, snapshot=Snapshot(b"", 0, 0, wanted))]
+    return [stores.write(MARKER, snapshot=Snapshot(b"", 0, 0, expected))]
 
 
 def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
@@ -157,9 +157,9 @@ def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *
     The configured voters may match the restored snapshot, or the result of any later membership change. Uncommitted
     changes count too, because a node that was down does not know what the others decided in the meantime.
     """
-    wanted = set(file)
+    expected = set(file)
     voters = set(conf_state.voters)
-    agreed = not wanted or not voters or wanted == voters
+    agreed = not expected or not voters or expected == voters
     last = log.last_index()
     low = max(applied + 1, log.first_index())
     while low <= last:
@@ -175,11 +175,11 @@ def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *
                     voters.add(single.node_id)
                 elif single.type in (REMOVE_NODE, ADD_LEARNER_NODE):
                     voters.discard(single.node_id)
-            agreed = agreed or wanted == voters
+            agreed = agreed or expected == voters
         low += len(entries)
     if not agreed:
         raise ConfigError(
-            f"cluster.peers: the file names the voters {_join(wanted)}, the log of group {number} has "
+            f"cluster.peers: the file names the voters {_join(expected)}, the log of group {number} has "
             f"{_join(voters)}; the log decides: correct the file"
         )
 

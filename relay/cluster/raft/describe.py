@@ -104,7 +104,9 @@ def describe_conf_change(change: ConfChange | ConfChangeV2) -> str:
     """Format as ``transition:ConfChangeTransitionAuto changes:{type:ConfChangeAddNode node_id:3}``."""
     second = as_v2(change)
     parts = [f"transition:{TRANSITION_NAMES[second.transition]}"]
-    parts += [f"changes:{{type:{CONF_CHANGE_NAMES[one.type]} node_id:{one.node_id}}}" for one in second.changes]
+    parts += [
+        f"changes:{{type:{CONF_CHANGE_NAMES[single.type]} node_id:{single.node_id}}}" for single in second.changes
+    ]
     if second.context:
         parts.append(f"context:{quote(second.context)}")
     return " ".join(parts)

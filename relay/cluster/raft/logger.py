@@ -38,15 +38,15 @@ class SilentLogger:
         """Do nothing."""
 
 
-def emit(logger: Logger, level: int, form: str, *values: object) -> None:
-    """Log ``form % values`` if ``level`` is enabled."""
+def emit(logger: Logger, level: int, template: str, *values: object) -> None:
+    """Log ``template % values`` if ``level`` is enabled."""
     if logger.level <= level:
-        logger.write(level, form % values)
+        logger.write(level, template % values)
 
 
-def fail(logger: Logger, form: str, *values: object) -> RaftInvariantError:
+def fail(logger: Logger, template: str, *values: object) -> RaftInvariantError:
     """Log a violated invariant at FATAL, and return the error to raise."""
-    line = form % values
+    line = template % values
     if logger.level <= FATAL:
         logger.write(FATAL, line)
     return RaftInvariantError(line)

@@ -43,17 +43,17 @@ def apply_conf_change(r: RaftState, change: ConfChangeV2) -> ConfState:
 
 def restore_configuration(r: RaftState, state: ConfState) -> None:
     """Install a stored configuration, at start-up or from a snapshot."""
-    restored = switch_to(r, *restore(r.changer(anew=True), state))
-    wanted = ConfState(
+    restored = switch_to(r, *restore(r.changer(from_empty=True), state))
+    expected = ConfState(
         tuple(sorted(state.voters)),
         tuple(sorted(state.learners)),
         tuple(sorted(state.voters_outgoing)),
         tuple(sorted(state.learners_next)),
         state.auto_leave,
     )
-    if restored != wanted:
+    if restored != expected:
         raise RaftInvariantError(
-            f"unable to restore config {describe_conf_state(wanted)}: got {describe_conf_state(restored)}"
+            f"unable to restore config {describe_conf_state(expected)}: got {describe_conf_state(restored)}"
         )
 
 

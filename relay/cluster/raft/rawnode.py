@@ -170,13 +170,13 @@ class RawNode:
             return True
         log = r.log
         unstable = log.unstable
-        told = self._hard_state
+        previous = self._hard_state
         return (
-            log.committed != told.commit
+            log.committed != previous.commit
             or r.lead != self._lead
             or r.role != self._role
-            or r.term != told.term
-            or r.vote != told.vote
+            or r.term != previous.term
+            or r.vote != previous.vote
             or unstable.offset_in_progress != unstable.offset + len(unstable.entries)
             or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
             or log.has_next_committed_entries(not self._async)
@@ -192,7 +192,7 @@ class RawNode:
         r = self.raft
         log = r.log
         unstable = log.unstable
-        told = self._hard_state
+        previous = self._hard_state
         ready = Ready(messages=r.messages)
         r.messages = []
         if r.lead != self._lead or r.role != self._role:
@@ -202,9 +202,9 @@ class RawNode:
         if unstable.offset_in_progress != unstable.offset + len(unstable.entries):
             ready.entries = unstable.next_entries()
             ready.must_sync = True
-        if log.committed != told.commit or r.term != told.term or r.vote != told.vote:
+        if log.committed != previous.commit or r.term != previous.term or r.vote != previous.vote:
             self._hard_state = ready.hard_state = r.hard_state()
-            if r.term != told.term or r.vote != told.vote:
+            if r.term != previous.term or r.vote != previous.vote:
                 ready.must_sync = True
         if r.read_states:
             ready.read_states = tuple(r.read_states)

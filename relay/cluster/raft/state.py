@@ -118,11 +118,11 @@ class RaftState:
         """Return the term, vote and commit index."""
         return HardState(self.term, self.vote, self.log.committed)
 
-    def changer(self, *, anew: bool = False) -> Changer:
-        """Return a ``Changer`` that starts from the current configuration, or from an empty one if ``anew`` is set."""
+    def changer(self, *, from_empty: bool = False) -> Changer:
+        """Return a ``Changer`` that starts from the current configuration, or from an empty one if ``from_empty``."""
         return Changer(
-            Configuration() if anew else self.configuration,
-            {} if anew else self.progress,
+            Configuration() if from_empty else self.configuration,
+            {} if from_empty else self.progress,
             self.log.last_index,
             self.options.inflight_max,
             self.options.inflight_size_max,

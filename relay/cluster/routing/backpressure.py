@@ -35,37 +35,39 @@ class PeerBackpressure:
         self._paused: dict[Any, None] = {}
 
     def has_room(
-        self, neighbour: PeerNode, message: Message, record: bytes, sender: Any, realm: str = "", target: bytes = b""
+        self, peer_node: PeerNode, message: Message, record: bytes, sender: Any, realm: str = "", target: bytes = b""
     ) -> bool:
-        """Return whether ``record`` fits in the send queue of the peer ``neighbour``.
+        """Return whether ``record`` fits in the send queue of the peer ``peer_node``.
 
         If the queue is more than half full, also pause ``sender``, the ``Session`` that sent the message. A saved
         ``latest`` message replaces only an earlier one for the same ``realm`` and encoded ``target``.
         """
-        waiting = self._batcher.waiting_bytes(neighbour)
+        waiting = self._batcher.waiting_bytes(peer_node)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pause_sender(sender.peer)
         if not waiting or waiting + len(record) <= self._queue_bytes_max:
             return True
-        if record and message.flags & LATEST and len(neighbour.latest) < LATEST_MAX:
-            if not neighbour.latest:
-                self._wheel.after(PACE_S, partial(self._catch_up, neighbour))
-            neighbour.latest[realm, target, latest_key(message)] = record
+        if record and message.flags & LATEST and len(peer_node.latest) < LATEST_MAX:
+            if not peer_node.latest:
+                self._wheel.after(PACE_S, partial(self._catch_up, peer_node))
+            peer_node.latest[realm, target, latest_key(message)] = record
         return False
 
     def space(self, peer: PeerNode) -> int:
         """Return how many bytes can be sent to a peer without the risk of pausing a sender or dropping a record."""
-        most = peer.frame_bytes_max - 1
-        return min(most, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer)) if peer.busy else most
+        bytes_max = peer.frame_bytes_max - 1
+        return (
+            min(bytes_max, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer)) if peer.busy else bytes_max
+        )
 
-    def _catch_up(self, neighbour: PeerNode) -> None:
+    def _catch_up(self, peer_node: PeerNode) -> None:
         """Send the saved ``latest`` events once the queue has drained."""
-        if self._batcher.waiting_bytes(neighbour) * 2 > self._queue_bytes_max:
-            self._wheel.after(PACE_S, partial(self._catch_up, neighbour))
+        if self._batcher.waiting_bytes(peer_node) * 2 > self._queue_bytes_max:
+            self._wheel.after(PACE_S, partial(self._catch_up, peer_node))
             return
-        latest, neighbour.latest = neighbour.latest, {}
+        latest, peer_node.latest = peer_node.latest, {}
         for record in latest.values():
-            self._batcher.send(neighbour, record)
+            self._batcher.send(peer_node, record)
 
     def _pause_sender(self, peer: Any) -> None:
         if not self._paused:

@@ -35,19 +35,19 @@ CONGESTED_RETRY_S: Final = 0.05
 class RecordBatcher:
     """Buffers and flushes the records for all peer nodes.
 
-    ``everybody`` is the list of all peers, which the caller keeps up to date.
+    ``peers`` is the list of all peers, which the caller keeps up to date.
     """
 
     def __init__(
         self,
-        everybody: Sequence[PeerNode],
+        peers: Sequence[PeerNode],
         transport: IRaftTransport,
         interest: LocalInterest,
         clock: IReactorTime,
         at_turn_end: Callable[[Callable[[], None]], object],
         queue_bytes_max: int,
     ) -> None:
-        self._peers = everybody
+        self._peers = peers
         self._transport = transport
         self._interest = interest
         self._clock = clock
@@ -93,19 +93,19 @@ class RecordBatcher:
         counts, peer.counts = peer.counts, []
         if not peer.up:
             return
-        telling = peer.interest_cursor
-        has_changes = telling is not None and not telling.done
+        cursor = peer.interest_cursor
+        has_changes = cursor is not None and not cursor.done
         congested = has_changes and self._transport.waiting_bytes(peer.node, LANE) * 2 > self._queue_bytes_max
         if peer.ack_due and not congested:  # the peer takes an ack to mean that our interest is current
             peer.ack_due = False
             records.insert(0, plain_record(INTEREST_ACK, peer.interest_ack))
         if counts:
             records.append(counts_record(counts))
-        if has_changes and telling is not None:
+        if has_changes and cursor is not None:
             if not congested:
-                version, changes, reset = telling.next()
+                version, changes, reset = cursor.next()
                 records.insert(0, interest_record(version, changes, reset=reset))
-                if not telling.done:
+                if not cursor.done:
                     self._clock.callLater(0, self.flush_later)
             else:
                 self._clock.callLater(CONGESTED_RETRY_S, self.flush_later)

@@ -15,20 +15,22 @@
     5   ANSWER      The response to ASK: ``number u32`` and MessagePack ``[what, result]``. ``what`` is the kind of
                     query, copied from the request. ``result`` is encoded as JSON, because member info is stored as
                     JSON. With flag 1, the MessagePack is an error instead: ``[code, text, temporary, outcome]``.
-    6   INTEREST        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
+    6   INTEREST    ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
                     *interest*, which is the set of channels, users, procedures and sessions that it has (see
                     ``interest``). With flag 1, the receiver first discards the interest that it knows. Version 0 means
                     that more records follow.
     7   INTEREST_ACK
-                    MessagePack ``[boot, version, link]``: acknowledges INTEREST records. With flag 1, it asks the peer to
-                    start sending INTEREST records on a new link.
-    8   PEER_INFO       MessagePack ``PeerInfo``: the first record on a link.
+                    MessagePack ``[boot, version, link]``: acknowledges INTEREST records. With flag 1, it asks the peer
+                    to start sending INTEREST records on a new link.
+    8   PEER_INFO   MessagePack ``PeerInfo``: the first record on a link.
     9   PULL        Like TARGETED, always with a ``number``: a call to a procedure, user or session.
     10  REPLY       Like EVENT: a reply to the call ``number``. If the client frame has the flag ``more``, further
                     replies follow.
-    11  CALL_PART     Like EVENT: the next part of a call, or its cancellation.
-    12  QUEUE_REQUEST   Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
-    13  QUEUE_REPLY  Like EVENT: a response or message from a queue's leader. ``target`` is the session.
+    11  CALL_PART   Like EVENT: the next part of a call, or its cancellation.
+    12  QUEUE_REQUEST
+                    Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
+    13  QUEUE_REPLY
+                    Like EVENT: a response or message from a queue's leader. ``target`` is the session.
     32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
     33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
 
@@ -83,13 +85,13 @@ WORKED: Final = 33
 LED_WORK: Final = 34
 LED_WORKED: Final = 35
 WORKER_TABLE: Final = 36
-ROUTE_TABLE: Final = 37
+CIRCUIT_TABLE: Final = 37
 FORWARDED: Final = 38
 
 ERROR: Final = 1
 """Marks an ANSWER record as an error."""
 RESET: Final = 1
-"""Marks a INTEREST record that replaces all earlier interest."""
+"""Marks an INTEREST record that replaces all earlier interest."""
 BEGIN: Final = 1
 """Marks an INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
 
@@ -259,7 +261,7 @@ def read_number(frame: bytes, at: int, end: int) -> tuple[int, memoryview]:
 
 
 def interest_record(version: int, changes: list[tuple[int, str, str, int]], *, reset: bool = False) -> bytes:
-    """Encode a INTEREST record from ``(what, realm, name, bits)`` changes."""
+    """Encode an INTEREST record from ``(what, realm, name, bits)`` changes."""
     body = encode(changes)
     return _VERSIONED.pack(_VERSIONED.size - 4 + len(body), INTEREST, RESET if reset else 0, version) + body
 
@@ -268,7 +270,7 @@ _CHANGES: Final = msgspec.msgpack.Decoder(list[tuple[int, str, str, int]])
 
 
 def read_interest(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str, str, int]]]:
-    """Decode the version and changes of a INTEREST record. Raises ``RemoteProtocolError``."""
+    """Decode the version and changes of an INTEREST record. Raises ``RemoteProtocolError``."""
     try:
         (version,) = _VERSION.unpack_from(frame[at : at + _VERSION.size])
         return version, _CHANGES.decode(memoryview(frame)[at + _VERSION.size : end])

@@ -73,13 +73,13 @@ class DeviceClaims:
         return iter(list(self._open))
 
     def begin(self, device: Device, refuse: bool, done: Callable[[FinishClaim], object]) -> None:
-        """Claim ``device``, and call ``done(over)`` once the other nodes have responded or the wait times out.
+        """Claim ``device``, and call ``done(finish)`` once the other nodes have responded or the wait times out.
 
-        ``over`` is a function that the caller must call to release the claim. It returns an error if the session must
+        ``finish`` is a function that the caller must call to release the claim. It returns an error if the session must
         not start, and None otherwise.
         """
 
-        def over() -> errors.RelayError | None:
+        def finish() -> errors.RelayError | None:
             claims = self._open[device]
             del claims[claim]
             if not claims:
@@ -87,7 +87,7 @@ class DeviceClaims:
             text = "the device is already connected, or is connecting to another node"
             return errors.Conflict(text) if claim.lost else None
 
-        claim = DeviceClaim(lambda: done(over))
+        claim = DeviceClaim(lambda: done(finish))
         self._open.setdefault(device, {})[claim] = None
         realm, user, name = device
         target = Target.for_device_claim(user, name, check_only=refuse)

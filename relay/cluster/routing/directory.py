@@ -1,7 +1,7 @@
 """The routing table: which peer nodes have which channels, users, procedures and sessions.
 
-Each peer announces these things, which are called its *interest*, in HAVE records (see ``codec``). This module stores
-the announcements and does no I/O. A set of nodes is represented as a bitmask, with one bit for each peer.
+Each peer announces these things, which are called its *interest*, in INTEREST records (see ``codec``). This module
+stores the announcements and does no I/O. A set of nodes is represented as a bitmask, with one bit for each peer.
 
 When a peer is lost, or starts to resend all of its interest, ``sweep`` removes its old entries in small steps. Until
 the sweep has finished, some messages may be sent to a node that does not need them. That wastes bandwidth but does no
@@ -55,15 +55,15 @@ class NameIndex:
         self.names: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         self.patterns: PatternTable[int] = PatternTable()
 
-    def set(self, name: str, bit: int, wanted: bool) -> None:
+    def set(self, name: str, bit: int, present: bool) -> None:
         """Record whether a node has ``name``.
 
-        ``bit`` identifies the node. ``wanted`` is True to add the name, and False to remove it.
+        ``bit`` identifies the node. ``present`` is True to add the name, and False to remove it.
         """
         if is_pattern(name):
-            (self.patterns.add if wanted else self.patterns.remove)(name, bit)
+            (self.patterns.add if present else self.patterns.remove)(name, bit)
         else:
-            _set_bit(self.names, name, bit, wanted)
+            _set_bit(self.names, name, bit, present)
 
     def find(self, name: str) -> int:
         """Return the bitmask of nodes that have ``name`` or a pattern that matches it."""
@@ -125,16 +125,17 @@ class InterestDirectory:
     """The routing tables of all realms.
 
     Args:
-        turned: Called as ``turned(key, occupied)`` when a channel gets its first remote member or loses its last.
+        on_occupancy: Called as ``on_occupancy(key, occupied)`` when a channel gets its first remote member or loses its
+            last.
     """
 
-    def __init__(self, turned: Callable[[Key, bool], object]) -> None:
+    def __init__(self, on_occupancy: Callable[[Key, bool], object]) -> None:
         self.realms: dict[str, RealmDirectory] = {}
         self.sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         """The current node of each session that has migrated away from the node that issued its ID."""
         self.groups = 0
         """The number of shared subscriptions on other nodes. One that has subscribers on two nodes counts twice."""
-        self._on_occupancy = turned
+        self._on_occupancy = on_occupancy
 
     def apply_changes(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
         """Update ``known``, which records one peer's interest, with the changes that the peer has announced.
@@ -147,8 +148,8 @@ class InterestDirectory:
             known.version = 0
             known.syncing = True
         stale = known.stale or None
-        for what, realm, name, bits in changes:
-            key = (what, realm, name)
+        for kind, realm, name, bits in changes:
+            key = (kind, realm, name)
             if stale:
                 stale.put(key, 0)
             self._set(known, key, bits)
@@ -173,65 +174,65 @@ class InterestDirectory:
         changed = known.bits.put(key, after) ^ after
         if not changed:
             return
-        what, realm, name = key
-        if what == SESSION:
+        kind, realm, name = key
+        if kind == SESSION:
             _set_bit(self.sessions, name, known.bit, bool(after & HERE))
-        if what not in (CHANNEL, USER, PROCEDURE):
+        if kind not in (CHANNEL, USER, PROCEDURE):
             return  # not part of a realm, or from a newer version
-        place = self.realms.get(realm)
-        if place is None:
-            place = self.realms[realm] = RealmDirectory()
+        realm_directory = self.realms.get(realm)
+        if realm_directory is None:
+            realm_directory = self.realms[realm] = RealmDirectory()
         bit = known.bit
-        if what == USER:
-            _set_bit(place.users, name, bit, bool(after & HERE))
-        elif what == PROCEDURE:
-            place.provide(name, bit, after)
+        if kind == USER:
+            _set_bit(realm_directory.users, name, bit, bool(after & HERE))
+        elif kind == PROCEDURE:
+            realm_directory.provide(name, bit, after)
         elif name.startswith(GROUP_PREFIX):
             if changed & HERE:
-                self._group(place, name, bit, bool(after & HERE))
+                self._group(realm_directory, name, bit, bool(after & HERE))
         else:
             if changed & HERE:
-                place.members.set(name, bit, bool(after & HERE))
+                realm_directory.members.set(name, bit, bool(after & HERE))
             if changed & WATCHED:
-                place.watchers.set(name, bit, bool(after & WATCHED))
-            if changed & OCCUPIED and _set_bit(place.occupied, name, bit, bool(after & OCCUPIED)):
+                realm_directory.watchers.set(name, bit, bool(after & WATCHED))
+            if changed & OCCUPIED and _set_bit(realm_directory.occupied, name, bit, bool(after & OCCUPIED)):
                 self._on_occupancy(key, bool(after & OCCUPIED))
-        if not after and place.empty:
+        if not after and realm_directory.empty:
             self.realms.pop(realm, None)
 
-    def _group(self, place: RealmDirectory, name: str, bit: int, wanted: bool) -> None:
+    def _group(self, realm_directory: RealmDirectory, name: str, bit: int, present: bool) -> None:
         pattern = name.removeprefix(GROUP_PREFIX).partition(".")[2]
-        change = place.groups.add if wanted else place.groups.remove
+        change = realm_directory.groups.add if present else realm_directory.groups.remove
         if change(pattern, (name, bit)):
-            self.groups += 1 if wanted else -1
+            self.groups += 1 if present else -1
 
     # --- lookups --------------------------------------------------------------------------------------------------
 
     def members(self, realm: str, name: str) -> int:
         """Return the nodes with subscribers of a channel, or of a pattern that matches it."""
-        place = self.realms.get(realm)
-        return 0 if place is None else place.members.find(name)
+        realm_directory = self.realms.get(realm)
+        return 0 if realm_directory is None else realm_directory.members.find(name)
 
     def watchers(self, realm: str, name: str) -> int:
         """Return the nodes with clients that watch a channel's presence."""
-        place = self.realms.get(realm)
-        return 0 if place is None else place.watchers.find(name)
+        realm_directory = self.realms.get(realm)
+        return 0 if realm_directory is None else realm_directory.watchers.find(name)
 
     def occupied(self, realm: str, name: str) -> int:
         """Return the nodes where a channel has members, including disconnected ones that may return."""
-        place = self.realms.get(realm)
-        return 0 if place is None else place.occupied.get(name)
+        realm_directory = self.realms.get(realm)
+        return 0 if realm_directory is None else realm_directory.occupied.get(name)
 
     def users(self, realm: str, user: str) -> int:
         """Return the nodes with sessions of a user."""
-        place = self.realms.get(realm)
-        return 0 if place is None else place.users.get(user)
+        realm_directory = self.realms.get(realm)
+        return 0 if realm_directory is None else realm_directory.users.get(user)
 
 
-def _set_bit(table: ShardedBitmaskDict[str], name: str, bit: int, wanted: bool) -> bool:
+def _set_bit(table: ShardedBitmaskDict[str], name: str, bit: int, present: bool) -> bool:
     """Set or clear a node's bit for ``name``.
 
     Return True if the name has just gained its first node or lost its last.
     """
-    before = table.put(name, bit if wanted else 0, bit)
-    return before == (0 if wanted else bit)
+    before = table.put(name, bit if present else 0, bit)
+    return before == (0 if present else bit)

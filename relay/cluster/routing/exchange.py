@@ -58,7 +58,7 @@ class MessageExchange:
         node: int,
         boot: int,
         prefix: str,
-        here: ILocalNode,
+        local_node: ILocalNode,
         transport: IRaftTransport,
         clock: IReactorTime,
         wheel: TimerWheel,
@@ -67,7 +67,7 @@ class MessageExchange:
         random: Callable[[], float],
         options: MessageOptions,
     ) -> None:
-        self.local_node = here
+        self.local_node = local_node
         self._on_lost: list[Callable[[int], object]] = []
         self._on_peer_ready: list[Callable[[int], object]] = []
         self._boot = boot
@@ -83,21 +83,21 @@ class MessageExchange:
         )
         self.announcements = InterestAnnouncer(self.peers, self.interest, wheel)
         self.delivery = RemoteNodes(
-            node, here, self.peers, self.announcements, self.directory, self.mirror, wheel, random
+            node, local_node, self.peers, self.announcements, self.directory, self.mirror, wheel, random
         )
         delivery = self.delivery
         self.arrivals = InboundDispatcher(
-            node, here, self.peers, delivery.queries, delivery.calls, delivery.claims, self.mirror
+            node, local_node, self.peers, delivery.queries, delivery.calls, delivery.claims, self.mirror
         )
 
-    def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
+    def follow(self, lost: Callable[[int], object], on_ready: Callable[[int], object]) -> None:
         """Register two callbacks, each of which receives a node number.
 
-        ``lost`` is called when messages can no longer be sent to a peer. ``peer_ready`` is called when a peer appears for the
-        first time or returns.
+        ``lost`` is called when messages can no longer be sent to a peer. ``on_ready`` is called when a peer appears for
+        the first time or returns.
         """
         self._on_lost.append(lost)
-        self._on_peer_ready.append(back)
+        self._on_peer_ready.append(on_ready)
 
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
@@ -172,7 +172,7 @@ class MessageExchange:
             self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, claim))
         self._resolve_devices(peer, self.local_node.devices())
         self.local_node.reconcile()
-        for back in self._on_peer_ready:
-            back(peer.node)
+        for on_ready in self._on_peer_ready:
+            on_ready(peer.node)
         for realm, name in list(self.mirror.channels_on(peer.interest.bit)):
             self.delivery.comparisons.begin(peer.interest.bit, realm, name)

@@ -52,10 +52,14 @@ class FastPathArrivals:
     """Splits each incoming batch between the compiled function ``arrive`` and the ``InboundDispatcher``."""
 
     def __init__(
-        self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher, calls: RemoteCalls, here: ILocalNode
+        self,
+        arrive: Callable[..., tuple[int, int]],
+        arrivals: InboundDispatcher,
+        calls: RemoteCalls,
+        local_node: ILocalNode,
     ) -> None:
-        self._local_node = here
-        self._source = here.source
+        self._local_node = local_node
+        self._source = local_node.source
         self._arrive = arrive
         self._arrivals = arrivals
         self._calls = calls
@@ -85,5 +89,5 @@ class FastPathArrivals:
 def _plain_target(packed: bytes) -> tuple[int, str, int] | None:
     """Return the type, name and deadline of an encoded target, or None if it has any other fields."""
     target = _TARGET.decode(packed)
-    plain = target == Target(target.what, target.name, deadline_ms=target.deadline_ms)
-    return (target.what, target.name, target.deadline_ms) if plain else None
+    is_simple = target == Target(target.what, target.name, deadline_ms=target.deadline_ms)
+    return (target.what, target.name, target.deadline_ms) if is_simple else None

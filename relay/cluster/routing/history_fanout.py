@@ -28,17 +28,17 @@ POLL_INTERVAL_S: Final = 0.01
 class HistoryFanout:
     """Sends newly stored publications to the workers that need them.
 
-    ``here`` is the function that delivers a publication to the clients of this process.
+    ``deliver_locally`` is the function that delivers a publication to the clients of this process.
     """
 
     def __init__(
-        self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, here: Callable[..., object]
+        self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, deliver_locally: Callable[..., object]
     ) -> None:
         self._directory = exchange.directory
         self._peers = exchange.peers
         self._work = work
         self._wheel = wheel
-        self._deliver_locally = here
+        self._deliver_locally = deliver_locally
         self._waiting: deque[Callable[[], None]] = deque()
         self._lost_workers: set[int] = set()
 
@@ -57,17 +57,17 @@ class HistoryFanout:
             if not each.retained:
                 nodes &= self._directory.members(each.realm, each.channel)
             for peer in peers.in_mask(nodes) if nodes else ():
-                who = self._work.process_id(peer.node)
-                if who < 0:
+                worker = self._work.process_id(peer.node)
+                if worker < 0:
                     continue  # it is on another node, which has its own copy of the history
-                rows[who].append(row)
-                sizes[who] += len(each.frame)
-                if sizes[who] > PIECE_BYTES:
-                    self._work.notify(who, "stored", rows.pop(who))
-                    sizes[who] = 0
+                rows[worker].append(row)
+                sizes[worker] += len(each.frame)
+                if sizes[worker] > PIECE_BYTES:
+                    self._work.notify(worker, "stored", rows.pop(worker))
+                    sizes[worker] = 0
             self._deliver_locally(*row)
-        for who, found in rows.items():
-            self._work.notify(who, "stored", found)
+        for worker, found in rows.items():
+            self._work.notify(worker, "stored", found)
         if self._waiting or self._congested():
             if not self._waiting:
                 self._wheel.after(POLL_INTERVAL_S, self._poll)
@@ -84,21 +84,21 @@ class HistoryFanout:
         peers = self._peers
         nodes = peers.usable if publication.retained else self._directory.members(realm, channel)
         for peer in peers.in_mask(nodes & peers.usable):
-            who = self._work.process_id(peer.node)
-            if who < 0 or who in self._lost_workers:
+            worker = self._work.process_id(peer.node)
+            if worker < 0 or worker in self._lost_workers:
                 continue
             if peers.batcher.waiting_bytes(peer) > BEHIND_BYTES:
-                self._lost_workers.add(who)
-                self._await_drain(who)
+                self._lost_workers.add(worker)
+                self._await_drain(worker)
             else:
-                self._work.notify(who, "stored", [(realm, channel, epoch, publication)])
+                self._work.notify(worker, "stored", [(realm, channel, epoch, publication)])
 
-    def _await_drain(self, who: int) -> None:
-        peer = self._peers.by_node.get(self._work.node_of(who))
+    def _await_drain(self, worker: int) -> None:
+        peer = self._peers.by_node.get(self._work.node_of(worker))
         if peer is not None and self._peers.batcher.waiting_bytes(peer) > CONGESTED_BYTES:
-            self._wheel.after(POLL_INTERVAL_S, lambda: self._await_drain(who))
+            self._wheel.after(POLL_INTERVAL_S, lambda: self._await_drain(worker))
         else:
-            self.worker_ready(who)
+            self.worker_ready(worker)
 
     def _congested(self) -> bool:
         peers = self._peers

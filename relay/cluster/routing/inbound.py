@@ -58,7 +58,7 @@ class InboundDispatcher:
     def __init__(
         self,
         node: int,
-        here: ILocalNode,
+        local_node: ILocalNode,
         peers: PeerNodes,
         queries: PendingQueries,
         calls: RemoteCalls,
@@ -69,8 +69,8 @@ class InboundDispatcher:
         self._node = node
         self.skipped = 0  # records with an unknown op
         self.failed = 0  # messages whose handling failed
-        self._local_node = here
-        self._source = here.source
+        self._local_node = local_node
+        self._source = local_node.source
         self._peers = peers
         self._queries = queries
         self._calls = calls
@@ -108,9 +108,9 @@ class InboundDispatcher:
     # --- messages -------------------------------------------------------------------------------------------------
 
     def _handle_event(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, realm, event, mark = self._origins.read(frame, at, end)
-        if mark:
-            _follow(event, mark.decode("utf-8", "replace"))
+        number, realm, event, correlation_id = self._origins.read(frame, at, end)
+        if correlation_id:
+            _follow(event, correlation_id.decode("utf-8", "replace"))
         self._source.node = peer.interest.bit
         reached = 0
         try:
@@ -176,8 +176,8 @@ class InboundDispatcher:
             self._fail(message, error)
             error = errors.InternalError()
         if number:
-            told = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
-            self._peers.batcher.send(peer, told)
+            record = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
+            self._peers.batcher.send(peer, record)
 
     def _fail(self, message: Message, error: BaseException) -> None:
         self.failed += 1
@@ -195,18 +195,18 @@ class InboundDispatcher:
 
     def _handle_query(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
-        question = _read(_QUERY, packed)
+        query = _read(_QUERY, packed)
 
         def answer(found: Any) -> None:
             if isinstance(found, errors.RelayError):
-                self._refuse(peer, number, Message(0, question.name), found)
+                self._refuse(peer, number, Message(0, query.name), found)
             else:
                 # Sent as JSON, because that is how member info is stored.
-                told = (question.what, msgspec.json.encode(found))
-                self._peers.batcher.send(peer, numbered_record(codec.ANSWER, number, told))
+                result = (query.what, msgspec.json.encode(found))
+                self._peers.batcher.send(peer, numbered_record(codec.ANSWER, number, result))
 
         try:
-            self._local_node.ask(question, answer)
+            self._local_node.ask(query, answer)
         except errors.RelayError as error:
             answer(error)
 
@@ -216,10 +216,10 @@ class InboundDispatcher:
         if flags & ERROR:
             answer = codec.error_of(_read(_ERROR, packed))
         else:
-            what, text = _read(_ANSWER, packed)
-            if what not in ANSWERS:
-                raise RemoteProtocolError(f"an answer to an unknown query {what!r}")
-            answer = _read(ANSWERS[what], text)
+            kind, text = _read(_ANSWER, packed)
+            if kind not in ANSWERS:
+                raise RemoteProtocolError(f"an answer to an unknown query {kind!r}")
+            answer = _read(ANSWERS[kind], text)
             if isinstance(answer, Members):
                 answer = Members(answer.count, tuple(map(with_encoded_info, answer.members)))
         self._queries.answer_received(peer.interest.bit, number, answer)
@@ -244,40 +244,40 @@ class InboundDispatcher:
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
-    def share_queues(self, asked: OnQueueRequest, told: Callable[[int, str, Message], object]) -> None:
+    def share_queues(self, on_request: OnQueueRequest, on_reply: Callable[[int, str, Message], object]) -> None:
         """Register the handlers for queue records.
 
         Args:
-            asked: Handles a request for a queue that this node leads. It receives the sending node, the realm, the
+            on_request: Handles a request for a queue that this node leads. It receives the sending node, the realm, the
                 encoded request and the message.
-            told: Handles a response from a queue's leader. It receives the sending node, the session ID and the
+            on_reply: Handles a response from a queue's leader. It receives the sending node, the session ID and the
                 message.
         """
 
-        def ask(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        def handle_request(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
             _, realm, message, packed = self._origins.read(frame, at, end)
             try:
-                asked(peer.node, realm, packed, message)
+                on_request(peer.node, realm, packed, message)
             except RemoteProtocolError:
                 raise
             except Exception as error:  # noqa: BLE001 - one request fails, and not the link
                 self._fail(message, error)
 
-        def tell(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        def handle_reply(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
             _, _, message, session = self._origins.read(frame, at, end)
-            told(peer.node, session.decode("ascii", "replace"), message)
+            on_reply(peer.node, session.decode("ascii", "replace"), message)
 
-        self._table |= {codec.QUEUE_REQUEST: ask, codec.QUEUE_REPLY: tell}
+        self._table |= {codec.QUEUE_REQUEST: handle_request, codec.QUEUE_REPLY: handle_reply}
 
     # --- workers of one node ------------------------------------------------------------------------------------------
 
-    def share_work(self, op: int, taken: Callable[[int, int, memoryview], object]) -> None:
-        """Register ``taken(node, number, content)`` as the handler for records of type ``op``."""
+    def share_work(self, op: int, on_record: Callable[[int, int, memoryview], object]) -> None:
+        """Register ``on_record(node, number, content)`` as the handler for records of type ``op``."""
 
-        def take(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-            taken(peer.node, *codec.read_number(frame, at, end))
+        def handle(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+            on_record(peer.node, *codec.read_number(frame, at, end))
 
-        self._table[op] = take
+        self._table[op] = handle
 
     # --- interest exchange ------------------------------------------------------------------------------------------
 
@@ -297,9 +297,9 @@ def _claim(realm: str, device: Target, message: Message) -> bytes:
     return message_record(realm.encode(), message, encode(Target.for_repeated_claim(device.name, device.device)))
 
 
-def _follow(message: Message, mark: str) -> None:
+def _follow(message: Message, correlation_id: str) -> None:
     """Attach the trace ID from the sending node, so that the message can be traced here too."""
-    message.fields = {**(message.fields or {}), kinds.FOLLOWED: mark}
+    message.fields = {**(message.fields or {}), kinds.FOLLOWED: correlation_id}
 
 
 def _read(decoder: Any, packed: Any) -> Any:

@@ -4,7 +4,7 @@ The interest is a table that maps keys to bit flags. For example, the key ``(CHA
 ``HERE`` while a local client is subscribed to ``news``.
 
 Each change increments a version number and adds the changed key to a journal. For each peer, an ``InterestCursor``
-turns the journal into HAVE records (see ``codec``). This module does no I/O.
+turns the journal into INTEREST records (see ``codec``). This module does no I/O.
 
 A record carries the current value of each key rather than a history of its changes. Repeated changes to a key are
 therefore merged, and sending a record twice is harmless.
@@ -75,10 +75,10 @@ class LocalInterest:
         self.bits: dict[Key, int] = {}
         self._journal: list[Key] = []
 
-    def set(self, key: Key, bit: int, wanted: bool) -> bool:
+    def set(self, key: Key, bit: int, present: bool) -> bool:
         """Set or clear ``bit`` for ``key``, and return whether that changed anything."""
         before = self.bits.get(key, 0)
-        return self.put(key, before | bit if wanted else before & ~bit)
+        return self.put(key, before | bit if present else before & ~bit)
 
     def put(self, key: Key, after: int) -> bool:
         """Replace the bits of ``key``, removing it if they are 0. Return whether that changed anything."""
@@ -90,10 +90,10 @@ class LocalInterest:
             del self.bits[key]
         self.version += 1
         self._journal.append(key)
-        kept = min(CHANGES_MAX, max(CHANGES_MIN, len(self.bits)))
-        if len(self._journal) >= 2 * kept:
-            self.oldest = self.version - kept
-            del self._journal[:-kept]
+        retained = min(CHANGES_MAX, max(CHANGES_MIN, len(self.bits)))
+        if len(self._journal) >= 2 * retained:
+            self.oldest = self.version - retained
+            del self._journal[:-retained]
         return True
 
     def since(self, version: int, limit: int) -> tuple[int, list[Change]]:

@@ -71,9 +71,9 @@ class InterestAnnouncer:
         """The current version of this node's interest."""
         return self._interest.version
 
-    def set(self, key: Key, bit: int, wanted: bool) -> None:
+    def set(self, key: Key, bit: int, present: bool) -> None:
         """Set or clear a flag such as ``HERE`` for ``key``. Send any change at the end of this reactor iteration."""
-        if self._interest.set(key, bit, wanted):
+        if self._interest.set(key, bit, present):
             self._peers.batcher.flush_later()
 
     def when_acked(self, function: Callable[[], object]) -> None:
@@ -89,17 +89,17 @@ class InterestAnnouncer:
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers in advance, before a new session of that user starts.
 
-        ``function(over)`` is called once the peers have acknowledged the announcement, or the wait times out. ``over``
-        is a function that the caller must call when it no longer needs the announcement.
+        ``function(release)`` is called once the peers have acknowledged the announcement, or the wait times out.
+        ``release`` is a function that the caller must call when it no longer needs the announcement.
         """
         key = (USER, realm, user)
         self._expected[key] += 1
         self.set(key, HERE, True)
 
         def begin() -> None:
-            function(over)
+            function(release)
 
-        def over() -> None:
+        def release() -> None:
             self._expected[key] -= 1
             if not self._expected[key]:
                 del self._expected[key]

@@ -48,7 +48,7 @@ _RESPONSE: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Error | None])
 
 
 class _RpcRequest(TrackedRequest, msgspec.Struct, eq=False):
-    """A request that awaits its response. ``node`` is the ``who`` that was passed to ``request``."""
+    """A request that awaits its response. ``node`` is the ``process`` that was passed to ``request``."""
 
     node: int
     result_type: Any
@@ -58,25 +58,25 @@ class _RpcRequest(TrackedRequest, msgspec.Struct, eq=False):
 class InternalRpc:
     """Sends and serves internal requests.
 
-    The methods identify a process by a number called ``who``. By default, this is the index of a worker, starting at 0.
+    The methods identify a process by a number, ``process``. By default, this is the index of a worker, starting at 0.
 
     Args:
-        node_of: Converts a ``who`` to that process's node number on the links.
-        process_id: Converts a node number to a ``who``. It returns a negative number for a process that does not use this
-            RPC channel.
+        node_of: Converts a ``process`` number to its node number on the links.
+        process_id: Converts a node number to a ``process`` number. It returns a negative number for a process that does
+            not use this RPC channel.
         ops: The record types of requests and responses.
         early: Whether to buffer records for a process that has no link yet. If False, requests to it fail at once.
     """
 
     def __init__(
         self, exchange: MessageExchange, node_of: Callable[[int], int] = lambda worker: worker + 1,
-        who_is: Callable[[int], int] = lambda node: node - 1,
+        process_id: Callable[[int], int] = lambda node: node - 1,
         ops: tuple[int, int] = (WORK, WORKED), early: bool = True,
     ) -> None:  # fmt: skip
         self.node_of = node_of
-        self.process_id = who_is
+        self.process_id = process_id
         self._peers = exchange.peers
-        self._local_id = who_is(exchange.delivery.node)
+        self._local_id = process_id(exchange.delivery.node)
         self._request_op, self._response_op = ops
         self._buffers_early = early
         self._handlers: dict[str, tuple[msgspec.msgpack.Decoder[Any], Handler]] = {}
@@ -86,46 +86,46 @@ class InternalRpc:
         exchange.arrivals.share_work(self._request_op, self._request_received)
         exchange.arrivals.share_work(self._response_op, self._response_received)
 
-    def register(self, what: str, content_type: Any, handler: Handler) -> None:
-        """Register ``handler(who, content, answer)`` for requests named ``what``."""
-        self._handlers[what] = _decoder(content_type), handler
+    def register(self, method: str, content_type: Any, handler: Handler) -> None:
+        """Register ``handler(process, content, answer)`` for requests named ``method``."""
+        self._handlers[method] = _decoder(content_type), handler
 
-    def request(self, who: int, what: str, content: object, result_type: Any, done: Done) -> int:
+    def request(self, process: int, method: str, content: object, result_type: Any, done: Done) -> int:
         """Send a request, possibly to this process, and return its number. ``done`` gets the result or an error."""
         number = self._pending.next_number()
-        if who == self._local_id:
-            self._pending[number] = _RpcRequest(who, result_type, done)
-            self._handle(who, what, lambda decoder: content, partial(self._finish, number))
-        elif self._send(who, numbered_record(self._request_op, number, (what, content))):
-            self._pending[number] = _RpcRequest(who, result_type, done)
+        if process == self._local_id:
+            self._pending[number] = _RpcRequest(process, result_type, done)
+            self._handle(process, method, lambda decoder: content, partial(self._finish, number))
+        elif self._send(process, numbered_record(self._request_op, number, (method, content))):
+            self._pending[number] = _RpcRequest(process, result_type, done)
         else:
             done(None, self._unavailable("not_done"))
         return number
 
-    def notify(self, who: int, what: str, content: object) -> None:
+    def notify(self, process: int, method: str, content: object) -> None:
         """Send a request to another process without waiting for a response."""
-        self._send(who, numbered_record(self._request_op, 0, (what, content)))
+        self._send(process, numbered_record(self._request_op, 0, (method, content)))
 
-    def notify_all(self, count: int, what: str, content: object) -> None:
+    def notify_all(self, count: int, method: str, content: object) -> None:
         """Notify the other workers, without waiting for responses. ``count`` is the total number of workers."""
         for worker in range(count):
             if worker != self._local_id:
-                self.notify(worker, what, content)
+                self.notify(worker, method, content)
 
     def abandon(self, number: int) -> None:
         """Stop waiting for a response, and fail the request if it is still pending."""
         if number in self._pending:
             self._finish(number, None, self._unavailable("unknown"))
 
-    def process_lost(self, who: int) -> None:
+    def process_lost(self, process: int) -> None:
         """Fail the pending requests to a lost process, which may have executed them."""
-        for request in self._pending.pop_lost(who):
+        for request in self._pending.pop_lost(process):
             request.done(None, self._unavailable("unknown"))
 
-    def process_ready(self, who: int) -> None:
+    def process_ready(self, process: int) -> None:
         """Send the records that were buffered for a process that is now linked."""
-        for record in self._early.pop(who, ()):
-            self._send(who, record)
+        for record in self._early.pop(process, ()):
+            self._send(process, record)
 
     def _unavailable(self, outcome: errors.Outcome) -> RelayError:
         if self._buffers_early:
@@ -137,37 +137,37 @@ class InternalRpc:
         if request is not None:
             request.done(result, error)
 
-    def _send(self, who: int, record: bytes) -> bool:
+    def _send(self, process: int, record: bytes) -> bool:
         """Send or buffer a record. Return False if it was dropped."""
         peers = self._peers
-        peer = peers.by_node.get(self.node_of(who))
+        peer = peers.by_node.get(self.node_of(process))
         if peer is not None and peer.interest.bit & peers.usable:
             peers.batcher.send(peer, record)
-        elif self._buffers_early and len(self._early.setdefault(who, [])) < EARLY_MAX:
-            self._early[who].append(record)
+        elif self._buffers_early and len(self._early.setdefault(process, [])) < EARLY_MAX:
+            self._early[process].append(record)
         else:
             return False
         return True
 
     def _request_received(self, node: int, number: int, content: memoryview) -> None:
-        what, packed = _decode(_REQUEST, content)
-        who = self.process_id(node)
+        method, packed = _decode(_REQUEST, content)
+        process = self.process_id(node)
 
         def answer(result: Any, error: RelayError | None) -> None:
             if number:
-                self._send(who, numbered_record(self._response_op, number, (result, error_row(error))))
+                self._send(process, numbered_record(self._response_op, number, (result, error_row(error))))
 
-        if who >= 0:
-            self._handle(who, what, lambda decoder: _decode(decoder, packed), answer)
+        if process >= 0:
+            self._handle(process, method, lambda decoder: _decode(decoder, packed), answer)
 
-    def _handle(self, who: int, what: str, read_content: Callable[[Any], object], answer: Answer) -> None:
-        decoder, handler = self._handlers.get(what, _NO_HANDLER)
+    def _handle(self, process: int, method: str, read_content: Callable[[Any], object], answer: Answer) -> None:
+        decoder, handler = self._handlers.get(method, _NO_HANDLER)
         try:
-            handler(who, read_content(decoder), answer)
+            handler(process, read_content(decoder), answer)
         except RelayError as error:
             answer(None, error)
         except Exception:  # noqa: BLE001 - a bug in a handler fails one request, not the link
-            log.failure("doing {what} for {number}", what=what, number=who)
+            log.failure("doing {what} for {number}", what=method, number=process)
             answer(None, errors.InternalError())
 
     def _response_received(self, node: int, number: int, content: memoryview) -> None:

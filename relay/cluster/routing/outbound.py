@@ -54,7 +54,7 @@ class RemoteNodes:
     def __init__(
         self,
         node: int,
-        here: ILocalNode,
+        local_node: ILocalNode,
         peers: PeerNodes,
         announcements: InterestAnnouncer,
         directory: InterestDirectory,
@@ -78,7 +78,7 @@ class RemoteNodes:
             node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
             peers.options.ack_wait_s,
         )  # fmt: skip
-        self.calls = RemoteCalls(here, peers.batcher, self.providers.in_flight)
+        self.calls = RemoteCalls(local_node, peers.batcher, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
         self.comparisons = PresenceResync(peers, self.queries, mirror)
         self.others = partial(_describe_peers, peers, self.comparisons)
@@ -124,11 +124,11 @@ class RemoteNodes:
         The result maps each subscription to the nodes that have subscribers, each given as a one-bit mask.
         """
         table = self._directory.realms.get(realm)
-        found: dict[str, tuple[int, ...]] = {}
+        result: dict[str, tuple[int, ...]] = {}
         for group, bit in () if table is None else table.groups.match(name):
             if bit & self._peers.usable:
-                found[group] = (*found.get(group, ()), bit)
-        return found
+                result[group] = (*result.get(group, ()), bit)
+        return result
 
     def find(self, realm: str, target: Target, passed: int = 0) -> int:
         """Return the bitmask of the nodes that host ``target``, excluding those in ``passed``."""
@@ -304,7 +304,7 @@ class RemoteNodes:
     ) -> None:
         mirror, realm, name = self._presence, question.realm, question.name
 
-        def heard(bit: int, answer: Any) -> None:
+        def members_received(bit: int, answer: Any) -> None:
             mirror.replace_members(bit, realm, name, answer)
 
         def answers(found: PendingQuery) -> Sequence[Any]:
@@ -316,7 +316,7 @@ class RemoteNodes:
             if question.watch and found.waiting:
                 self.comparisons.begin(found.waiting, realm, name)
 
-        self.queries.begin(number, nodes, answered, heard)
+        self.queries.begin(number, nodes, answered, members_received)
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
@@ -354,19 +354,19 @@ class RemoteNodes:
                 finally:
                     announced[0]()
 
-        def told(over: Callable[[], None]) -> None:
+        def acked(over: Callable[[], None]) -> None:
             announced.append(over)
             both()
 
-        def had(over: FinishClaim) -> None:
+        def on_claimed(over: FinishClaim) -> None:
             claimed.append(over)
             both()
 
-        self._announcements.expect(realm, user, told)
+        self._announcements.expect(realm, user, acked)
         if device:
-            self.claims.begin((realm, user, device), refuse, had)
+            self.claims.begin((realm, user, device), refuse, on_claimed)
         else:
-            had(lambda: None)
+            on_claimed(lambda: None)
 
     # --- presence -------------------------------------------------------------------------------------------------
 
@@ -407,5 +407,5 @@ def _describe_peers(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeI
     ]  # fmt: skip
 
 
-def _tally(question: PendingQuery) -> DeliveryTally:
-    return DeliveryTally(question.addressed, question.reached, question.unsure, question.error)
+def _tally(query: PendingQuery) -> DeliveryTally:
+    return DeliveryTally(query.addressed, query.reached, query.unsure, query.error)

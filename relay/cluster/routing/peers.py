@@ -4,7 +4,7 @@ A peer is *usable* while messages can be sent to it. The names in capitals below
 
 1. When a link comes up, this node introduces itself with PEER_INFO.
 2. The peer replies with an INTEREST_ACK that has the flag BEGIN. The peer is now usable.
-3. This node sends its interest changes (HAVE) and its messages, in one frame per reactor iteration.
+3. This node sends its interest changes (INTEREST) and its messages, in one frame per reactor iteration.
 4. If the link is lost, or nothing is received for ``silent_s``, the peer is *lost* and no longer usable. The peer's
    interest is kept for ``forget_s``, so that it need not be sent again in full after a short outage.
 
@@ -83,13 +83,13 @@ class MessageOptions:
         return 2 * self.queue_bytes_max + self.frame_bytes_max
 
 
-def options_for(own: ClusterMessages, ack_wait_s: float, frame_bytes_max: int) -> MessageOptions:
+def options_for(section: ClusterMessages, ack_wait_s: float, frame_bytes_max: int) -> MessageOptions:
     """Build the options from the configuration. ``frame_bytes_max`` is the largest frame that a client may send."""
     return MessageOptions(
-        queue_bytes_max=own.queue_bytes_max,
-        answer_s=own.answer_timeout_s,
+        queue_bytes_max=section.queue_bytes_max,
+        answer_s=section.answer_timeout_s,
         ack_wait_s=ack_wait_s,
-        members_max=own.members_max,
+        members_max=section.members_max,
         frame_bytes_max=max(MessageOptions().frame_bytes_max, frame_bytes_max + FRAME_OVERHEAD),
     )
 
@@ -195,7 +195,7 @@ class PeerObserver(Protocol):
 class PeerNodes:
     """Tracks the peer nodes and runs the handshake with each.
 
-    ``about(link)`` builds the ``PeerInfo`` with which this node introduces itself on a new link.
+    ``local_info(link)`` builds the ``PeerInfo`` with which this node introduces itself on a new link.
     """
 
     def __init__(
@@ -206,7 +206,7 @@ class PeerNodes:
         clock: IReactorTime,
         at_turn_end: Callable[[Callable[[], None]], object],
         options: MessageOptions,
-        about: Callable[[int], PeerInfo],
+        local_info: Callable[[int], PeerInfo],
         observer: PeerObserver,
     ) -> None:
         self.all: list[PeerNode] = []
@@ -220,11 +220,11 @@ class PeerNodes:
         self._interest = interest
         self._directory = directory
         self._clock = clock
-        self._local_info = about
+        self._local_info = local_info
         self.by_node: dict[int, PeerNode] = {}
         """The entries of ``all``, by node number."""
         self._sets: dict[int, tuple[PeerNode, ...]] = {}
-        self._reports = about(0).reports
+        self._reports = local_info(0).reports
         self._sweep_scheduled = False
         self._checks = LoopingCall(self._check_peers)
         self._checks.clock = clock
@@ -320,26 +320,26 @@ class PeerNodes:
 
     # --- interest exchange ----------------------------------------------------------------------------------------
 
-    def info_received(self, peer: PeerNode, about: PeerInfo) -> None:
+    def info_received(self, peer: PeerNode, info: PeerInfo) -> None:
         """Handle a peer's introduction.
 
         The reply names the version of the peer's interest that this node already has. The peer then sends only the
         changes made after that version.
         """
-        if peer.info is None or (about.boot, about.link) != (peer.info.boot, peer.info.link):
+        if peer.info is None or (info.boot, info.link) != (peer.info.boot, peer.info.link):
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
             # requests, and whatever it sent while it had no link. Its INTEREST_ACK follows at once and makes it usable
             # again.
             if self.usable & peer.interest.bit:
                 self._lose(peer)
             peer.fresh = False
-        peer.info = about
-        peer.frame_bytes_max = max(about.frame_bytes_max, BATCH_BYTES_MAX)
+        peer.info = info
+        peer.frame_bytes_max = max(info.frame_bytes_max, BATCH_BYTES_MAX)
         known = peer.interest
-        if known.boot != about.boot:
+        if known.boot != info.boot:
             if known.boot:
                 self._observer.peer_expired(peer)
-            known.boot, known.version, known.syncing = about.boot, 0, False
+            known.boot, known.version, known.syncing = info.boot, 0, False
         if peer.up:
             self.batcher.send(peer, plain_record(INTEREST_ACK, peer.interest_ack, BEGIN))
 

@@ -44,12 +44,12 @@ class PresenceResync:
         for each in peers.in_mask(nodes & peers.usable) if self._presence.watches(realm, name) else ():
             bit = each.interest.bit
             names = self._open.setdefault(bit, {})
-            again = names[realm, name] = (realm, name) in names
-            if not again:
+            repeat = names[realm, name] = (realm, name) in names
+            if not repeat:
                 number = self._queries.next_number()
                 self._queries.begin(number, bit, partial(self._answered, bit, realm, name), expires=False)
-                asked = internode.PresenceQuery(internode.MEMBERS, realm, name, peers.options.members_max)
-                peers.batcher.send(each, numbered_record(ASK, number, asked))
+                query = internode.PresenceQuery(internode.MEMBERS, realm, name, peers.options.members_max)
+                peers.batcher.send(each, numbered_record(ASK, number, query))
 
     def query_unacked(self, version: int, realm: str, name: str) -> None:
         """Query the nodes that have not yet acknowledged a watch, because they may not have reported joins.
@@ -59,10 +59,10 @@ class PresenceResync:
         self.begin(sum(each.interest.bit for each in self._peers.all if each.acked_version < version), realm, name)
 
     def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:
-        again = self._open[bit].pop((realm, name))
+        repeat = self._open[bit].pop((realm, name))
         if not self._open[bit]:
             del self._open[bit]
         if bit in found.answers:
             self._presence.compare(bit, realm, name, found.answers[bit])
-        if again:
+        if repeat:
             self.begin(bit, realm, name)

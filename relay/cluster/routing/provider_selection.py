@@ -41,9 +41,9 @@ def value_of(providers: int, policy: str) -> int:
     return providers << 8 | POLICIES.index(policy) if providers else 0
 
 
-def policy_of(there: dict[int, int]) -> str:
+def policy_of(providers: dict[int, int]) -> str:
     """Unpack the policy from the integers built by ``value_of``. An unknown policy is treated as ``round_robin``."""
-    number = next(iter(there.values())) & 0xFF
+    number = next(iter(providers.values())) & 0xFF
     return POLICIES[number] if number < len(POLICIES) else "round_robin"
 
 
@@ -64,14 +64,14 @@ class ProviderSelector:
     def policy(self, realm: str, name: str) -> str:
         """Return the policy of a procedure's remote providers, or '' if there are none."""
         table = self._directory.realms.get(realm)
-        there = {} if table is None else self._usable(table, name, 0)
-        return policy_of(there) if there else ""
+        providers = {} if table is None else self._usable(table, name, 0)
+        return policy_of(providers) if providers else ""
 
     def prevails(self, realm: str, name: str) -> bool:
         """Return whether a node with a higher number than this node provides the procedure whose key is ``name``."""
         table = self._directory.realms.get(realm)
-        there = 0 if table is None else sum(self._usable(table, name, 0))
-        return any(each.node > self._node for each in self._peers.in_mask(there))
+        providers = 0 if table is None else sum(self._usable(table, name, 0))
+        return any(each.node > self._node for each in self._peers.in_mask(providers))
 
     def key_of(self, realm: str, name: str) -> str:
         """Return the procedure key (the registered name or pattern) that ``in_flight`` uses for a call to ``name``."""
@@ -91,32 +91,32 @@ class ProviderSelector:
         nodes = sum(table.providers.get(name, ())) & self._peers.usable  # fast path: a literal name
         return nodes or (sum(self._best_match(table, name, 0)[1]) if table.providers else 0)
 
-    def choose(self, realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
+    def choose(self, realm: str, name: str, local: tuple[str, int, int] | None, message: Message, excluded: int) -> int:
         """Return the node to call, as a one-bit mask, or 0 to handle the call locally.
 
         Args:
-            own: The best matching procedure on this node, or None if there is none. It is a tuple of the procedure's
+            local: The best matching procedure on this node, or None if there is none. It is a tuple of the procedure's
                 key, its weight and its number of calls in flight.
-            passed: Bitmask of nodes to skip because they reported having no provider.
+            excluded: Bitmask of nodes to skip because they reported having no provider.
         """
         table = self._directory.realms.get(realm)
         if table is None or not table.providers:
             return LOCAL
-        best, there = self._best_match(table, name, passed)
-        if not there or (own is not None and width(plain_key(own[0])) < width(best)):
+        best, providers = self._best_match(table, name, excluded)
+        if not providers or (local is not None and width(plain_key(local[0])) < width(best)):
             return LOCAL
         if message.fields is not None:
-            best = self._narrow_key(table, best, own, message)
-            there = self._usable(table, best, passed)
-            if not there:
+            best = self._narrow_key(table, best, local, message)
+            providers = self._usable(table, best, excluded)
+            if not providers:
                 return LOCAL
-        wanted = message.get(kinds.PROVIDER)
-        if wanted is not None:
-            return self._peers.owner(wanted) & sum(there)
-        shares = {bit: value >> 8 for bit, value in there.items()}
-        if own is not None and own[0] == best:
-            shares[LOCAL] = own[1]
-        policy = policy_of(there)
+        label = message.get(kinds.PROVIDER)
+        if label is not None:
+            return self._peers.owner(label) & sum(providers)
+        shares = {bit: value >> 8 for bit, value in providers.items()}
+        if local is not None and local[0] == best:
+            shares[LOCAL] = local[1]
+        policy = policy_of(providers)
         if len(shares) == 1:
             return next(iter(shares))
         match policy:
@@ -129,13 +129,15 @@ class ProviderSelector:
             case "random":
                 return self._pick_weighted(shares)
             case "least_pending":
-                return self._pick_least_loaded(plain_key(best), shares, 0 if own is None else own[2])
+                return self._pick_least_loaded(plain_key(best), shares, 0 if local is None else local[2])
             case "sticky":
                 return self._pick_sticky(shares, message.get(kinds.ORDERING_KEY, ""))
             case _:
                 return self._next((realm, best), shares)
 
-    def _narrow_key(self, table: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
+    def _narrow_key(
+        self, table: RealmDirectory, best: str, local: tuple[str, int, int] | None, message: Message
+    ) -> str:
         """Return the variant of the procedure key ``best`` that matches the call's ordering key or label.
 
         ``relay.core.rpc.load_balancing.narrowed`` does the same for local providers.
@@ -143,23 +145,23 @@ class ProviderSelector:
         key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
         if key is not None and message.get(kinds.PROVIDER) is None:
             bound = variant(BOUND, key, best)
-            if self._usable(table, bound, 0) or (own is not None and own[0] == bound):
+            if self._usable(table, bound, 0) or (local is not None and local[0] == bound):
                 return bound
         return best if label is None else variant(LABELLED, label, best)
 
-    def _best_match(self, table: RealmDirectory, name: str, passed: int) -> tuple[str, dict[int, int]]:
+    def _best_match(self, table: RealmDirectory, name: str, excluded: int) -> tuple[str, dict[int, int]]:
         """Return the narrowest matching name or pattern that has remote providers, and their nodes."""
-        there = self._usable(table, name, passed)
-        if not there and len(table.provider_patterns):
+        providers = self._usable(table, name, excluded)
+        if not providers and len(table.provider_patterns):
             found = (key for key in table.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
             for pattern in sorted(found, key=width):
-                there = self._usable(table, pattern, passed)
-                if there:
-                    return pattern, there
-        return name, there
+                providers = self._usable(table, pattern, excluded)
+                if providers:
+                    return pattern, providers
+        return name, providers
 
-    def _usable(self, table: RealmDirectory, name: str, passed: int) -> dict[int, int]:
-        nodes = self._peers.usable & ~passed
+    def _usable(self, table: RealmDirectory, name: str, excluded: int) -> dict[int, int]:
+        nodes = self._peers.usable & ~excluded
         return {bit: value for bit, value in table.providers.get(name, {}).items() if bit & nodes}
 
     # --- policies -------------------------------------------------------------------------------------------------
@@ -172,12 +174,12 @@ class ProviderSelector:
                 return bit
         return next(iter(shares))
 
-    def _pick_least_loaded(self, name: str, shares: dict[int, int], own: int) -> int:
+    def _pick_least_loaded(self, name: str, shares: dict[int, int], local: int) -> int:
         first = self._pick_weighted(shares)
         second = self._pick_weighted({bit: share for bit, share in shares.items() if bit != first})
 
         def load(bit: int) -> float:
-            return (self.in_flight[bit, name] if bit else own) / max(shares[bit], 1)
+            return (self.in_flight[bit, name] if bit else local) / max(shares[bit], 1)
 
         return first if load(first) <= load(second) else second
 

@@ -170,7 +170,7 @@ class QueueTransport:
 
     def _node_lost(self, node: int) -> None:
         known = self._peers.by_node
-        self._backlogs = {each: kept for each, kept in self._backlogs.items() if each != node and each in known}
+        self._backlogs = {each: backlog for each, backlog in self._backlogs.items() if each != node and each in known}
         if node in known and known[node].up:  # Otherwise it learns of the loss from the next link.
             self._backlogs[node] = _Backlog(RESET)
         self._report_loss(node)

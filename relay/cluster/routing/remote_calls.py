@@ -5,7 +5,7 @@
     calling node                                        providing node
     ``call`` ─────────────────────── PULL ────────────▶ ``call_received`` ─▶ the core
     ``reply_received`` ◀──────────── REPLY ──────────── with the flag ``more``, further replies follow
-    next part, or cancellation ───── CALL_PART ─────────▶ ``further_received``
+    next part, or cancellation ───── CALL_PART ───────▶ ``part_received``
 
 The calling node numbers each call. A call is pending until its last reply, an error, a cancellation or the loss of the
 other node. This module sets no deadlines. The local message router (the core) cancels a call that takes too long.

@@ -58,7 +58,7 @@ class HistoryStore(Protocol):
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
 
-    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
@@ -96,10 +96,10 @@ class RemoteHistory:
         for piece in pieces:
             self._work.request(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
 
-    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
-        asked = self._version(), wanted
-        self._work.request(0, f"{self._kind} read", asked, PageRow, lambda row, error: done(page_of(row, error)))
+        request = self._version(), query
+        self._work.request(0, f"{self._kind} read", request, PageRow, lambda row, error: done(page_of(row, error)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
@@ -182,7 +182,7 @@ class HistoryServer:
         work.register(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
         work.register(f"{kind} purge", tuple[str, str], self.handle_purge)
 
-    def handle_append(self, who: int, rows: list[Row], answer: Answer) -> None:
+    def handle_append(self, process: int, rows: list[Row], answer: Answer) -> None:
         """Handle an append request from another process."""
 
         def done(batch: Sequence[HistoryAppend]) -> None:
@@ -190,12 +190,12 @@ class HistoryServer:
 
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 
-    def handle_read(self, who: int, wanted: tuple[int, HistoryQuery], answer: Answer) -> None:
+    def handle_read(self, process: int, query: tuple[int, HistoryQuery], answer: Answer) -> None:
         """Handle a read request from another process.
 
         The read waits until the subscription changes that the requester made before it have arrived.
         """
-        version, part = wanted
+        version, part = query
 
         def found(page: HistoryResult) -> None:
             why = error_row(page.error)
@@ -203,8 +203,8 @@ class HistoryServer:
             answer((*row, True) if page.stale else row, None)
 
         part = msgspec.structs.replace(part, bytes_max=min(part.bytes_max or READ_BYTES_MAX, READ_BYTES_MAX))
-        self._when_synced(who, version, lambda: self._store.read(part, found))
+        self._when_synced(process, version, lambda: self._store.read(part, found))
 
-    def handle_purge(self, who: int, names: tuple[str, str], answer: Answer) -> None:
+    def handle_purge(self, process: int, names: tuple[str, str], answer: Answer) -> None:
         """Handle a purge request from another process."""
         self._store.purge(*names, lambda error: answer(None, error))

@@ -72,7 +72,7 @@ class RemotePresence:
         """Record whether a channel or pattern is watched locally, and evict members that are no longer needed."""
         if not is_pattern(name):
             (self._names.add if watched else self._names.discard)((realm, name))
-            gone = [] if watched else [(realm, name)]
+            unwatched = [] if watched else [(realm, name)]
         elif watched:
             self._patterns.setdefault(realm, PatternTable()).add(name, name)
             return
@@ -80,8 +80,8 @@ class RemotePresence:
             self._patterns[realm].remove(name, name)
             if not len(self._patterns[realm]):
                 del self._patterns[realm]
-            gone = [each for each in self._cache if each[0] == realm]
-        for each in gone:
+            unwatched = [each for each in self._cache if each[0] == realm]
+        for each in unwatched:
             if each in self._cache and not self.watches(*each):
                 for seen in self._cache.pop(each).values():
                     self._count -= len(seen.members)

@@ -47,23 +47,23 @@ class ShardedBitmaskDict(Generic[K]):
 
     def get(self, key: K) -> int:
         """Return the bits of ``key``, or 0 if it is absent."""
-        parts = self._shards
-        return parts[hash(key) % len(parts)].get(key, 0)
+        shards = self._shards
+        return shards[hash(key) % len(shards)].get(key, 0)
 
     def put(self, key: K, bits: int, of: int = -1) -> int:
         """Update the value of ``key``, and return its previous value.
 
         The bits in the mask ``of`` (by default, all bits) are cleared, and then ``bits`` are set.
         """
-        parts = self._shards
-        part = parts[hash(key) % len(parts)]
+        shards = self._shards
+        part = shards[hash(key) % len(shards)]
         before = part.get(key, 0)
         after = before & ~of | bits
         if after:
             part[key] = after
             if not before:
                 self._size += 1
-                if self._size > UNSHARDED_MAX and len(parts) == 1:
+                if self._size > UNSHARDED_MAX and len(shards) == 1:
                     self._split()
         elif before:
             del part[key]
@@ -85,7 +85,7 @@ class ShardedBitmaskDict(Generic[K]):
         return other
 
     def _split(self) -> None:
-        (whole,) = self._shards
-        parts = self._shards = [{} for _ in range(SHARDS)]
-        for key, bits in whole.items():
-            parts[hash(key) % SHARDS][key] = bits
+        (unsharded,) = self._shards
+        shards = self._shards = [{} for _ in range(SHARDS)]
+        for key, bits in unsharded.items():
+            shards[hash(key) % SHARDS][key] = bits

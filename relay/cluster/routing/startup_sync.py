@@ -38,18 +38,18 @@ class StartupSync:
     """Waits for the peer nodes at start-up.
 
     Args:
-        ask: Sends a request to each peer, and returns the number of peers that were asked. A peer responds once it has
-            received the sessions that are migrating to that peer.
+        send_barrier: Sends a request to each peer, and returns the number of peers that were asked. A peer responds
+            once it has received the sessions that are migrating to that peer.
 
     Attributes:
         over: Whether the wait is over, so that clients may be served. It is also True before ``begin`` is called.
     """
 
-    def __init__(self, peers: PeerNodes, clock: IReactorTime, ask: Callable[[Done], int]) -> None:
+    def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[Done], int]) -> None:
         self.over = True
         self._peers = peers
         self._clock = clock
-        self._send_barrier = ask
+        self._send_barrier = send_barrier
         self._barrier_sent = False
         self._polled_at_s = self._waited_s = self._silent_s = 0.0
         self._waiting: list[Callable[[], object]] = []
@@ -76,10 +76,10 @@ class StartupSync:
     def _poll(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
         known, now_s = self._peers.by_node, self._clock.seconds()
         missing = [node for node in expected() if node not in known or known[node].was_unusable]
-        heard = any(node in known and known[node].last_received_at >= self._polled_at_s for node in missing)
+        active = any(node in known and known[node].last_received_at >= self._polled_at_s for node in missing)
         step_s, self._polled_at_s = min(now_s - self._polled_at_s, LATE_S), now_s
         self._waited_s += step_s
-        self._silent_s = 0.0 if heard else self._silent_s + step_s
+        self._silent_s = 0.0 if active else self._silent_s + step_s
         if self._silent_s >= within_s or self._waited_s >= within_s * SLOW_TIMES:
             if missing:
                 log.warn(

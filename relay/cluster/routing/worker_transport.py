@@ -8,17 +8,17 @@ Only worker 0 of each node has links to other nodes, so it forwards the frames o
 treats every process as a node of its own, with a number from ``relay.wire.internode.process_of``. Worker 0 tells the
 other nodes which local workers exist, and tells the local workers which remote processes they can reach.
 
-A *way* is a virtual link to a remote process. It gets a new number whenever a frame may have been lost, and frames with
-an old number are dropped. A way therefore gives the same guarantee as a real link. If one frame is lost, all later
-frames are lost too, and the sender is notified.
+A *circuit* is a virtual link to a remote process. It gets a new number whenever a frame may have been lost, and frames
+with an old number are dropped. A circuit therefore gives the same guarantee as a real link. If one frame is lost, all
+later frames are lost too, and the sender is notified.
 
 This module uses three record types, each sent in a frame of its own. An *incarnation* is a number that changes when a
 worker reconnects to worker 0, or when a frame for that worker is lost.
 
-    WORKER_TABLE    MessagePack ``[[worker, incarnation, queued bytes]…]``, sent to other nodes at least once a second.
-    ROUTE_TABLE    MessagePack ``[[process, way, queued bytes]…]``, sent to the local workers.
-    FORWARDED  ``from u64 · to u64 · u32`` and a frame. From the sender to its own worker 0, the u32 is the number of the
-            way. On the remaining hops, it is the incarnation of the destination.
+    WORKER_TABLE   MessagePack ``[[worker, incarnation, queued bytes]…]``, sent to other nodes at least once a second.
+    CIRCUIT_TABLE  MessagePack ``[[process, circuit, queued bytes]…]``, sent to the local workers.
+    FORWARDED      ``from u64 · to u64 · u32`` and a frame. From the sender to its own worker 0, the u32 is the number
+                   of the circuit. On the remaining hops, it is the incarnation of the destination.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import BATCH, FORWARDED, LANE, ROUTE_TABLE, WORKER_TABLE, frame_of, plain_record
+from relay.cluster.routing.codec import BATCH, CIRCUIT_TABLE, FORWARDED, LANE, WORKER_TABLE, frame_of, plain_record
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
@@ -40,7 +40,7 @@ POLL_INTERVAL_S: Final = 1.0
 BUSY_S: Final = 0.02
 """The interval between reports of queue sizes while data is queued."""
 SILENT_S: Final = 5.0
-"""The workers of another node are considered lost if that node has sent no WORKER_TABLE record for this many seconds."""
+"""Another node's workers are considered lost if it has sent no WORKER_TABLE record for this many seconds."""
 NUMBERS: Final = 1 << 32
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
@@ -65,12 +65,12 @@ def read_forwarded(frame: bytes) -> tuple[int, int, int, memoryview]:
 
 
 def _table_frame(op: int, table: Table) -> bytes:
-    return frame_of([plain_record(op, [(who, *row) for who, row in table.items()])])
+    return frame_of([plain_record(op, [(process, *row) for process, row in table.items()])])
 
 
 def _table(frame: bytes) -> Table:
     try:
-        return {who: (number, waiting) for who, number, waiting in _ROWS.decode(memoryview(frame)[CONTENT_AT:])}
+        return {process: (number, waiting) for process, number, waiting in _ROWS.decode(memoryview(frame)[CONTENT_AT:])}
     except msgspec.DecodeError as error:
         raise RemoteProtocolError(f"a list of processes that cannot be read: {error}") from None
 
@@ -92,11 +92,11 @@ class ReceiverCallbacks:
 
 def _compare(upper: IRaftReceiver, before: Table, after: Table) -> None:
     """Notify ``upper`` of each virtual link that has ended or started."""
-    for process, (way, _) in before.items():
-        if process not in after or after[process][0] != way:
+    for process, (circuit, _) in before.items():
+        if process not in after or after[process][0] != circuit:
             upper.unlinked(process)
-    for process, (way, _) in after.items():
-        if process not in before or before[process][0] != way:
+    for process, (circuit, _) in after.items():
+        if process not in before or before[process][0] != circuit:
             upper.linked(process)
 
 
@@ -124,13 +124,13 @@ class PrimaryWorkerTransport:
         self._peer_workers: dict[int, tuple[float, Table]] = {}
         self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
-        self._routes: dict[int, tuple[int, int, int]] = {}
+        self._circuits: dict[int, tuple[int, int, int]] = {}
         """The virtual link to each remote process.
 
         Each value holds the number of the virtual link, the number of the link to the process's node, and the
         incarnation of the process.
         """
-        self._route_table: Table = {}
+        self._circuit_table: Table = {}
         self._local_workers: Table = {}
         self._next: IDelayedCall | None = None
         self._poll_scheduled = False
@@ -164,13 +164,13 @@ class PrimaryWorkerTransport:
             return self._outer.send(node, lane, frame)
         if node_of(node) == self._node:
             return self._inner is not None and self._inner.send(worker + 1, lane, frame)
-        way = self._routes.get(node)
-        return way is not None and self._outer.send(
-            node_of(node), lane, forwarded_frame(self._node, node, way[2], frame)
+        circuit = self._circuits.get(node)
+        return circuit is not None and self._outer.send(
+            node_of(node), lane, forwarded_frame(self._node, node, circuit[2], frame)
         )
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """Return the last known number of bytes queued along the route to a process."""
+        """Return the last known number of bytes queued along the circuit to a process."""
         worker, node = worker_of(node), node_of(node)
         if node == self._node:
             return 0 if self._inner is None else self._inner.waiting_bytes(worker + 1, lane)
@@ -189,19 +189,19 @@ class PrimaryWorkerTransport:
         if self._inner is not None:
             self._outer.send(node, LANE, _table_frame(WORKER_TABLE, self._local_workers))
         self._upper.linked(node)
-        self._update_routes()
+        self._update_circuits()
 
     def _unlinked(self, node: int) -> None:
         self._links.pop(node, None)
         self._upper.unlinked(node)
-        self._update_routes()
+        self._update_circuits()
 
     def _received(self, node: int, frame: bytes) -> None:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
         if op == WORKER_TABLE:
-            crew = {worker: row for worker, row in _table(frame).items() if 0 < worker < WORKERS_MAX}
-            self._peer_workers[node] = self._clock.seconds(), crew
-            self._update_routes()
+            workers = {worker: row for worker, row in _table(frame).items() if 0 < worker < WORKERS_MAX}
+            self._peer_workers[node] = self._clock.seconds(), workers
+            self._update_circuits()
         elif op != FORWARDED:
             self._upper.received(node, frame)
         else:
@@ -221,7 +221,7 @@ class PrimaryWorkerTransport:
     def _worker_linked(self, number: int) -> None:
         assert self._inner is not None
         self._incarnations[number - 1] = self._number()
-        self._inner.send(number, LANE, _table_frame(ROUTE_TABLE, self._route_table))
+        self._inner.send(number, LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
         self._upper.linked(process_of(self._node, number - 1))
         self._poll_soon()
 
@@ -235,12 +235,12 @@ class PrimaryWorkerTransport:
         if len(frame) <= OP_AT or frame[OP_AT] != FORWARDED:
             self._upper.received(source, frame)
             return
-        _, to, asked, content = read_forwarded(frame)
-        way, link, incarnation = self._routes.get(to, (-1, 0, 0))
-        if way != asked:
+        _, to, requested_circuit, content = read_forwarded(frame)
+        circuit, link, incarnation = self._circuits.get(to, (-1, 0, 0))
+        if circuit != requested_circuit:
             return
         if not self._outer.send(node_of(to), LANE, forwarded_frame(source, to, incarnation, content)):
-            self._routes[to] = self._number(), link, incarnation
+            self._circuits[to] = self._number(), link, incarnation
         self._poll_soon()
 
     # --- reachability reports ---------------------------------------------------------------------------------------
@@ -260,41 +260,45 @@ class PrimaryWorkerTransport:
         self._next = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         now_s, inner = self._clock.seconds(), self._inner
         self._peer_workers = {node: each for node, each in self._peer_workers.items() if now_s - each[0] < SILENT_S}
-        self._update_routes()
+        self._update_circuits()
         if inner is None:
             return
-        crew = {
+        workers = {
             worker: (incarnation, inner.waiting_bytes(worker + 1, LANE))
             for worker, incarnation in self._incarnations.items()
         }
-        if crew != self._local_workers or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
-            self._local_workers, self._reported_at_s = crew, now_s
+        if workers != self._local_workers or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
+            self._local_workers, self._reported_at_s = workers, now_s
             for node in self._links:
-                self._outer.send(node, LANE, _table_frame(WORKER_TABLE, crew))
+                self._outer.send(node, LANE, _table_frame(WORKER_TABLE, workers))
             for worker in self._incarnations:  # resent in case a worker's queue was full last time
-                inner.send(worker + 1, LANE, _table_frame(ROUTE_TABLE, self._route_table))
-        if any(waiting for _, waiting in (*crew.values(), *self._route_table.values())):
+                inner.send(worker + 1, LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
+        if any(waiting for _, waiting in (*workers.values(), *self._circuit_table.values())):
             self._poll_soon()
 
-    def _update_routes(self) -> None:
-        """Recompute the virtual links ("ways") to remote processes.
+    def _update_circuits(self) -> None:
+        """Recompute the circuits (virtual links) to remote processes.
 
         A virtual link ends when the link to its node is replaced, or when its destination process restarts.
         """
-        ways = {}
+        circuits = {}
         for node, link in self._links.items():
             for worker, (incarnation, _) in {0: (0, 0), **self._peer_workers.get(node, (0.0, {}))[1]}.items():
-                known = self._routes.get(process_of(node, worker))
+                known = self._circuits.get(process_of(node, worker))
                 unchanged = known is not None and known[1:] == (link, incarnation)
-                ways[process_of(node, worker)] = known if known and unchanged else (self._number(), link, incarnation)
-        before, self._routes = self._route_table, ways
-        self._route_table = {process: (way, self.waiting_bytes(process, LANE)) for process, (way, *_) in ways.items()}
-        if self._route_table == before:
+                circuits[process_of(node, worker)] = (
+                    known if known and unchanged else (self._number(), link, incarnation)
+                )
+        before, self._circuits = self._circuit_table, circuits
+        self._circuit_table = {
+            process: (circuit, self.waiting_bytes(process, LANE)) for process, (circuit, *_) in circuits.items()
+        }
+        if self._circuit_table == before:
             return
         for worker in self._incarnations:
-            self.send(process_of(self._node, worker), LANE, _table_frame(ROUTE_TABLE, self._route_table))
+            self.send(process_of(self._node, worker), LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
         workers = (
-            {each: row for each, row in table.items() if worker_of(each)} for table in (before, self._route_table)
+            {each: row for each, row in table.items() if worker_of(each)} for table in (before, self._circuit_table)
         )
         _compare(self._upper, *workers)
 
@@ -314,7 +318,7 @@ class SecondaryWorkerTransport:
         self._inner = inner
         self._upper: IRaftReceiver = ReceiverCallbacks(_noop, _noop, _noop)
         self._up = False
-        self._routes: Table = {}
+        self._circuits: Table = {}
 
     def start(self, upper: IRaftReceiver) -> None:
         """Start reporting frames and link events for all processes to ``upper``."""
@@ -322,20 +326,20 @@ class SecondaryWorkerTransport:
 
     def expected(self) -> list[int]:
         """Return the process numbers of worker 0 and of every remote process that worker 0 can reach."""
-        return [self._node, *self._routes]
+        return [self._node, *self._circuits]
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
         """Queue a frame for a process."""
         if node_of(node) == self._node:
             return self._inner.send(worker_of(node) + 1, lane, frame)
-        way = self._routes.get(node)
-        return way is not None and self._inner.send(1, lane, forwarded_frame(0, node, way[0], frame))
+        circuit = self._circuits.get(node)
+        return circuit is not None and self._inner.send(1, lane, forwarded_frame(0, node, circuit[0], frame))
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """Return the last known number of bytes queued along the route to a process."""
+        """Return the last known number of bytes queued along the circuit to a process."""
         if node_of(node) == self._node:
             return self._inner.waiting_bytes(worker_of(node) + 1, lane)
-        return self._inner.waiting_bytes(1, lane) + self._routes.get(node, (0, 0))[1]
+        return self._inner.waiting_bytes(1, lane) + self._circuits.get(node, (0, 0))[1]
 
     def drop(self, node: int) -> None:
         """Do nothing, because worker 0 owns the links to other nodes."""
@@ -344,26 +348,26 @@ class SecondaryWorkerTransport:
         self._upper.linked(process_of(self._node, number - 1))
         if number == 1:
             self._up = True
-            _compare(self._upper, {}, self._routes)
+            _compare(self._upper, {}, self._circuits)
 
     def _unlinked(self, number: int) -> None:
         self._upper.unlinked(process_of(self._node, number - 1))
         if number == 1 and self._up:
             self._up = False
-            _compare(self._upper, self._routes, {})
+            _compare(self._upper, self._circuits, {})
 
     def _received(self, number: int, frame: bytes) -> None:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
         if op == FORWARDED:
             source, _, _, content = read_forwarded(frame)
             self._upper.received(source, bytes(content))
-        elif op == ROUTE_TABLE:
-            before, self._routes = self._routes, _table(frame)
+        elif op == CIRCUIT_TABLE:
+            before, self._circuits = self._circuits, _table(frame)
             if self._up:
-                _compare(self._upper, before, self._routes)
+                _compare(self._upper, before, self._circuits)
         else:
             self._upper.received(process_of(self._node, number - 1), frame)
 
 
-def _noop(*told: object) -> None:
+def _noop(*args: object) -> None:
     """Ignore events that arrive before ``start``."""

@@ -31,14 +31,14 @@ Item = TypeVar("Item")
 class _Batch:
     """A batch whose result has not been reported yet.
 
-    ``remaining`` is the number of its commands that have not finished. Each Raft group has a queue of unreported batches,
-    and ``lines`` lists the queues that contain this batch.
+    ``remaining`` is the number of its commands that have not finished. Each Raft group has a queue of unreported
+    batches, and ``lines`` lists the queues that contain this batch.
     """
 
     __slots__ = ("lines", "remaining", "report")
 
-    def __init__(self, left: int, lines: list[deque[_Batch]], report: Callable[[], object]) -> None:
-        self.remaining = left
+    def __init__(self, remaining: int, lines: list[deque[_Batch]], report: Callable[[], object]) -> None:
+        self.remaining = remaining
         self.lines = lines
         self.report = report
 
@@ -48,10 +48,10 @@ class CommandBatcher(Generic[Item]):
 
     Args:
         bytes_max: The maximum size of a command, in bytes (``cluster.proposal_bytes_max``).
-        place: Returns three things for an item: its realm, its channel or queue name, and its approximate size. The
+        locate: Returns three things for an item: its realm, its channel or queue name, and its approximate size. The
             realm and name determine the Raft group.
         operation: Builds the operation for a list of items.
-        take: Called with an item and the result of applying it, to copy the result into the item.
+        record_result: Called with an item and the result of applying it, to copy the result into the item.
         checked: Whether the items are new messages. New messages have a timestamp (``at_ms``) that must be checked, and
             count against the storage limits.
     """
@@ -60,17 +60,17 @@ class CommandBatcher(Generic[Item]):
         self,
         slots: SlotManager,
         bytes_max: int,
-        place: Callable[[Item], tuple[str, str, int]],
+        locate: Callable[[Item], tuple[str, str, int]],
         operation: Callable[[Sequence[Item]], Operation],
-        take: Callable[[Item, Any], object],
+        record_result: Callable[[Item, Any], object],
         *,
         checked: bool = True,
     ) -> None:
         self._slots = slots
         self._bytes_max = bytes_max
-        self._locate = place
+        self._locate = locate
         self._operation = operation
-        self._record_result = take
+        self._record_result = record_result
         self._checked = checked
         self._lines: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 

@@ -2,8 +2,8 @@
 
 All groups share one log, which deletes its segments oldest first. A segment can be deleted only after every group with
 entries in it has taken a snapshot, and a group takes snapshots only when it gets new entries. An idle group would
-therefore prevent the deletion of a segment that holds its entries, and of all later segments. ``free_log_space`` appends a
-no-op entry to such a group and then takes a snapshot.
+therefore prevent the deletion of a segment that holds its entries, and of all later segments. ``free_log_space``
+appends a no-op entry to such a group and then takes a snapshot.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class DiskWatch:
         free space in between.
         """
         store_full = next((each.view.full for each in slots if each.view.full), "")
-        lasting, self._log_was_full = self._log_was_full, log_full is not None
-        why = store_full or (f"this node's log is full: {log_full}" if lasting and log_full else "")
+        was_full, self._log_was_full = self._log_was_full, log_full is not None
+        why = store_full or (f"this node's log is full: {log_full}" if was_full and log_full else "")
         for slot in slots:
             if store_full and slot.group.leading:
                 slot.group.transfer(0, _noop)  # this moves its queues too; MultiRaft does it for a full log

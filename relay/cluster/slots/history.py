@@ -54,23 +54,23 @@ class SlotHistory:
         size += _overhead(len(realm) + len(channel), count - 1)
         return self._slots.allows(LEVEL_2) and size <= self._command_bytes_max
 
-    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
         try:
-            slot = self._slots.group_for(wanted.realm, wanted.channel)
+            slot = self._slots.group_for(query.realm, query.channel)
         except RelayError as error:
             done(HistoryResult("", 1, 0, error=error))
             return
 
         def read_local(error: RelayError | None) -> None:
             if error is None:
-                slot.view.history.read(wanted, done)
+                slot.view.history.read(query, done)
             elif slot.group.leader and not slot.caught_up:
                 done(_unavailable(f"this node is still catching up with the others: {error}"))
             else:
-                slot.view.history.read(wanted, lambda page: done(_unconfirmed(page, wanted, error)))
+                slot.view.history.read(query, lambda page: done(_unconfirmed(page, query, error)))
 
-        if wanted.limit or not slot.caught_up or slot.cannot_catch_up():
+        if query.limit or not slot.caught_up or slot.cannot_catch_up():
             slot.catch_up(read_local)
         else:
             read_local(None)  # A new subscription needs only a position, and receives what follows it as events.
@@ -85,7 +85,7 @@ class SlotHistory:
         slot.proposer.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
 
 
-def _unconfirmed(page: HistoryResult, wanted: HistoryQuery, error: RelayError) -> HistoryResult:
+def _unconfirmed(page: HistoryResult, query: HistoryQuery, error: RelayError) -> HistoryResult:
     """Return the result of a read from a replica that could not catch up.
 
     The page is marked as stale. If it is empty, or ends before the reader's position, it would suggest that
@@ -93,7 +93,7 @@ def _unconfirmed(page: HistoryResult, wanted: HistoryQuery, error: RelayError) -
     """
     if page.error is not None:
         return page
-    if page.first > page.last or page.last < wanted.after:
+    if page.first > page.last or page.last < query.after:
         return _unavailable(f"this node cannot catch up with the others: {error}")
     return structs.replace(page, stale=True)
 
@@ -107,8 +107,8 @@ def _routing_key(append: HistoryAppend) -> tuple[str, str, int]:
     return append.realm, append.channel, len(append.frame) + sum(map(len, append.more)) + overhead
 
 
-def _overhead(name_characters: int, further_frames: int) -> int:
-    return ROW_BYTES + 4 * name_characters + FRAME_BYTES * further_frames
+def _overhead(name_characters: int, extra_frames: int) -> int:
+    return ROW_BYTES + 4 * name_characters + FRAME_BYTES * extra_frames
 
 
 def _record_result(append: HistoryAppend, found: HistoryAppend) -> None:

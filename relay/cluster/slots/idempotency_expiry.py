@@ -46,15 +46,15 @@ class IdempotencyExpiry:
 
     def poll(self, now_s: float) -> ForgetKeys | None:
         """Return the expiry command to propose, if one is due. Call this once a second."""
-        notes = self._checkpoints
+        checkpoints = self._checkpoints
         if not self._view.keys:
-            notes.clear()
+            checkpoints.clear()
             return None
-        if not notes or now_s - notes[-1][0] >= self._step_s:
-            notes.append((now_s, self._group.applied))
+        if not checkpoints or now_s - checkpoints[-1][0] >= self._step_s:
+            checkpoints.append((now_s, self._group.applied))
         index = 0
-        if self._view.keys > self._keys_max and notes[0][0] <= now_s - CHECKPOINT_INTERVAL_S:
-            index = notes.popleft()[1]
-        while notes and notes[0][0] <= now_s - self._window_s:
-            index = notes.popleft()[1]
+        if self._view.keys > self._keys_max and checkpoints[0][0] <= now_s - CHECKPOINT_INTERVAL_S:
+            index = checkpoints.popleft()[1]
+        while checkpoints and checkpoints[0][0] <= now_s - self._window_s:
+            index = checkpoints.popleft()[1]
         return ForgetKeys(index) if index and self._group.leading else None

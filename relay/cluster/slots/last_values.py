@@ -71,16 +71,16 @@ class SlotLastValues:
         if early:
             self.keep(list(early.values()), _log_failure)
 
-    def reread(self, learn: OnValues, wanted: Callable[[], Collection[Key]]) -> None:
+    def reread(self, learn: OnValues, get_keys: Callable[[], Collection[Key]]) -> None:
         """Pass the committed values of some channels to ``learn``, with a deletion for each channel that has none.
 
-        ``wanted`` is a function that returns the channels. It is called again after the values have been read, so that
+        ``get_keys`` returns the channels. It is called again after the values have been read, so that
         it can omit any channel for which a newer value has been replicated in the meantime. If this node cannot catch
         up with a Raft group, the channels of that group are skipped.
         """
 
         def found(slot: SlotGroup, values: Sequence[LastValue]) -> None:
-            keys = {key: LastValue(*key, b"", 0) for key in wanted() if self._slots.group_for(*key) is slot}
+            keys = {key: LastValue(*key, b"", 0) for key in get_keys() if self._slots.group_for(*key) is slot}
             keys.update(((each.realm, each.channel), each) for each in values if (each.realm, each.channel) in keys)
             learn(list(keys.values()))
 
@@ -88,7 +88,7 @@ class SlotLastValues:
             if error is None:
                 slot.view.last_values.read(partial(found, slot))
 
-        for slot in dict.fromkeys(self._slots.group_for(*key) for key in wanted()):
+        for slot in dict.fromkeys(self._slots.group_for(*key) for key in get_keys()):
             slot.catch_up(partial(caught_up, slot))
 
     def take(self) -> Sequence[LastValue]:

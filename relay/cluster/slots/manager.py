@@ -105,7 +105,7 @@ class SlotGroup:
     """
 
     def __init__(
-        self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, line: OrderedProposer,
+        self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, proposer: OrderedProposer,
         ages: IdempotencyExpiry, supervisor: ReplicaSupervisor,
     ) -> None:  # fmt: skip
         self.supervisor = supervisor
@@ -113,13 +113,13 @@ class SlotGroup:
         self.ages = ages
         self.group = group
         self.view = view
-        self.proposer = line
+        self.proposer = proposer
         self.caught_up = False
         self.on_imported: list[Callable[[], object]] = []
         """Called when an import has added data to a group that was already serving clients."""
         self._machine = machine
         self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
-        machine.on_restored.append(line.restored)
+        machine.on_restored.append(proposer.restored)
         machine.on_executed = supervisor.executed
 
     def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
@@ -207,10 +207,10 @@ class SlotManager:
     Args:
         open_view: Opens a group's replica store.
         call_in_loop: Schedules a call in the reactor thread. It is passed to each replica store's ``start``.
-        told: Delivers each stored publication to local subscribers.
-        new_life: Returns a random ID with which an ``OrderedProposer`` identifies its sequence of commands.
+        on_publication: Delivers each stored publication to local subscribers.
+        new_incarnation: Returns a random ID with which an ``OrderedProposer`` identifies its sequence of commands.
         refuse: Shuts the node down if the groups cannot start.
-        begun: Called once the groups serve requests.
+        on_serving: Called once the groups serve requests.
         time: The cluster's time.
     """
 
@@ -219,21 +219,21 @@ class SlotManager:
         clock: IReactorTime,
         open_view: Callable[[int], ReplicaStore],
         call_in_loop: Callable[..., object],
-        told: OnPublication,
-        new_life: Callable[[], int],
+        on_publication: OnPublication,
+        new_incarnation: Callable[[], int],
         options: SlotOptions,
         refuse: Callable[[str], object],
-        begun: Callable[[], object],
+        on_serving: Callable[[], object],
         time: ClusterClock,
     ) -> None:
         self._clock = clock
         self._open_view = open_view
         self._call_in_loop = call_in_loop
-        self._on_publication = told
-        self._new_incarnation = new_life
+        self._on_publication = on_publication
+        self._new_incarnation = new_incarnation
         self._options = options
         self._refuse = refuse
-        self._on_serving = begun
+        self._on_serving = on_serving
         self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
         """Callbacks to run when restoring a snapshot has skipped publications.
 
@@ -370,8 +370,8 @@ class SlotManager:
             self._opening = True
             self._serve_after(list(self))
 
-    def _serve_after(self, behind: list[SlotGroup]) -> None:
-        """Start serving requests once the groups in ``behind`` have caught up.
+    def _serve_after(self, lagging: list[SlotGroup]) -> None:
+        """Start serving requests once the groups in ``lagging`` have caught up.
 
         Each of them then contains all of its imported data.
         """
@@ -380,10 +380,10 @@ class SlotManager:
             if error is not None or self._stopped:
                 self._opening = False  # the next maintenance check tries again
             else:
-                self._serve_after(behind[1:])
+                self._serve_after(lagging[1:])
 
-        if behind:
-            behind[0].catch_up(caught_up)
+        if lagging:
+            lagging[0].catch_up(caught_up)
         else:
             self._serve()
 
@@ -411,10 +411,14 @@ class SlotManager:
                 group = self._groups.add(number, machine)
                 view.start(self._call_in_loop)
                 options = self._options
-                line = OrderedProposer(group, self._clock, self._new_incarnation, options.timeout_s, options.bytes_max)
+                proposer = OrderedProposer(
+                    group, self._clock, self._new_incarnation, options.timeout_s, options.bytes_max
+                )
                 ages = IdempotencyExpiry(group, view, self._options.keys_s, self._options.keys_max)
-                supervisor = ReplicaSupervisor(group, view, line, self._groups.level, self.time, self._clock.seconds)
-                slot = slots[number] = SlotGroup(group, view, machine, line, ages, supervisor)
+                supervisor = ReplicaSupervisor(
+                    group, view, proposer, self._groups.level, self.time, self._clock.seconds
+                )
+                slot = slots[number] = SlotGroup(group, view, machine, proposer, ages, supervisor)
                 machine.on_applied = partial(self._applied, slot)
                 machine.on_leader = partial(self._leader_changed, number)
                 machine.on_restored.append(partial(self._skipped, slot))
@@ -422,9 +426,11 @@ class SlotManager:
             self._refuse(str(error))
             return
         self._map, self.by_number = table, slots
-        looks = self._maintenance = LoopingCall(self._maintain, self._groups)
-        looks.clock = self._clock
-        looks.start(POLL_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
+        maintenance = self._maintenance = LoopingCall(self._maintain, self._groups)
+        maintenance.clock = self._clock
+        maintenance.start(POLL_S, now=False).addErrback(
+            lambda failure: log.failure("checking the slots has failed", failure)
+        )
         assert self._keys is not None
         if not unfinished(self._keys):
             self._serve()
@@ -437,9 +443,9 @@ class SlotManager:
         self._on_serving()
 
     def _applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
-        own = slot.proposer.applied(entry)
+        is_own = slot.proposer.applied(entry)
         operation = entry.command.operation if entry.taken and entry.command is not None else None
-        if operation is not None and (not own or type(operation) is ImportRecords):
+        if operation is not None and (not is_own or type(operation) is ImportRecords):
             for each in self.on_foreign_entry:
                 each(slot, entry)
         if type(operation) is ImportRecords and operation.end is not None and self._by_slot:

@@ -29,26 +29,26 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
     first = groups.groups[FIRST].status()
     if first.outgoing or not first.voters:
         return
-    wanted = {*first.voters, *first.learners}
+    desired = {*first.voters, *first.learners}
     for number in numbers:
         group = groups.groups[number]
-        own = group.status()
-        if not group.leading or own.outgoing:
+        status = group.status()
+        if not group.leading or status.outgoing:
             continue
-        current = {*own.voters, *own.learners}
+        current = {*status.voters, *status.learners}
         done = partial(_done, groups, number)
         # Non-voting members go last, so that their churn cannot delay the replacement of a voter.
-        coming = sorted(wanted - current, key=lambda node: (node in MEMBERS, node))
-        going = sorted(current - wanted, key=lambda node: (node in MEMBERS, node))
-        waiting = sorted(set(own.learners) & set(first.voters))
-        if coming and coming[0] not in MEMBERS:
-            group.add_learner(coming[0], done)
+        to_add = sorted(desired - current, key=lambda node: (node in MEMBERS, node))
+        to_remove = sorted(current - desired, key=lambda node: (node in MEMBERS, node))
+        waiting = sorted(set(status.learners) & set(first.voters))
+        if to_add and to_add[0] not in MEMBERS:
+            group.add_learner(to_add[0], done)
         elif waiting:
             group.promote(waiting[0], done)  # refused until it has caught up
-        elif going and not (coming and going[0] in MEMBERS):
-            group.remove(going[0], done)
-        elif coming:
-            group.add_learner(coming[0], done)
+        elif to_remove and not (to_add and to_remove[0] in MEMBERS):
+            group.remove(to_remove[0], done)
+        elif to_add:
+            group.add_learner(to_add[0], done)
 
 
 def _done(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:

@@ -55,8 +55,8 @@ class Request:
 
     __slots__ = ("content", "done", "method", "number", "reply", "sequence", "since_s")
 
-    def __init__(self, what: str, content: Callable[[], object], reply: Any, done: Done) -> None:
-        self.method = what
+    def __init__(self, method: str, content: Callable[[], object], reply: Any, done: Done) -> None:
+        self.method = method
         self.content = content
         self.reply = reply
         self.done = done
@@ -70,14 +70,14 @@ class GroupRequests:
 
     def __init__(
         self, group: int, leaders: LeaderLookup, work: InternalRpc, wheel: TimerWheel, now_s: Callable[[], float],
-        reaches: Callable[[int], bool],
+        is_reachable: Callable[[int], bool],
     ) -> None:  # fmt: skip
         self._group = group
         self._leaders = leaders
         self._work = work
         self._wheel = wheel
         self._now_s = now_s
-        self._is_reachable = reaches
+        self._is_reachable = is_reachable
         self._waiting: deque[Request] = deque()
         self._in_flight: dict[Request, None] = {}
         self._retries: list[Request] = []
@@ -180,7 +180,7 @@ class LeaderHostedHistory:
         self._wheel = wheel
         self._now_s = now_s
         self._route = partial(
-            GroupRequests, leaders=leaders, work=work, wheel=wheel, now_s=now_s, reaches=self._is_reachable
+            GroupRequests, leaders=leaders, work=work, wheel=wheel, now_s=now_s, is_reachable=self._is_reachable
         )
         self._routes: dict[int, GroupRequests] = {}
         self._early: deque[tuple[float, Callable[[], None], Callable[[RelayError], object]]] = deque()
@@ -198,7 +198,7 @@ class LeaderHostedHistory:
         groups: dict[int, list[HistoryAppend]] = {}
         for each in batch:
             groups.setdefault(self._leaders.group(each.realm, each.channel), []).append(each)
-        pieces = [(group, piece) for group, some in groups.items() for piece in split_batch(some)]
+        pieces = [(group, piece) for group, appends in groups.items() for piece in split_batch(appends)]
         left = len(pieces)
 
         def stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
@@ -211,16 +211,16 @@ class LeaderHostedHistory:
         for group, piece in pieces:
             self._send(group, Request("append", partial(rows_of, piece), list[Stored], partial(stored, piece)))
 
-    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history.
 
         If this node has subscribers, the leader forwards to it every publication that is stored after the read.
         """
         request = Request(
-            "read", lambda: (self._exchange.interest.version, wanted), PageRow,
+            "read", lambda: (self._exchange.interest.version, query), PageRow,
             lambda row, error: done(page_of(row, error)),
         )  # fmt: skip
-        self._submit(wanted.realm, wanted.channel, request)
+        self._submit(query.realm, query.channel, request)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
@@ -254,10 +254,10 @@ class LeaderHostedHistory:
         self._early.append((self._now_s() + FIRST_WAIT_S, proceed, failed))
 
     def _poll(self) -> None:
-        begun = self._leaders.group("", "") != STARTING
-        while self._early and (begun or self._early[0][0] <= self._now_s()):
+        ready = self._leaders.group("", "") != STARTING
+        while self._early and (ready or self._early[0][0] <= self._now_s()):
             _, proceed, failed = self._early[0]
-            if begun:
+            if ready:
                 proceed()
             else:
                 failed(Unavailable("the cluster has not started yet: this node is waiting for the others"))

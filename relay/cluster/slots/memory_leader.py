@@ -54,7 +54,7 @@ class TransferableStore(Protocol):
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
 
-    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
@@ -118,14 +118,14 @@ class MemoryLeader:
     """
 
     def __init__(
-        self, slots: SlotManager, work: InternalRpc, telling: HistoryFanout, clock: IReactorTime,
+        self, slots: SlotManager, work: InternalRpc, fanout: HistoryFanout, clock: IReactorTime,
         new: Callable[[], TransferableStore],
         others: Callable[[], Sequence[int]], settle: Callable[[Callable[[], object]], object],
     ) -> None:  # fmt: skip
         self.states: dict[int, GroupHistoryState] = {}
         self._slots = slots
         self._work = work
-        self._fanout = telling
+        self._fanout = fanout
         self._clock = clock
         self._new_store = new
         self._peer_nodes = others
@@ -179,20 +179,20 @@ class MemoryLeader:
         slot = self._slots.by_number.get(group)
         return slot is not None and slot.group.leading and slot.group.term == term >= self._state_of(group).elected_term
 
-    def _serve(self, do: Callable[..., None], node: int, asked: tuple[int, int, Any], answer: Answer) -> None:
+    def _serve(self, operation: Callable[..., None], node: int, request: tuple[int, int, Any], answer: Answer) -> None:
         """Run a request, or queue it while a handover is in progress.
 
         The request is rejected unless this node is the leader in the term that the request names.
         """
-        group, term, content = asked
+        group, term, content = request
         if not self._is_leader(group, term):
             answer(None, Conflict(NOT_LEADING))
             return
-        held = self._state_of(group)
-        if held.open is None or held.term != term:
-            held.waiting.append(partial(self._serve, do, node, asked, answer))
+        state = self._state_of(group)
+        if state.open is None or state.term != term:
+            state.waiting.append(partial(self._serve, operation, node, request, answer))
         else:
-            do(held.open, node, content, answer)
+            operation(state.open, node, content, answer)
 
     # --- the new leader ---------------------------------------------------------------------------------------------
 
@@ -200,19 +200,19 @@ class MemoryLeader:
         slot = self._slots.by_number.get(group)
         if slot is None:
             return
-        held = self._state_of(group)
+        state = self._state_of(group)
         if not slot.group.leading:
-            held.close()
-        elif slot.group.term > held.elected_term:
-            held.elected_term = slot.group.term
-            held.close()
-            self._find(slot, held, held.elected_term)
+            state.close()
+        elif slot.group.term > state.elected_term:
+            state.elected_term = slot.group.term
+            state.close()
+            self._find(slot, state, state.elected_term)
 
-    def _request(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:
-        number = self._work.request(node, what, content, reply, done)
+    def _request(self, node: int, method: str, content: object, reply: Any, done: Done) -> None:
+        number = self._work.request(node, method, content, reply, done)
         self._clock.callLater(STEP_S, self._work.abandon, number)
 
-    def _find(self, slot: SlotGroup, held: GroupHistoryState, term: int) -> None:
+    def _find(self, slot: SlotGroup, state: GroupHistoryState, term: int) -> None:
         """Ask all nodes which one has the newest copy, then fetch it or start empty."""
         others = self._peer_nodes()
         left = len(others) + 1
@@ -221,24 +221,24 @@ class MemoryLeader:
         def answered(node: int, found: tuple[int, int] | None, error: RelayError | None) -> None:
             nonlocal left
             if found is not None:
-                held.served_term, terms[found[1]] = max(held.served_term, found[0]), node
+                state.served_term, terms[found[1]] = max(state.served_term, found[0]), node
             left -= 1
             if left or not self._is_leader(slot.number, term):
                 return
-            if held.store is not None and held.term == held.served_term:
-                self._begin(slot, held, term, held.store, 0)
-            elif held.served_term and held.served_term in terms:
-                held.replace(None, 0)
-                self._fetch(slot, held, term, terms[held.served_term], self._new_store())
+            if state.store is not None and state.term == state.served_term:
+                self._begin(slot, state, term, state.store, 0)
+            elif state.served_term and state.served_term in terms:
+                state.replace(None, 0)
+                self._fetch(slot, state, term, terms[state.served_term], self._new_store())
             else:
-                self._begin(slot, held, term, None, 0)
+                self._begin(slot, state, term, None, 0)
 
         for node in others:
             self._request(node, "elected", (slot.number, term), tuple[int, int], partial(answered, node))
         answered(0, None, None)
 
-    def _fetch(self, slot: SlotGroup, held: GroupHistoryState, term: int, node: int, store: TransferableStore) -> None:
-        def given(piece: bytes | None, error: RelayError | None) -> None:
+    def _fetch(self, slot: SlotGroup, state: GroupHistoryState, term: int, node: int, store: TransferableStore) -> None:
+        def piece_received(piece: bytes | None, error: RelayError | None) -> None:
             try:
                 if piece:
                     store.take(piece)
@@ -249,73 +249,73 @@ class MemoryLeader:
             elif error is not None:
                 log.warn("node {node} did not hand over its in-memory histories: {error}", node=node, error=error)
                 store.clear()
-                self._begin(slot, held, term, None, 0)
+                self._begin(slot, state, term, None, 0)
             elif piece:
-                self._fetch(slot, held, term, node, store)
+                self._fetch(slot, state, term, node, store)
             else:
-                self._begin(slot, held, term, store, node)
+                self._begin(slot, state, term, store, node)
 
-        self._request(node, "give", (slot.number, term), bytes, given)
+        self._request(node, "give", (slot.number, term), bytes, piece_received)
 
     def _begin(
-        self, slot: SlotGroup, held: GroupHistoryState, term: int, store: TransferableStore | None, giver: int
+        self, slot: SlotGroup, state: GroupHistoryState, term: int, store: TransferableStore | None, source: int
     ) -> None:
         """Start serving the histories in ``store``.
 
-        ``giver`` is the node from which the store was fetched, or 0. That node must discard its copy before this node
+        ``source`` is the node from which the store was fetched, or 0. That node must discard its copy before this node
         assigns any new offset.
         """
         serving_store = self._new_store() if store is None else store
-        held.replace(serving_store, term)
-        held.served_term = term
+        state.replace(serving_store, term)
+        state.served_term = term
 
-        def tell(batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
-            held.stored_s = self._clock.seconds()
+        def fan_out(batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
+            state.stored_s = self._clock.seconds()
             self._fanout.send_batch(batch, done)
 
         def serve(_: object = None, error: RelayError | None = None) -> None:
             if self._is_leader(slot.number, term):
-                held.open = HistoryServer(serving_store, tell, self._fanout.when_synced)
-                held.release()
+                state.open = HistoryServer(serving_store, fan_out, self._fanout.when_synced)
+                state.release()
 
         for node in self._peer_nodes():
-            if node != giver:
+            if node != source:
                 self._work.notify(node, "serves", (slot.number, term))
-        if giver:
-            self._request(giver, "serves", (slot.number, term), None, serve)
+        if source:
+            self._request(source, "serves", (slot.number, term), None, serve)
         else:
             serve()
 
     # --- the other nodes --------------------------------------------------------------------------------------------
 
-    def _handle_elected(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
-        group, term = asked
-        held = self._state_of(group)
-        if term > held.elected_term:
-            held.elected_term = term
-            held.close()
+    def _handle_elected(self, node: int, request: tuple[int, int], answer: Answer) -> None:
+        group, term = request
+        state = self._state_of(group)
+        if term > state.elected_term:
+            state.elected_term = term
+            state.close()
         # A stopping node does not wait to hand over an empty copy, so it must not offer one.
-        offered = bool(held.store) if self._stops else held.store is not None
-        found = held.served_term, held.term if offered else 0
-        if held.store:
+        offered = bool(state.store) if self._stops else state.store is not None
+        found = state.served_term, state.term if offered else 0
+        if state.store:
             self._settle(lambda: answer(found, None))  # the new leader's events must not overtake ours
         else:
             answer(found, None)
 
-    def _handle_fetch(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
-        group, term = asked
-        held = self._state_of(group)
-        if held.store is None or held.open is not None or term != held.elected_term:
+    def _handle_fetch(self, node: int, request: tuple[int, int], answer: Answer) -> None:
+        group, term = request
+        state = self._state_of(group)
+        if state.store is None or state.open is not None or term != state.elected_term:
             raise Conflict("the node no longer has these histories")
-        if held.transfer is None or held.transfer[0] != term:
-            held.transfer = term, held.store.pieces()
-        answer(next(held.transfer[1], b""), None)
+        if state.transfer is None or state.transfer[0] != term:
+            state.transfer = term, state.store.pieces()
+        answer(next(state.transfer[1], b""), None)
 
-    def _handle_serving(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
-        group, term = asked
-        held = self._state_of(group)
-        held.served_term, held.elected_term = max(held.served_term, term), max(held.elected_term, term)
-        if held.term < term and held.store is not None:
-            held.replace(None, 0)
-            held.close()
+    def _handle_serving(self, node: int, request: tuple[int, int], answer: Answer) -> None:
+        group, term = request
+        state = self._state_of(group)
+        state.served_term, state.elected_term = max(state.served_term, term), max(state.elected_term, term)
+        if state.term < term and state.store is not None:
+            state.replace(None, 0)
+            state.close()
         answer(None, None)

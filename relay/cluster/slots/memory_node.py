@@ -79,8 +79,8 @@ class MemoryNode:
         self.leader = MemoryLeader(slots, self._work, self._fanout, self._clock, new, self._members, self.settle)
         return self.leader
 
-    def settle(self, then: Callable[[], object]) -> None:
-        """Call ``then`` once every peer has received the messages sent so far.
+    def settle(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once every peer has received the messages sent so far.
 
         This takes a round trip to each peer. The wait lasts at most ``SETTLE_S``.
         """
@@ -91,7 +91,7 @@ class MemoryNode:
             nonlocal left
             left -= 1
             if not left:
-                then()
+                callback()
 
         for node in nodes:
             self._clock.callLater(
@@ -121,13 +121,13 @@ class MemoryNode:
 
     def _node_ready(self, node: int) -> None:
         """Notify a returning node if it missed publications, so that its clients reconnect and recover."""
-        about = self._exchange.peers.by_node[node].info
+        info = self._exchange.peers.by_node[node].info
         boot, since_s = self._lost.pop(node, (0, 0.0))
-        if self.leader is None or about is None:
+        if self.leader is None or info is None:
             return
         self.leader.send_served_terms(node)
         groups = [group for group, each in self.leader.states.items() if each.stored_s >= since_s]
-        if groups and boot == about.boot:
+        if groups and boot == info.boot:
             self._work.notify(node, "missed", groups)
 
 

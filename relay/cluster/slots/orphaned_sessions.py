@@ -1,7 +1,7 @@
 """Moves persistent sessions to a live node when the process that held them is lost.
 
-A session's *holder* is the process that serves it. Once a holder has been unreachable for ``UNREACHABLE_S``, the leader of
-each Raft group adopts that holder's sessions in batches. If a client reconnects sooner, the node that it connects to
+A session's *holder* is the process that serves it. Once a holder has been unreachable for ``UNREACHABLE_S``, the leader
+of each Raft group adopts that holder's sessions in batches. If a client reconnects sooner, the node that it connects to
 catches up with the log and adopts the session immediately.
 
 If two nodes try to adopt the same session, the one whose command comes first in the Raft log succeeds. A holder may
@@ -105,12 +105,12 @@ class OrphanAdopter:
     # --- adoption by the leader -------------------------------------------------------------------------------------
 
     def _node_lost(self, node: int) -> None:
-        about = self._peers.by_node[node].info
-        if self._next is None or about is None:
+        info = self._peers.by_node[node].info
+        if self._next is None or info is None:
             return
         for slot in self._slots:
             self._unchecked.add(slot.number)
-            self._reachable_holders.setdefault(slot.number, set()).add(about.prefix)
+            self._reachable_holders.setdefault(slot.number, set()).add(info.prefix)
         self._next.reset(0)
 
     def _poll(self) -> None:
@@ -132,26 +132,31 @@ class OrphanAdopter:
         self._unchecked.discard(number)
         if due:
             self._alert_until_s = now_s + AFTER_S
-        gone = next((each for each, at_s in due.items() if at_s <= now_s), None)
+        lost_holder = next((each for each, at_s in due.items() if at_s <= now_s), None)
         # A node that does not know the time cannot tell which of the sessions have expired.
-        if gone is not None and slot.group.leading and number not in self._working and not slot.supervisor.refusal():
+        if (
+            lost_holder is not None
+            and slot.group.leading
+            and number not in self._working
+            and not slot.supervisor.refusal()
+        ):
             self._working.add(number)
-            self._step(slot, gone)
+            self._step(slot, lost_holder)
 
-    def _step(self, slot: SlotGroup, gone: str) -> None:
+    def _step(self, slot: SlotGroup, lost_holder: str) -> None:
         def found(numbers: list[int] | RelayError) -> None:
             free = [] if isinstance(numbers, RelayError) else [each for each in numbers if each not in self._adopting]
-            if free and self._next is not None and slot.group.leading and not self._is_reachable(gone):
-                self._adopt(slot, gone, free, lambda: self._step(slot, gone))
+            if free and self._next is not None and slot.group.leading and not self._is_reachable(lost_holder):
+                self._adopt(slot, lost_holder, free, lambda: self._step(slot, lost_holder))
             else:
                 self._working.discard(slot.number)
 
-        slot.view.held_sessions.held_by(gone, STEP, found)
+        slot.view.held_sessions.held_by(lost_holder, STEP, found)
 
-    def _adopt(self, slot: SlotGroup, gone: str, numbers: list[int], then: Callable[[], object]) -> None:
+    def _adopt(self, slot: SlotGroup, lost_holder: str, numbers: list[int], callback: Callable[[], object]) -> None:
         """Propose an adoption, retrying until its outcome is known, so that no session is left without a holder.
 
-        The adopted sessions are then read from the local replica. The callback ``then`` runs after the first attempt to
+        The adopted sessions are then read from the local replica. ``callback`` runs after the first attempt to
         read them, even if that attempt fails.
         """
         self._adopting.update(numbers)
@@ -163,13 +168,13 @@ class OrphanAdopter:
         def answered(entry: AppliedEntry | None, error: RelayError | None) -> None:
             if entry is None:
                 # Retry with an empty command, only to learn the outcome. The holder may be back by then.
-                self._clock.callLater(FAST_POLL_S, ask, AdoptSessions(gone, self._holder, []))
+                self._clock.callLater(FAST_POLL_S, ask, AdoptSessions(lost_holder, self._holder, []))
             else:
-                self._read(slot, numbers, then)
+                self._read(slot, numbers, callback)
 
-        ask(AdoptSessions(gone, self._holder, numbers))
+        ask(AdoptSessions(lost_holder, self._holder, numbers))
 
-    def _read(self, slot: SlotGroup, numbers: list[int], then: Callable[[], object]) -> None:
+    def _read(self, slot: SlotGroup, numbers: list[int], callback: Callable[[], object]) -> None:
         def read(found: list[StoredSession] | RelayError) -> None:
             if not isinstance(found, RelayError):
                 self._adopting.difference_update(numbers)
@@ -179,7 +184,7 @@ class OrphanAdopter:
                 log.warn("reading {count} sessions that this node has adopted: {error}", count=len(numbers),
                          error=str(found))  # fmt: skip
                 self._clock.callLater(POLL_INTERVAL_S, self._read, slot, numbers, lambda: None)
-            then()
+            callback()
 
         slot.view.held_sessions.read(numbers, self._holder, read)
 
@@ -201,19 +206,19 @@ class OrphanAdopter:
             return
 
         def caught_up(lag_error: RelayError | None) -> None:
-            def found(held: list[OwnedSession] | RelayError) -> None:
-                if isinstance(held, RelayError):
-                    done(held)
-                elif not held:
+            def found(owned: list[OwnedSession] | RelayError) -> None:
+                if isinstance(owned, RelayError):
+                    done(owned)
+                elif not owned:
                     done(None)
-                elif held[0].number in self._adopting or (
-                    held[0].number != abandoned and self._is_reachable(held[0].holder)
+                elif owned[0].number in self._adopting or (
+                    owned[0].number != abandoned and self._is_reachable(owned[0].holder)
                 ):
-                    done(held[0])
+                    done(owned[0])
                 elif lag_error is not None:
                     done(lag_error)
                 else:
-                    self._adopt(slot, held[0].holder, [held[0].number], lambda: done(held[0]))
+                    self._adopt(slot, owned[0].holder, [owned[0].number], lambda: done(owned[0]))
 
             slot.view.held_sessions.of_device(device, found)
 

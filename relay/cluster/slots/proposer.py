@@ -59,17 +59,22 @@ class _Sent:
 
 
 class OrderedProposer:
-    """Numbers, proposes and retries commands. ``new_life`` returns a random 63-bit sequence ID."""
+    """Numbers, proposes and retries commands. ``new_incarnation`` returns a random 63-bit sequence ID."""
 
     def __init__(
-        self, group: IRaftGroup, clock: IReactorTime, new_life: Callable[[], int], timeout_s: float, bytes_max: int
+        self,
+        group: IRaftGroup,
+        clock: IReactorTime,
+        new_incarnation: Callable[[], int],
+        timeout_s: float,
+        bytes_max: int,
     ) -> None:
         self._group = group
         self._clock = clock
-        self._new_incarnation = new_life
+        self._new_incarnation = new_incarnation
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
-        self._incarnation = new_life()
+        self._incarnation = new_incarnation()
         self._last = 0
         self._sent: dict[int, _Sent] = {}  # by number, in order
         self._retry_call: IDelayedCall | None = None
@@ -144,9 +149,9 @@ class OrderedProposer:
         sent.in_flight += 1
         self._group.propose(sent.data, partial(self._proposal_done, self._incarnation, number))
 
-    def _proposal_done(self, life: int, number: int, result: object, error: RelayError | None) -> None:
+    def _proposal_done(self, incarnation: int, number: int, result: object, error: RelayError | None) -> None:
         """Handle a failed proposal. Successful ones are reported through ``applied``."""
-        sent = self._sent.get(number) if life == self._incarnation else None
+        sent = self._sent.get(number) if incarnation == self._incarnation else None
         if sent is not None and error is not None:
             sent.unknown = sent.unknown or error.outcome == "unknown"
             self._proposal_lost(sent)

@@ -108,11 +108,11 @@ class LedQueues:
             for each in entry.result.changes:
                 self.notify_runner(each)
 
-    def notify_runner(self, what: QueuePut | QueueSettlement | Pause) -> None:
+    def notify_runner(self, change: QueuePut | QueueSettlement | Pause) -> None:
         """Notify the ``QueueRunner`` of a change that another node made to a queue that runs here."""
-        if type(what) is Pause:
-            self._runs.paused(what.realm, what.queue, what.paused)
-        elif type(what) is QueuePut and what.error is None and not what.repeated:
-            self._runs.came(what)
-        elif type(what) is QueueSettlement and what.error is None:
-            self._runs.gone(what)
+        if type(change) is Pause:
+            self._runs.paused(change.realm, change.queue, change.paused)
+        elif type(change) is QueuePut and change.error is None and not change.repeated:
+            self._runs.came(change)
+        elif type(change) is QueueSettlement and change.error is None:
+            self._runs.gone(change)

@@ -82,7 +82,7 @@ class _Commands:
         self._reserve(size)
         self.commands[-1].rows.append(row)
         head = row
-        for place, frame in change.messages:
+        for position, frame in change.messages:
             if len(frame) > self._frame_bytes_max:
                 continue  # too large to replicate, so it stays in memory only
             if self._reserve(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
@@ -93,7 +93,7 @@ class _Commands:
             at = self._frames.setdefault(id(frame), len(frames))
             if at == len(frames):
                 frames.append(frame)
-            row.messages.append((place, at))
+            row.messages.append((position, at))
         positions = {} if row is head else {k: v for k, v in change.parts.items() if k.startswith(POSITIONS_PART)}
         if positions:
             head.parts = {name: value for name, value in change.parts.items() if name not in positions}
@@ -118,14 +118,14 @@ class SlotSessions:
 
     Args:
         holder: Identifies this process as a holder of sessions.
-        own: The local session store that the node used before it replicated sessions. Its sessions are migrated
+        local_store: The local session store that the node used before it replicated sessions. Its sessions are migrated
             to this store.
     """
 
     def __init__(
         self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str, first: int,
         command_bytes_max: int,
-        own: ISessionStore | None = None,
+        local_store: ISessionStore | None = None,
     ) -> None:  # fmt: skip
         self.first = first
         self.on_lost: list[Callable[[int], object]] = []
@@ -136,9 +136,9 @@ class SlotSessions:
         """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
-        self._local_store = own
+        self._local_store = local_store
         self._unmigrated: dict[int, int] = {}
-        """For each session that is still only in the old local store (``own``), its number in that store."""
+        """For each session that is still only in the old local store (``local_store``), its number in that store."""
         self._devices: dict[int, Device] = {}
         """The device of each session held here, which determines its group."""
         self._new: set[int] = set()
@@ -174,7 +174,7 @@ class SlotSessions:
         self._orphans.claim(device, done, abandoned)
 
     def take(self) -> Sequence[StoredSession]:
-        """Return the sessions in the old local store (``own``), with new numbers.
+        """Return the sessions in the old local store, with new numbers.
 
         Each session remains in that store until it has been replicated.
         """
@@ -225,8 +225,8 @@ class SlotSessions:
             raise refused
 
     def _node_ready(self, node: int) -> None:
-        about = self._exchange.peers.by_node[node].info
-        if about is not None and SESSIONS in about.knows and node not in MEMBERS:
+        info = self._exchange.peers.by_node[node].info
+        if info is not None and SESSIONS in info.knows and node not in MEMBERS:
             self._readers.add(node)
 
     def _check_versions(self, slot: SlotGroup) -> None:

@@ -28,10 +28,10 @@ except for retained messages.
 class SlotMachine:
     """Adapts a ``ReplicaStore`` to Raft.
 
-    ``told`` is called with each publication, in offset order. ``on_applied`` is called with every entry.
+    ``on_publication`` is called with each publication, in offset order. ``on_applied`` is called with every entry.
     """
 
-    def __init__(self, view: ReplicaStore, told: OnPublication, now_s: Callable[[], float]) -> None:
+    def __init__(self, view: ReplicaStore, on_publication: OnPublication, now_s: Callable[[], float]) -> None:
         self.view = view
         self.on_applied: Callable[[AppliedEntry], object] | None = None
         self.on_restored: list[Callable[[], object]] = []
@@ -43,7 +43,7 @@ class SlotMachine:
         """Called with each operation that was executed."""
         self._snapshot = b""
         self._on_drained: Callable[[], object] | None = None
-        self._on_publication = told
+        self._on_publication = on_publication
         self._now_s = now_s
         self._opened_index = view.place
         self._leaderless_since: float | None = now_s()
@@ -71,28 +71,28 @@ class SlotMachine:
                 self.view.apply(entry.index, entry.data, self._applied)
         return (None,) * len(entries)
 
-    def takes(self, again: Callable[[], object]) -> bool:
-        """Return whether the store can take more entries. If not, call ``again`` once it has caught up."""
+    def takes(self, on_drained: Callable[[], object]) -> bool:
+        """Return whether the store can take more entries. If not, call ``on_drained`` once it has caught up."""
         if not self.view.crowded and not self.view.needs_copy:
             return True
-        self._on_drained = again
+        self._on_drained = on_drained
         return False
 
     def _applied(self, entry: AppliedEntry) -> None:
         if self._on_drained is not None and not self.view.crowded:
-            again, self._on_drained = self._on_drained, None
-            again()
+            on_drained, self._on_drained = self._on_drained, None
+            on_drained()
         if self.view.damage:
             return  # ``on_restored`` reports the gap
         command = entry.command
-        unheard: set[tuple[str, str]] = set()
+        unsubscribed: set[tuple[str, str]] = set()
         for each in entry.batch if entry.taken and command and type(command.operation) is Appends else ():
-            place = each.realm, each.channel
-            if each.error is None and not each.repeated and (each.retained or place not in unheard):
+            channel_key = each.realm, each.channel
+            if each.error is None and not each.repeated and (each.retained or channel_key not in unsubscribed):
                 for offset, frame in enumerate((each.frame, *each.more), each.offset):
                     publication = Publication(offset, each.at_ms, each.expires_ms, frame, each.retained)
                     if self._on_publication(each.realm, each.channel, each.epoch, publication) is False:
-                        unheard.add(place)
+                        unsubscribed.add(channel_key)
                         break
         values = command.operation if entry.taken and command else None
         if type(values) is SetLastValues and self.on_values is not None:

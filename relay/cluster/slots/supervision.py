@@ -131,13 +131,13 @@ class ReplicaSupervisor:
         """Compare the local digest with those that the voters have reported for the same audit."""
         if self._view.digest is None:
             return
-        index, own = self._view.digest
+        index, own_digest = self._view.digest
         voters, reports = self._group.status().voters, self._reports.get(index, {})
         votes = Counter(digest for node, digest in reports.items() if node in voters)
         agreed = next((digest for digest, count in votes.items() if 2 * count > len(voters)), None)
         if agreed is not None or len(votes) > 1:
             self._undecided = agreed is None
-        if agreed is not None and agreed != own:
+        if agreed is not None and agreed != own_digest:
             self._view.reject(f"has diverged: it differs from a majority at entry {index} of the log", diverged=True)
 
     def _propose(self, operation: AdvanceTime | Audit | ReportDigest) -> None:

@@ -13,11 +13,11 @@ from relay.bridges.brokers.reconnect import ReconnectingService
 class BrokerCollector(Collector):
     """Collects the metrics of broker connections (``routes``), labelled by broker kind and route name.
 
-    ``what`` is part of each metric's name. For example, ``bus`` gives ``relay_bus_up``.
+    ``kind`` is part of each metric's name. For example, ``bus`` gives ``relay_bus_up``.
     """
 
-    def __init__(self, what: str, routes: Sequence[ReconnectingService]) -> None:
-        self._kind = what
+    def __init__(self, kind: str, routes: Sequence[ReconnectingService]) -> None:
+        self._kind = kind
         self._routes = routes
 
     def collect(self) -> Iterator[Metric]:
@@ -28,11 +28,11 @@ class BrokerCollector(Collector):
         waiting = GaugeMetricFamily(f"{name}_waiting", "Messages in the outbox or being stored.", labels=labels)
         dropped = CounterMetricFamily(f"{name}_dropped", "Messages dropped, by reason.", labels=[*labels, "reason"])
         for route in self._routes:
-            which, counts = [route.site.broker.kind, route.site.name], route.counts
-            up.add_metric(which, route.up)
-            failed.add_metric(which, counts.failed)
-            delivered.add_metric(which, counts.delivered)
-            waiting.add_metric(which, counts.waiting)
+            label_values, counts = [route.site.broker.kind, route.site.name], route.counts
+            up.add_metric(label_values, route.up)
+            failed.add_metric(label_values, counts.failed)
+            delivered.add_metric(label_values, counts.delivered)
+            waiting.add_metric(label_values, counts.waiting)
             for reason, count in sorted(counts.dropped.items()):
-                dropped.add_metric([*which, reason], count)
+                dropped.add_metric([*label_values, reason], count)
         yield from (up, failed) if self._kind == "bus" else (up, failed, delivered, waiting, dropped)

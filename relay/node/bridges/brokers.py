@@ -57,7 +57,7 @@ class BridgeService(NodeService):
         )
         if node.worker is not None:
             self._work().register(
-                "bridged", tuple[str, BrokerRecord, str], lambda worker, told, answer: self._store_record(*told)
+                "bridged", tuple[str, BrokerRecord, str], lambda worker, content, answer: self._store_record(*content)
             )
         for number, bridge in enumerate(node.config.bridges):
             for sink in bridge.sinks:
@@ -74,16 +74,16 @@ class BridgeService(NodeService):
     def _add_sources(self) -> None:
         config, core = self._node.config, self._core
         subscribed = [each for bridge in config.bridges if KINDS[bridge.kind].keeps_topics for each in bridge.sources]
-        former = record_topics(Path(config.data), subscribed)
+        previous_topics = record_topics(Path(config.data), subscribed)
         for number, bridge in enumerate(config.bridges):
             kind = KINDS[bridge.kind]
             for source in bridge.sources:
-                take = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).deliver
-                site = attrs.evolve(self._site(bridge, source), former=former.get(source.name, ()))
+                import_record = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).deliver
+                site = attrs.evolve(self._site(bridge, source), former=previous_topics.get(source.name, ()))
                 if kind.exclusive and site.multi_node:
-                    self._sources.append(ExclusiveSource(source, site, module_of(bridge.kind), take, core.hub))
+                    self._sources.append(ExclusiveSource(source, site, module_of(bridge.kind), import_record, core.hub))
                 else:
-                    self._sources.append(Source(source, site, module_of(bridge.kind), take))
+                    self._sources.append(Source(source, site, module_of(bridge.kind), import_record))
 
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, outgoing: RecordExporter) -> None:
         node, core = self._node, self._core
@@ -93,28 +93,28 @@ class BridgeService(NodeService):
             node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, outgoing))
         if not node.owns_data:
             return
-        bell, counts = Wakeup(node.reactor), DeliveryCounts()
+        wakeup, counts = Wakeup(node.reactor), DeliveryCounts()
         feed: Feed
         if config.queue:
-            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, bell.set)
+            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, wakeup.set)
         else:
             outbox = DurableOutbox(
                 config, node[StorageService].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
-                later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.set, prefix=SINKS,
+                later=partial(node.reactor.callLater, 0), counts=counts, changed=wakeup.set, prefix=SINKS,
                 client_percent=config.client_percent,
             )  # fmt: skip
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
-        self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, bell, counts))
+        self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, wakeup, counts))
 
     def _published(self, sink: str, outgoing: RecordExporter, realm: str, event: Message) -> None:
         record = outgoing.published(realm, event)
         if record is not None:
             self._enqueue(sink, record, sender_of(event))
 
-    def _lifecycle_event(self, sink: str, outgoing: RecordExporter, occurrence: LifecycleEvent) -> None:
-        record = outgoing.occurred(in_trace(occurrence))
+    def _lifecycle_event(self, sink: str, outgoing: RecordExporter, lifecycle_event: LifecycleEvent) -> None:
+        record = outgoing.occurred(in_trace(lifecycle_event))
         if record is not None:
-            self._store_record(sink, record, client_of(occurrence.user, occurrence.session))
+            self._store_record(sink, record, client_of(lifecycle_event.user, lifecycle_event.session))
 
     def _store_record(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._outboxes[sink].add(record, _now_ms(), client)

@@ -43,8 +43,8 @@ class LogExportService(NodeService):
         """Set the attributes that identify this process to the OpenTelemetry collector."""
         super().startService()
         if self._otlp is not None:
-            node_id, place = self._node[CoreService].node_id, self._node.worker
-            process = node_id if place is None else f"{node_id}.{place.number}"
+            node_id, worker = self._node[CoreService].node_id, self._node.worker
+            process = node_id if worker is None else f"{node_id}.{worker.number}"
             self._otlp.resource |= {"service.instance.id": process, "service.version": release()}
 
     def tick(self, now_s: float) -> None:

@@ -80,27 +80,27 @@ class RedisService(LeaderlessStatus, NodeService):
         config, stores = self._config, self._stores
         client, history = stores.client, stores.history
         assert history is not None
-        place = RedisHistorySubscriber(
+        subscriber = RedisHistorySubscriber(
             history, self._core.router.histories.told, self._followed_channels, node.reactor,
             lambda: int(time.time() * 1000), history.partition, config.silent_s,
         )  # fmt: skip
 
-        def heard(content: bytes) -> None:
+        def received(content: bytes) -> None:
             for each in decode_broadcast(content):
-                place.publication_received(*each)
+                subscriber.publication_received(*each)
 
-        def hears(so: bool) -> None:
+        def hears(enabled: bool) -> None:
             if client.cluster is None:
-                place.set_subscribed(so)
+                subscriber.set_subscribed(enabled)
 
-        self._shards = ShardSubscriber(client, history.partition_channels, heard, place.set_subscribed, node.reactor)
+        self._shards = ShardSubscriber(client, history.partition_channels, received, subscriber.set_subscribed, node.reactor)
         connect = partial(client.connect, cluster_prefix(stores.names))
         options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # The number is unique to this run of the process, so a copied data directory causes no conflict.
         number = int.from_bytes(os.urandom(6), "big")
         return RedisTransport(
             number, connect, stores.names, node.reactor, os.urandom, options.send_buffer_bytes, config.silent_s,
-            config.nodes_max, {history.broadcast_channel.encode(): heard}, hears,
+            config.nodes_max, {history.broadcast_channel.encode(): received}, hears,
         )  # fmt: skip
 
     def _followed_channels(self, known: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
@@ -127,8 +127,8 @@ class RedisService(LeaderlessStatus, NodeService):
         """Return a description, for the admin API, of the nodes that share this Redis server."""
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
-        own = NodeSeen(node=str(self._links.node), up=self._stores.client.up, here=True)
-        return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *describe_peers(self._exchange)))
+        this_node = NodeSeen(node=str(self._links.node), up=self._stores.client.up, here=True)
+        return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *describe_peers(self._exchange)))
 
     def problems(self) -> Iterator[Problem]:
         """Report a problem if Redis answers commands but the node cannot subscribe, for example because of an ACL."""

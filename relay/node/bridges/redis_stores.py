@@ -39,15 +39,15 @@ class RedisStorageService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        config, own = node.config, node[StorageService].presence
+        config, local_presence = node.config, node[StorageService].presence
         assert config.redis is not None
         shared = config.cluster is None and config.mesh is None
         self.client = client_for(config.redis, node.reactor, writes=shared)
         self.names = f"{config.redis.prefix}:{config.redis.database}"
         self.history: RedisHistory | None = None
-        self.presence: IPresence | None = own
+        self.presence: IPresence | None = local_presence
         if shared:
-            self.presence = RedisPresence(self.client, self.names, config.store.users_max, own)
+            self.presence = RedisPresence(self.client, self.names, config.store.users_max, local_presence)
             idle_ms = int(config.store.channel_idle_s * 1000)
             self.history = RedisHistory(self.client, self.names, idle_ms, lambda: int(time.time() * 1000), os.urandom)
 
@@ -79,10 +79,10 @@ class RedisStorageService(NodeService):
 
 def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
     """Create the client for the ``redis`` section. If ``writes`` is false, the server may be a read-only replica."""
-    kind, *words = endpoint_words(config.address)
+    kind, *arguments = endpoint_words(config.address)
     if kind == "unix":
-        kind, words = "tcp", []
-    options = [each for each in words if "=" in each and not each.startswith(("host=", "port="))]
+        kind, arguments = "tcp", []
+    options = [each for each in arguments if "=" in each and not each.startswith(("host=", "port="))]
 
     def endpoint(kind: str, options: list[str], host: str, port: int) -> IStreamClientEndpoint:
         description = ":".join([kind, host.replace(":", "\\:"), str(port), *options])

@@ -106,9 +106,9 @@ def catalog_for(
         from relay.bridges.registries.zookeeper import ZooKeeper  # imported lazily: requires kazoo
 
         return ZooKeeper(section, reactor)
-    ca, of_pod = section.ca, os.path.join(account, "ca.crt")
-    if not ca and section.kind == "kubernetes" and os.path.exists(of_pod):
-        ca = of_pod
+    ca, pod_ca = section.ca, os.path.join(account, "ca.crt")
+    if not ca and section.kind == "kubernetes" and os.path.exists(pod_ca):
+        ca = pod_ca
     client = RegistryHttpClient(reactor, authorities(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max)
     servers = RegistryServers(servers_of(section, os.environ), client.send)
     if section.kind == "kubernetes":

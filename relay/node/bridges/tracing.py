@@ -82,8 +82,8 @@ class TracingService(NodeService):
             from relay.bridges.otel.exporter import OtlpPipeline  # only needed with tracing
             from relay.bridges.otel.spans import SpanRecorder
 
-            reactor, place = self._node.reactor, self._node.worker
-            process = core.node_id if place is None else f"{core.node_id}.{place.number}"
+            reactor, worker = self._node.reactor, self._node.worker
+            process = core.node_id if worker is None else f"{core.node_id}.{worker.number}"
             self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, release()))
             self._spans = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
             self._spans.begin()

@@ -34,9 +34,9 @@ class WebhookService(NodeService):
         self._observers: list[Callable[[LifecycleEvent], None]] = []
         self.reconfigure(node.config)
 
-    def add_observer(self, take: Callable[[LifecycleEvent], None]) -> None:
+    def add_observer(self, observer: Callable[[LifecycleEvent], None]) -> None:
         """Register another observer of lifecycle events. With several workers, it is called in the primary worker."""
-        self._observers.append(take)
+        self._observers.append(observer)
         self.reconfigure(self._node.config)
 
     def startService(self) -> None:
@@ -61,8 +61,8 @@ class WebhookService(NodeService):
         if not self._node.owns_data:
             from relay.node.workers.links import WorkerLinkService
 
-            tell = partial(WorkerLinkService.forward_event, self._node)
-            core.hub.on_lifecycle_event = tell if config.webhooks or self._observers else None
+            notify = partial(WorkerLinkService.forward_event, self._node)
+            core.hub.on_lifecycle_event = notify if config.webhooks or self._observers else None
             return
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
@@ -77,9 +77,9 @@ class WebhookService(NodeService):
             )  # fmt: skip
             if self.running:
                 self.webhooks.startService()
-        takers = [*self._observers, *([self.webhooks.enqueue] if self.webhooks else ())]
+        observers = [*self._observers, *([self.webhooks.enqueue] if self.webhooks else ())]
         hub = core.hub
-        hub.on_lifecycle_event = partial(_notify, takers) if len(takers) > 1 else next(iter(takers), None)
+        hub.on_lifecycle_event = partial(_notify, observers) if len(observers) > 1 else next(iter(observers), None)
 
     def describe_webhooks(self) -> tuple[WebhookShown, ...]:
         """Describe all webhooks for the admin API."""
@@ -92,9 +92,9 @@ class WebhookService(NodeService):
                 each.retry_now()
 
 
-def _notify(takers: list[Callable[[LifecycleEvent], None]], occurrence: LifecycleEvent) -> None:
-    for take in takers:
-        take(occurrence)
+def _notify(observers: list[Callable[[LifecycleEvent], None]], lifecycle_event: LifecycleEvent) -> None:
+    for observer in observers:
+        observer(lifecycle_event)
 
 
 def _describe(webhook: WebhookSender) -> WebhookShown:

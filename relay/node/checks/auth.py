@@ -36,6 +36,6 @@ def check_anonymous(config: Config) -> Iterator[str]:
 
 def check_authentication(config: Config) -> Iterator[str]:
     """Build the authenticators as the node would, to report bad keys and files before start-up."""
-    nothing: Any = object()  # the reactor, HTTP client and thread pool are not used until a client connects
+    unused: Any = object()  # the reactor, HTTP client and thread pool are not used until a client connects
     chain = partial(AuthenticatorChain, listeners=config.listeners)
-    yield from errors_from("", chain, config.auth, nothing, nothing, nothing, (), lambda: 0.0)
+    yield from errors_from("", chain, config.auth, unused, unused, unused, (), lambda: 0.0)

@@ -41,8 +41,8 @@ def problems(config: Config) -> Iterator[str]:
             yield f"bridges[{number}]: needs at least one source or sink"
         routes: dict[str, Route] = {f"sources[{at}]": each for at, each in enumerate(bridge.sources)}
         routes |= {f"sinks[{at}]": each for at, each in enumerate(bridge.sinks)}
-        for place, route in routes.items():
-            path = f"bridges[{number}].{place}"
+        for route_path, route in routes.items():
+            path = f"bridges[{number}].{route_path}"
             if names.setdefault(route.name, path) != path:
                 yield f"{path}.name: {route.name!r} is the name of {names[route.name]} too"
             yield from _route(path, route, bridge.kind)
@@ -55,8 +55,8 @@ def _broker(path: str, broker: Broker) -> Iterator[str]:
     elif broker.kind == "kafka" and broker.options:
         from relay.bridges.brokers.kafka import options_error
 
-        if wrong := options_error(broker.options):
-            yield f"{path}.options: {wrong}"
+        if invalid := options_error(broker.options):
+            yield f"{path}.options: {invalid}"
     for at, server in enumerate(broker.servers):
         try:
             host_and_port(server)
@@ -132,8 +132,8 @@ def _route(path: str, route: Route, kind: str) -> Iterator[str]:
             yield f"{path}.{setting}: {error}"
 
 
-def _example(text: str, words: Collection[str]) -> str:
-    return Template(text, words).example()
+def _example(text: str, choices: Collection[str]) -> str:
+    return Template(text, choices).example()
 
 
 def _name(text: str) -> None:

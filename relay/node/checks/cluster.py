@@ -121,13 +121,13 @@ def check_mesh(config: Config) -> Iterator[str]:
 
 
 def _find(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
-    wanted: list[tuple[str, str, Callable[[str], object]]] = [("group", section.group, multicast_group)]
-    wanted += [("find", each, host_and_port) for each in section.find if each not in (MULTICAST, REGISTRY)]
+    checks: list[tuple[str, str, Callable[[str], object]]] = [("group", section.group, multicast_group)]
+    checks += [("find", each, host_and_port) for each in section.find if each not in (MULTICAST, REGISTRY)]
     if REGISTRY in section.find and config.registry is None:
         yield f"{key}.find: `registry` needs the section registry"
     elif REGISTRY in section.find and not re.match(SERVICE_PATTERN, section.name):
         yield f"{key}.name: a name in the registry may contain only letters, digits, and . _ -"
-    for name, text, parse in wanted:
+    for name, text, parse in checks:
         try:
             parse(text)
         except ValueError as error:

@@ -42,7 +42,7 @@ def check(config: Config) -> None:
 
 def problems(config: Config) -> list[str]:
     """Return a message for each problem in ``config``, starting with the listeners. An empty list means it is valid."""
-    found: list[str] = []
+    result: list[str] = []
     checks = (
         check_listeners, check_anonymous, check_certificates, check_authentication, check_channels, check_queues,
         check_schedules, check_webhooks, check_cluster, check_redis, check_mesh, check_registry, check_tracing,
@@ -51,8 +51,8 @@ def problems(config: Config) -> list[str]:
         check_log_export,
     )  # fmt: skip
     for each in checks:
-        found += each(config)
-    return found
+        result += each(config)
+    return result
 
 
 def _brokers(config: Config) -> Iterator[str]:

@@ -43,7 +43,7 @@ BindAddress = tuple[str, str, str]
 def check_listeners(config: Config) -> Iterator[str]:
     """Check each listener's settings, and that no two listeners have the same name or address."""
     labels: dict[str, int] = {}
-    places: dict[BindAddress, int] = {}
+    bound: dict[BindAddress, int] = {}
     if not config.listeners:
         yield "listeners: at least one listener is needed"
     for index, listener in enumerate(config.listeners):
@@ -58,22 +58,22 @@ def check_listeners(config: Config) -> Iterator[str]:
             yield f"{path}.address: {error}"
             continue
         if found.kind in ("tcp", "tcp6", "udp") and found.options["port"] != "0":
-            place = (found.kind, found.options["port"], found.interface)
-            first = places.setdefault(place, index)
+            bind_address = (found.kind, found.options["port"], found.interface)
+            first = bound.setdefault(bind_address, index)
             if first != index and found.kind == "udp":
                 yield from _check_shared_udp(config, index, first)
             elif first != index:
                 yield f"{path}.address: {listener.address} is the address of listeners[{first}] too"
             elif not listener.reuse_port:
-                yield from _check_port_overlap(path, listener.address, place, places)
+                yield from _check_port_overlap(path, listener.address, bind_address, bound)
         if listener.reuse_port and found.kind not in ("tcp", "tcp6", "udp"):
             yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
         if found.kind == EXTERNAL:
             if listener.transport == "stun":
                 yield f"{path}.address: transport stun cannot be external; give it an address"
         elif listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
-            wanted = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
-            yield f"{path}.address: transport {listener.transport} needs {wanted}, the address is {listener.address}"
+            expected = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
+            yield f"{path}.address: transport {listener.transport} needs {expected}, the address is {listener.address}"
         yield from _check_protocols(listener, path)
         yield from _dialects(listener, path)
         yield from _check_datagram_transport(listener, path)
@@ -103,23 +103,25 @@ def _is_dual_stack() -> bool:
         return False
 
 
-def _check_port_overlap(path: str, address: str, mine: BindAddress, places: dict[BindAddress, int]) -> Iterator[str]:
+def _check_port_overlap(
+    path: str, address: str, bind_address: BindAddress, bound: dict[BindAddress, int]
+) -> Iterator[str]:
     """Report listeners that conflict because they have the same port and one of them binds all interfaces.
 
     A ``tcp6`` listener on all interfaces also binds the IPv4 addresses.
     """
-    kind, port, interface = mine
-    for (other, its_port, its_interface), index in places.items():
-        if its_port != port or "udp" in (kind, other) or (other, its_interface) == (kind, interface):
+    kind, port, interface = bind_address
+    for (other, other_port, other_interface), index in bound.items():
+        if other_port != port or "udp" in (kind, other) or (other, other_interface) == (kind, interface):
             continue
         if kind != other and not _is_dual_stack():
             continue
-        if (other == "tcp6" and not its_interface) or (kind == "tcp6" and not interface):
+        if (other == "tcp6" and not other_interface) or (kind == "tcp6" and not interface):
             yield (
                 f"{path}.address: {address} and listeners[{index}] conflict: tcp6:{port} also accepts IPv4 "
                 "connections. Keep that listener, with the protocols of both"
             )
-        elif kind == other and not (its_interface and interface):
+        elif kind == other and not (other_interface and interface):
             yield f"{path}.address: {address} and listeners[{index}] conflict: one of them binds all interfaces"
 
 
@@ -130,13 +132,13 @@ def _check_shared_udp(config: Config, index: int, first: int) -> Iterator[str]:
     """
     listener, before = config.listeners[index], config.listeners[:index]
     same = [each for each in before if each.address == listener.address]
-    taken = f"listeners[{index}].address: {listener.address} is the address of listeners[{first}] too"
+    conflict = f"listeners[{index}].address: {listener.address} is the address of listeners[{first}] too"
     if not same or any(each.transport == listener.transport for each in same):
-        yield taken
+        yield conflict
     elif config.workers != 1:
-        yield f"{taken}; transports can share a port only with workers: 1"
+        yield f"{conflict}; transports can share a port only with workers: 1"
     elif any(each.label == listener.label for each in same):
-        yield f"{taken}; give each of them a name"
+        yield f"{conflict}; give each of them a name"
 
 
 def _is_builtin_path(path: str) -> bool:
@@ -151,8 +153,8 @@ def _check_protocols(listener: Listener, path: str) -> Iterator[str]:
         on_stream = {row.protocol for row in on_streams(listener.protocols)}
         for name in sorted({row.protocol for row in on_websocket(listener.protocols)} - on_stream - {RELAY}):
             yield f"{path}.protocols: {name} needs WebSocket: add websocket"
-    for one, other in conflicts(listener.protocols):
-        yield (f"{path}.protocols: relay cannot distinguish {one} from {other}; use a separate listener for each")
+    for first, other in conflicts(listener.protocols):
+        yield (f"{path}.protocols: relay cannot distinguish {first} from {other}; use a separate listener for each")
     if listener.websocket != WebSocket() and "websocket" not in listener.protocols:
         yield f"{path}.websocket: has no effect without websocket in {path}.protocols"
     if GRPC in listener.protocols and not GRPC_INSTALLED:
@@ -200,9 +202,9 @@ def _dialects(listener: Listener, path: str) -> Iterator[str]:
 
     Each may be set only if its protocol is enabled.
     """
-    plain = Listener(address=listener.address)
+    defaults = Listener(address=listener.address)
     for name in ("due", "teleport", CABLE, "fabrica", JANUS):
-        if getattr(listener, name) != getattr(plain, name) and name not in listener.protocols:
+        if getattr(listener, name) != getattr(defaults, name) and name not in listener.protocols:
             yield f"{path}.{name}: has no effect without {name} in {path}.protocols"
     for key, values in (
         ("due.routes: a route", [each.route for each in listener.due.routes]),
@@ -257,17 +259,17 @@ def _check_datagram_transport(listener: Listener, path: str) -> Iterator[str]:
         return
     if transport == "kcp":
         yield from _kcp(listener, path)
-    carried = {row.protocol for row in on_streams(listener.protocols)} if transport == "kcp" else {RELAY}
+    supported = {row.protocol for row in on_streams(listener.protocols)} if transport == "kcp" else {RELAY}
     if transport == "quic":
-        carried.add(MQTT)
+        supported.add(MQTT)
     if listener.protocols == (CABLE,) and transport != "stun":
-        carried.add(CABLE)
+        supported.add(CABLE)
     if listener.protocols == ("teleport",) and transport == "quic":
-        carried.add("teleport")
+        supported.add("teleport")
     if transport == "stun":
-        carried.add(SIGNALING)
+        supported.add(SIGNALING)
     for name in listener.protocols:
-        if name not in carried:
+        if name not in supported:
             yield f"{path}.protocols: {transport} does not carry {name}"
     if transport == "quic":
         yield from _quic(listener, path)

@@ -28,10 +28,10 @@ def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) 
     elif isinstance(value, tuple):
         for index, each in enumerate(value):
             yield from foreign_wildcards(each, (*path, index), is_pattern)
-    elif is_pattern and isinstance(value, str) and (meant := _translate_pattern(value)):
+    elif is_pattern and isinstance(value, str) and (suggestion := _translate_pattern(value)):
         yield (
             f"{dotted(path)}: `{value}` is taken literally, because the only wildcards are `*` and `**` as whole "
-            f"segments between dots; did you mean `{meant}`?"
+            f"segments between dots; did you mean `{suggestion}`?"
         )
 
 

@@ -65,8 +65,8 @@ def _with_port(address: str, port: str) -> str:
     words = endpoint_words(address)
     if words[0] == "udp":
         return ":".join([*words[:-1], port])
-    named = next((index for index, word in enumerate(words) if word.startswith("port=")), None)
-    words[named or 1] = f"port={port}" if named else port
+    port_index = next((index for index, word in enumerate(words) if word.startswith("port=")), None)
+    words[port_index or 1] = f"port={port}" if port_index else port
     return ":".join(words)
 
 
@@ -79,8 +79,8 @@ def ports(config: Config) -> Iterator[str]:
     Ports that are already in use are reported first, together with free ports to use instead.
     """
     page = _find_listener(config, "")
-    wanted = {_port(each) for each in config.listeners}
-    taken, free, others = [], [], []
+    configured = {_port(each) for each in config.listeners}
+    in_use, free, others = [], [], []
     for index, listener in enumerate(config.listeners):
         port = _port(listener)
         error = _try(listener, int(port)) if port not in ("", "0") else None
@@ -89,16 +89,16 @@ def ports(config: Config) -> Iterator[str]:
         if error.errno != errno.EADDRINUSE:
             others.append(f"cannot listen on {listener.address}: {describe_bind_error(error)}")
             continue
-        taken.append(port)
+        in_use.append(port)
         for other in range(int(port) + 1, min(int(port) + TRIES_MAX, PORT_MAX)):
-            if str(other) not in wanted and _try(listener, other) is None:
-                wanted.add(str(other))
+            if str(other) not in configured and _try(listener, other) is None:
+                configured.add(str(other))
                 free.append(f"--port {other}" if index == page else f"--port {listener.label}={other}")
                 break
-    if taken:
-        are = f"port {taken[0]} is" if len(taken) == 1 else f"ports {' and '.join(taken)} are"
-        cure = f"to use free ones, add {' '.join(free)}" if free else "there is no free one nearby"
-        yield f"{are} in use by another program; {cure}"
+    if in_use:
+        subject = f"port {in_use[0]} is" if len(in_use) == 1 else f"ports {' and '.join(in_use)} are"
+        suggestion = f"to use free ones, add {' '.join(free)}" if free else "there is no free one nearby"
+        yield f"{subject} in use by another program; {suggestion}"
     yield from others
 
 
@@ -128,14 +128,14 @@ def unwritable_directories(config: Config) -> Iterator[tuple[str, bool]]:
 
     ``for_all_users`` is true if the path is missing or is not a directory, and false if this user lacks permission.
     """
-    named = {"data": Path(config.data).absolute()}
+    directories = {"data": Path(config.data).absolute()}
     if config.log.file:
-        named["log.file"] = Path(config.log.file).absolute().parent
-    for setting, folder in named.items():
-        there = folder
-        while setting == "data" and not os.path.lexists(there):
-            there = there.parent  # the node creates missing data directories
-        if not there.is_dir():
-            yield f"{setting}: {there} is {'not a directory' if there.exists() else 'missing'}", True
-        elif not os.access(there, os.W_OK | os.X_OK):
-            yield f"{setting}: this user may not write to {there}", False
+        directories["log.file"] = Path(config.log.file).absolute().parent
+    for setting, directory in directories.items():
+        existing = directory
+        while setting == "data" and not os.path.lexists(existing):
+            existing = existing.parent  # the node creates missing data directories
+        if not existing.is_dir():
+            yield f"{setting}: {existing} is {'not a directory' if existing.exists() else 'missing'}", True
+        elif not os.access(existing, os.W_OK | os.X_OK):
+            yield f"{setting}: this user may not write to {existing}", False

@@ -12,16 +12,16 @@ from relay.wire.names import check_name, check_pattern, refuse_own
 
 def check_queues(config: Config) -> Iterator[str]:
     """Check the names, patterns and time ranges in queue and push rules."""
-    named = [(f"pushes[{index}].pattern", rule.pattern, check_pattern) for index, rule in enumerate(config.pushes)]
+    checks = [(f"pushes[{index}].pattern", rule.pattern, check_pattern) for index, rule in enumerate(config.pushes)]
     for index, queue in enumerate(config.queues):
         path = f"queues[{index}]"
-        named.append((f"{path}.pattern", queue.pattern, check_pattern))
+        checks.append((f"{path}.pattern", queue.pattern, check_pattern))
         if queue.dead_letter:
-            named.append((f"{path}.dead_letter", queue.dead_letter, check_name))
-        for least, most in (("lease_s", "lease_s_max"), ("backoff_s_min", "backoff_s_max")):
-            if getattr(queue, least) > getattr(queue, most):
-                yield f"{path}.{least}: {getattr(queue, least)} is more than {most}, which is {getattr(queue, most)}"
-    for setting, name, check_ in named:
+            checks.append((f"{path}.dead_letter", queue.dead_letter, check_name))
+        for lower, upper in (("lease_s", "lease_s_max"), ("backoff_s_min", "backoff_s_max")):
+            if getattr(queue, lower) > getattr(queue, upper):
+                yield f"{path}.{lower}: {getattr(queue, lower)} is more than {upper}, which is {getattr(queue, upper)}"
+    for setting, name, check_ in checks:
         try:
             check_(name)
         except BadName as error:

@@ -32,28 +32,28 @@ log = Logger(namespace="relay.node.advice")
 def advise(config: Config, path: str | None = None) -> None:
     """Log the warnings and hints about ``config``, and about the file at ``path`` from which it was read."""
     try:
-        for sentence in file_notes(path) if path else ():
-            log.warn("{path}: {sentence}", path=path, sentence=sentence)
+        for text in file_notes(path) if path else ():
+            log.warn("{path}: {sentence}", path=path, sentence=text)
     except ConfigError as error:  # the file has changed since it was loaded
         log.warn("{error}", error=str(error))
-    for sentence, serious in notes(config):
-        say = log.warn if serious else log.info
-        say("{sentence}", sentence=sentence)
+    for text, is_warning in notes(config):
+        emit = log.warn if is_warning else log.info
+        emit("{sentence}", sentence=text)
 
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
-    for sentence in _anonymous_disabled(config):
-        yield sentence, True
+    for text in _anonymous_disabled(config):
+        yield text, True
     if _auth_settings(config):
-        for sentence in anonymous_name_warnings(config, _auth_settings(config)[0]):
-            yield sentence, True
-    for sentence in (*_private_channels(config), *foreign_wildcards(config)):
-        yield sentence, True
+        for text in anonymous_name_warnings(config, _auth_settings(config)[0]):
+            yield text, True
+    for text in (*_private_channels(config), *foreign_wildcards(config)):
+        yield text, True
     # If every client must authenticate, only ``/metrics`` is exposed.
     anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)
-    for sentence in _proxies(config):
-        yield sentence, anonymous
+    for text in _proxies(config):
+        yield text, anonymous
 
 
 def _anonymous_disabled(config: Config) -> Iterator[str]:

@@ -27,9 +27,9 @@ def check_webhooks(config: Config) -> Iterator[str]:
             yield f"{path}.secret: expected at least {WEBHOOK_SECRET_BYTES_MIN} bytes"
         if webhook.retry_s_min > webhook.retry_s_max:
             yield f"{path}.retry_s_min: {webhook.retry_s_min} is more than retry_s_max, which is {webhook.retry_s_max}"
-        named = [("name", WEBHOOKS + webhook.name, check_name), ("realm", webhook.realm, check_name)]
-        named += [(f"channels[{number}]", each, check_pattern) for number, each in enumerate(webhook.channels)]
-        for setting, name, check_ in named:
+        checks = [("name", WEBHOOKS + webhook.name, check_name), ("realm", webhook.realm, check_name)]
+        checks += [(f"channels[{number}]", each, check_pattern) for number, each in enumerate(webhook.channels)]
+        for setting, name, check_ in checks:
             try:
                 check_(name)
             except BadName as error:

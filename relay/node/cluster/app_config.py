@@ -60,12 +60,12 @@ class StoredConfig(msgspec.Struct, frozen=True):
     value: Any = None
 
 
-def encode_entry(text: str, form: Format) -> bytes:
+def encode_entry(text: str, text_format: Format) -> bytes:
     """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid."""
     try:
-        return msgspec.json.encode(StoredConfig(form, text, _READERS[form](text)))
+        return msgspec.json.encode(StoredConfig(text_format, text, _READERS[text_format](text)))
     except _PARSE_ERRORS as error:
-        raise errors.BadBody(f"text: not {form}: {' '.join(str(error).split()).lstrip(': ')}") from None
+        raise errors.BadBody(f"text: not {text_format}: {' '.join(str(error).split()).lstrip(': ')}") from None
 
 
 def _yaml(text: str) -> object:
@@ -109,13 +109,13 @@ class AppConfig:
     """Implements the ``$config`` procedures.
 
     Args:
-        aside: Runs a function in a thread. It is used for parsing, because a long YAML text could otherwise block the
-            reactor for longer than the Raft election timeout.
+        in_thread: Runs a function in a thread. It is used for parsing, because a long YAML text could otherwise block
+            the reactor for longer than the Raft election timeout.
     """
 
-    def __init__(self, keys: KeyValueClient, aside: Callable[..., Awaitable[bytes]]) -> None:
+    def __init__(self, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]]) -> None:
         self._keys = keys
-        self._in_thread = aside
+        self._in_thread = in_thread
         self._watching: dict[str, set[Deferred[None]]] = {}
         self._listens = False
 
@@ -140,33 +140,33 @@ class AppConfig:
         return {"revision": result.revision}
 
     @app.pull
-    async def delete(self, ctx: app.Context, asked: ConfigName) -> dict[str, bool]:
+    async def delete(self, ctx: app.Context, request: ConfigName) -> dict[str, bool]:
         """Delete an entry and report whether it existed."""
-        result = await self._keys.execute(Txn((Delete(await _key(ctx, asked.name, "publish")),)))
+        result = await self._keys.execute(Txn((Delete(await _key(ctx, request.name, "publish")),)))
         return {"deleted": bool(result.outputs[0])}
 
     @app.pull
-    async def get(self, ctx: app.Context, asked: ConfigName) -> dict[str, object]:
+    async def get(self, ctx: app.Context, request: ConfigName) -> dict[str, object]:
         """Return the current entry, or raise ``NotFound``."""
-        name, key = asked.name, await _key(ctx, asked.name, "subscribe")
+        name, key = request.name, await _key(ctx, request.name, "subscribe")
         await self._keys.barrier()
         if not self._revision(key):
             raise errors.NotFound(f"there is no configuration {name}")
         return self._describe(key, name)
 
     @app.pull
-    async def watch(self, ctx: app.Context, asked: ConfigName) -> AsyncGenerator[dict[str, object], None]:
+    async def watch(self, ctx: app.Context, request: ConfigName) -> AsyncGenerator[dict[str, object], None]:
         """Stream the current entry and each later change."""
-        name, key = asked.name, await _key(ctx, asked.name, "subscribe")
+        name, key = request.name, await _key(ctx, request.name, "subscribe")
         if not self._listens:  # all clients share one watcher, because a node has a limited number
             self._keys.listen(KEYS, self._changed)
             self._listens = True
         await self._keys.barrier()
         while True:
             await _key(ctx, name, "subscribe")  # permissions may have changed
-            told = self._revision(key)
+            last_revision = self._revision(key)
             yield self._describe(key, name)
-            while self._revision(key) == told:
+            while self._revision(key) == last_revision:
                 await self._change(key)
 
     async def _change(self, key: str) -> None:

@@ -85,11 +85,11 @@ def make_cluster(
     """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails."""
     directory = data / CLUSTER_DIRECTORY
     identity = load_identity(directory, config.name, config.node, secrets.token_bytes)
-    kept = open_storage(config, directory, identity.incarnation, reactor)
+    storage = open_storage(config, directory, identity.incarnation, reactor)
     return ClusterService(
         config,
         identity,
-        kept,
+        storage,
         machines,
         reactor,
         random_bytes=secrets.token_bytes,
@@ -115,11 +115,11 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
     files = OsFileSystem()
     wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY), options)
     snapshots = SnapshotStore(files, str(directory / SNAPSHOT_DIRECTORY))
-    marks = LogRollbackMarkers(str(directory), wal.directory, incarnation, reactor)
+    markers = LogRollbackMarkers(str(directory), wal.directory, incarnation, reactor)
     try:
         wal.open()
         snapshots.open()
-        marks.begin()
+        markers.begin()
     except ConfigError:
         raise
     except RelayError as error:
@@ -137,7 +137,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
         started = True
         pool.start()
         threads.start()
-        marks.start()
+        markers.start()
         ageing.start(CACHED_S).addErrback(lambda failure: log.failure("expiring the log cache failed", failure))
 
     def stop(stopped: Callable[[], object]) -> None:
@@ -147,7 +147,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
             if ageing.running:
                 ageing.stop()
             wal.close()
-            marks.close()
+            markers.close()
             stopped()
 
         if started and wal.failed is None:
@@ -163,14 +163,14 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
 def _background(
     pool: ThreadPool, reactor: Any, work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]
 ) -> None:
-    def told(success: bool, result: Any) -> None:
+    def finished(success: bool, result: Any) -> None:
         if success:
             reactor.callFromThread(done, result, None)
         else:
             failure: Failure = result
             reactor.callFromThread(done, None, failure.value)
 
-    pool.callInThreadWithCallback(told, work)
+    pool.callInThreadWithCallback(finished, work)
 
 
 def _end_fatal(error: BaseException) -> None:
@@ -192,8 +192,8 @@ def _end_refused(why: str) -> None:
         os._exit(EXIT_STATUS_REFUSED)
 
 
-def log_bytes(kept: ClusterStorage) -> int:
+def log_bytes(storage: ClusterStorage) -> int:
     """Return the size on disk of the write-ahead log that all Raft groups share."""
-    wal = kept.stores.log
+    wal = storage.stores.log
     assert isinstance(wal, WriteAheadLog)
     return wal.counters.segments * wal.options.segment_bytes

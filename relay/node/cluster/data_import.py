@@ -115,15 +115,15 @@ class DataImport:
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while the cluster is waiting for an import, or while this node's own import is unfinished."""
-        obstacle = f"; {self._blocked_reason}" if self._blocked_reason else ""
+        suffix = f"; {self._blocked_reason}" if self._blocked_reason else ""
         if self._keys is not None and self._slots.importing:
             node, state = next(iter(unfinished(self._keys).items()), (0, None))
             progress = "the import is finishing" if state is None else f"node {node} has imported {state.percent}%"
             message = f"histories and queues are unavailable until the cluster has imported its data: {progress}"
-            yield Problem("import", message + obstacle, unready=True)
+            yield Problem("import", message + suffix, unready=True)
         elif self.staged is not None:
             message = f"{self._percent}% of {self.staged.path} has been imported into the cluster"
-            yield Problem("import", message + obstacle, unready=not self._slots.serving)
+            yield Problem("import", message + suffix, unready=not self._slots.serving)
 
     async def _run(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord]) -> None:
         if own_keys:
@@ -241,10 +241,10 @@ class DataImport:
             try:
                 result = await attempt()
             except RelayError as error:
-                obstacle = f"retrying after an error: {error}"
-                if obstacle != self._blocked_reason:
-                    log.info("importing this node's data into the cluster: {obstacle}", obstacle=obstacle)
-                self._blocked_reason = obstacle
+                reason = f"retrying after an error: {error}"
+                if reason != self._blocked_reason:
+                    log.info("importing this node's data into the cluster: {obstacle}", obstacle=reason)
+                self._blocked_reason = reason
                 await deferLater(self._clock, RETRY_S)
             else:
                 self._blocked_reason = ""

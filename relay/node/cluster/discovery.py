@@ -13,18 +13,18 @@ from relay.node.service import NodeServices
 
 def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
     """Return the multicast, registry and DNS backends through which ``node`` finds peers and announces itself."""
-    found: list[IRegistry] = []
+    result: list[IRegistry] = []
     key = type(section).__name__.lower()
     if MULTICAST in section.find:
         secret, group = str(section.secret).encode(), multicast_group(section.group)
-        found.append(
+        result.append(
             MulticastDiscovery(secret, section.name, group, section.interface, section.look_s, node.reactor, key)
         )
     if REGISTRY in section.find:
         from relay.node.bridges.registry import RegistryService  # only needed with a registry
 
-        found.append(node[RegistryService].nodes(section.name))
+        result.append(node[RegistryService].nodes(section.name))
     names = [host_and_port(each) for each in section.find if each not in (MULTICAST, REGISTRY)]
     if names:
-        found.append(DnsDiscovery(names, section.look_s, node.reactor, key))
-    return found
+        result.append(DnsDiscovery(names, section.look_s, node.reactor, key))
+    return result

@@ -50,7 +50,7 @@ class MeshService(NodeService):
         )  # fmt: skip
         routes = self._routes = MultiHopRouter(
             number, number, mesh.links, node.reactor, address=mesh.links.address_of,
-            passed_bytes_max=options.queue_bytes_max, role=HUB if section.hub else 0, learnt=mesh.finder.learn,
+            forwarded_bytes_max=options.queue_bytes_max, role=HUB if section.hub else 0, on_paths=mesh.finder.learn,
         )  # fmt: skip
         self._connector = NodeConnector(node, number, number, routes, options)
         self._exchange = self._connector.exchange
@@ -82,9 +82,9 @@ class MeshService(NodeService):
 
         Raises ``ConfigError`` on failure.
         """
-        wanted = self._section.listen
-        found = self._try(wanted or f"tcp:{PORT}")
-        if isinstance(found, Failure) and not wanted:
+        address = self._section.listen
+        found = self._try(address or f"tcp:{PORT}")
+        if isinstance(found, Failure) and not address:
             found = self._try("tcp:0")
         if isinstance(found, Failure):
             found.trap(CannotListenError)

@@ -82,7 +82,7 @@ class ClusterCollector(Collector):
         states = {"leading": 0, "following": 0, "leaderless": 0}
         outcomes = {"ok": 0, "not_done": 0, "unknown": 0}
         proposals_waiting = reads_waiting = 0
-        behind: dict[int, int] = {}
+        lag: dict[int, int] = {}
         for replica in groups.replicas.values():
             proposals, raft = replica.proposals, replica.raw.raft
             outcomes["ok"] += proposals.done
@@ -93,7 +93,7 @@ class ClusterCollector(Collector):
             if raft.role == LEADER:
                 states["leading"] += 1
                 for node, entries in _behind(replica):
-                    behind[node] = max(behind.get(node, 0), entries)
+                    lag[node] = max(lag.get(node, 0), entries)
             else:
                 states["leaderless" if raft.lead == NONE else "following"] += 1
         yield _gauges("relay_cluster_groups", "Groups of this node, by its role in them.", "state", states)
@@ -112,7 +112,7 @@ class ClusterCollector(Collector):
             "relay_cluster_member_behind_entries",
             "A member's largest lag in log entries, over the Raft groups that this node leads.",
             "member",
-            {str(node): entries for node, entries in sorted(behind.items())},
+            {str(node): entries for node, entries in sorted(lag.items())},
         )
         yield from _members(groups)
         yield _counters("relay_cluster_proposals", "Finished proposals of this node, by outcome.", "outcome", outcomes)
@@ -149,10 +149,10 @@ class ClusterCollector(Collector):
     # --- each group ---------------------------------------------------------------------------------------------------
 
     def _group_families(self, groups: MultiRaft) -> Iterator[Metric]:
-        shown = [(str(number), groups.replicas[number]) for number in sorted(groups.replicas)[: self._groups_max]]
+        reported = [(str(number), groups.replicas[number]) for number in sorted(groups.replicas)[: self._groups_max]]
         for name, text, value in GROUP_GAUGES:
             family = GaugeMetricFamily(f"relay_cluster_group_{name}", text, labels=["group"])
-            for group, replica in shown:
+            for group, replica in reported:
                 family.add_metric([group], value(replica))
             yield family
         family = GaugeMetricFamily(
@@ -160,7 +160,7 @@ class ClusterCollector(Collector):
             "A member's lag in log entries; reported by the group's leader only.",
             labels=["group", "member"],
         )
-        for group, replica in shown:
+        for group, replica in reported:
             if replica.raw.raft.role == LEADER:
                 for node, entries in _behind(replica):
                     family.add_metric([group, str(node)], entries)
@@ -171,13 +171,15 @@ class ClusterCollector(Collector):
     def _link_families(self, groups: MultiRaft | None) -> Iterator[Metric]:
         dialers = sorted(self._transport.dialers.items())
         links = (link for link in self._transport.incoming if link.purpose == self._transport.purpose)
-        heard_from = {link.node for link in links if not link.ended}
+        inbound_nodes = {link.node for link in links if not link.ended}
         up = GaugeMetricFamily(
             "relay_cluster_link_up",
             "1 while the link to the peer (out), or the one from it (in), is up.",
             labels=["peer", "direction"],
         )
-        made = CounterMetricFamily("relay_cluster_links_made", "Links to a peer that were set up.", labels=["peer"])
+        established = CounterMetricFamily(
+            "relay_cluster_links_made", "Links to a peer that were set up.", labels=["peer"]
+        )
         waiting = GaugeMetricFamily(
             "relay_cluster_link_waiting_bytes", "Bytes queued for the link to a peer.", labels=["peer", "lane"]
         )
@@ -187,8 +189,8 @@ class ClusterCollector(Collector):
         for node, dialer in dialers:
             peer, link = str(node), dialer.link
             up.add_metric([peer, "out"], link is not None and link.is_established)
-            up.add_metric([peer, "in"], node in heard_from)
-            made.add_metric([peer], dialer.established_count)
+            up.add_metric([peer, "in"], node in inbound_nodes)
+            established.add_metric([peer], dialer.established_count)
             for lane, name in LANE_NAMES.items():
                 waiting.add_metric([peer, name], self._transport.waiting_bytes(node, lane))
         if groups is not None:
@@ -196,7 +198,7 @@ class ClusterCollector(Collector):
             for node, outbound in sorted(turn.outbound.nodes.items()):
                 if outbound.linked:
                     silent.add_metric([str(node)], (turn.ticks - outbound.last_received_tick) * turn.options.tick_s)
-        yield from (up, made, waiting, silent)
+        yield from (up, established, waiting, silent)
         yield CounterMetricFamily(
             "relay_cluster_links_refused",
             "Links that failed in their handshake or broke the protocol.",
@@ -290,25 +292,25 @@ class RouteCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the metric families."""
         routes = self._routes
-        trips = GaugeMetricFamily(
+        round_trips = GaugeMetricFamily(
             "relay_cluster_messages_round_trip_seconds", "Shortest recent round trip to a peer.", labels=["peer"]
         )
-        detours = 0
+        multihop = 0
         for node in sorted(routes.peers):
             cost_us, hops = routes.route(node)
-            detours += len(hops) > 1 and bool(routes.address(node))
+            multihop += len(hops) > 1 and bool(routes.address(node))
             if cost_us:
-                trips.add_metric([str(node)], cost_us / 1e6)
-        yield trips
+                round_trips.add_metric([str(node)], cost_us / 1e6)
+        yield round_trips
         yield GaugeMetricFamily(
-            "relay_cluster_messages_detours", "Peers reached indirectly because their link is down.", value=detours
+            "relay_cluster_messages_detours", "Peers reached indirectly because their link is down.", value=multihop
         )
-        passed = CounterMetricFamily(
+        forwarded = CounterMetricFamily(
             "relay_cluster_messages_passed", "Frames received from other nodes for forwarding.", labels=["outcome"]
         )
-        passed.add_metric(["passed"], routes.forwarded)
-        passed.add_metric(["dropped"], routes.forward_drops)
-        yield passed
+        forwarded.add_metric(["passed"], routes.forwarded)
+        forwarded.add_metric(["dropped"], routes.forward_drops)
+        yield forwarded
 
 
 def collector(service: ClusterService) -> ClusterCollector:

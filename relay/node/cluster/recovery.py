@@ -66,8 +66,8 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
         BadBackup: The backup is damaged.
     """
     directory, size = slots_directory(data), os.path.getsize(backup)
-    own = os.path.join(data, Store().file)
-    if (directory.parent / identity.FILE).exists() or has_replicated_data(data) or held_by(own) != (0, 0):
+    store_path = os.path.join(data, Store().file)
+    if (directory.parent / identity.FILE).exists() or has_replicated_data(data) or held_by(store_path) != (0, 0):
         raise ConfigError(
             f"{data} already holds data, and a backup can only be restored into a new cluster; stop all nodes and give "
             "each an empty data directory"

@@ -121,14 +121,16 @@ class ClusterNodeService(NodeService):
                 self._service.features.append(import_plan.FEATURE)
             self.stores.slots.on_skipped.append(core.router.histories.skipped)
             values = core.router.last_values
-            learnt, own = ReplicatedLastValues(hub, values), node[StorageService].last_values
-            self.stores.share_values(learnt, lambda: None if own is None else learnt.hand_over(own))
-            if own is not None:
+            replicated_values, local_values = ReplicatedLastValues(hub, values), node[StorageService].last_values
+            self.stores.share_values(
+                replicated_values, lambda: None if local_values is None else replicated_values.hand_over(local_values)
+            )
+            if local_values is not None:
                 values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)
         service, links = self._service, self._service.message_links
         routes = self._routes = MultiHopRouter(
             section.node, service.boot, links, reactor, address=links.address_of,
-            passed_bytes_max=messages.queue_bytes_max, learnt=service.dynamic_members.learn,
+            forwarded_bytes_max=messages.queue_bytes_max, on_paths=service.dynamic_members.learn,
             role=LEAF if section.token else 0 if section.is_member else HUB,
         )  # fmt: skip
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
@@ -193,10 +195,10 @@ class ClusterNodeService(NodeService):
         """Start the features that depend on replicated state, now that the Raft groups are running."""
         self._api.start(groups, self._reactor, self._core.application, self.level)
         assert self._api.keys is not None
-        aside = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
-        self._core.application.add(AppConfig(self._api.keys, aside), own=True)
+        in_thread = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
+        self._core.application.add(AppConfig(self._api.keys, in_thread), own=True)
         self._backups = BackupProcedures(
-            self._config, self._api.keys, self._tables.local_rows, self._store_paths, aside, self._core.hub.wall
+            self._config, self._api.keys, self._tables.local_rows, self._store_paths, in_thread, self._core.hub.wall
         )
         self._core.application.add(self._backups, own=True)
         self._core.hub.provide(self._core.application.providers())

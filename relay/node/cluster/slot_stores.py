@@ -78,7 +78,7 @@ class SlotStores:
     """Owns this node's SQLite replicas and connects the replicated stores to the core.
 
     Args:
-        told: Delivers a stored publication to local subscribers.
+        on_publication: Delivers a stored publication to local subscribers.
         refuse: Terminates a node that cannot start.
         data: The directory that contains the cluster's directory.
 
@@ -92,7 +92,7 @@ class SlotStores:
         config: Config,
         reactor: Any,
         time: ClusterClock,
-        told: OnPublication,
+        on_publication: OnPublication,
         refuse: Callable[[str], object],
         data: str,
     ) -> None:
@@ -118,13 +118,13 @@ class SlotStores:
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
         self._command_bytes_max = section.proposal_bytes_max
-        self._deliver_locally = told
+        self._deliver_locally = on_publication
         self._workers: tuple[OnPublication, Callable[[str, Sequence[LastValue]], object]] | None = None
         self._orphans: OrphanAdopter | None = None
-        dice = self._rng = random.Random(os.urandom(16))
+        rng = self._rng = random.Random(os.urandom(16))
         self.slots = SlotManager(
             reactor, self._open, reactor.callFromThread, self._publication_stored,
-            lambda: dice.getrandbits(INCARNATION_BITS),
+            lambda: rng.getrandbits(INCARNATION_BITS),
             SlotOptions(
                 section.keys.write_timeout_s, section.proposal_bytes_max, _keys_s(config), config.store.keys_max,
                 idle_s=config.store.channel_idle_s,
@@ -139,9 +139,9 @@ class SlotStores:
         self._replicated_values: ReplicatedLastValues | None = None
         self._on_values_loaded: Callable[[], object] = _noop
 
-    def share_values(self, learnt: ReplicatedLastValues, known: Callable[[], object]) -> None:
+    def share_values(self, replicated_values: ReplicatedLastValues, known: Callable[[], object]) -> None:
         """Replicate last values. Call this before ``start``. ``known`` is called once the stored values are loaded."""
-        self._replicated_values, self._on_values_loaded = learnt, known
+        self._replicated_values, self._on_values_loaded = replicated_values, known
 
     def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
         """Make every queue available to the clients of every node."""
@@ -154,24 +154,29 @@ class SlotStores:
         queues.join(clients)
 
     def share_sessions(
-        self, core: CoreService, exchange: MessageExchange, own: ISessionStore | None
+        self, core: CoreService, exchange: MessageExchange, local_store: ISessionStore | None
     ) -> ReplicatedSessions:
         """Replicate stored sessions and their last-will messages, so that they survive the loss of this node.
 
-        ``own`` is the local session store that the node used before, if any.
+        ``local_store`` is the local session store that the node used before, if any.
         """
         first = self._rng.getrandbits(INCARNATION_BITS - 1)
-        store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
+        store = SlotSessions(
+            self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, local_store
+        )
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
         self.sessions = store
         self._orphans = store.serve(replicated)
         return replicated
 
     def notify_workers(
-        self, told: OnPublication, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
+        self,
+        on_publication: OnPublication,
+        skipped: Callable[[], object],
+        values: Callable[[str, Sequence[LastValue]], object],
     ) -> None:
         """Register the callbacks that notify the other workers of publications, history gaps and last values."""
-        self._workers = told, values
+        self._workers = on_publication, values
         self.slots.on_skipped.append(lambda has: skipped())
 
     def _publication_stored(self, realm: str, channel: str, epoch: str, publication: Publication) -> object:
@@ -221,31 +226,31 @@ class SlotStores:
         if self._memory is not None and self._memory.leader is not None:
             await self._memory.leader.hand_over()
 
-    def catch_up(self, then: Callable[[bool], object]) -> None:
-        """Call ``then(True)`` once local clients have been sent everything that any node has stored so far.
+    def catch_up(self, callback: Callable[[bool], object]) -> None:
+        """Call ``callback(True)`` once local clients have been sent everything that any node has stored so far.
 
-        Call ``then(False)`` instead on an error or a timeout.
+        Call ``callback(False)`` instead on an error or a timeout.
         """
         if self._memory is not None and self._has_memory_history:
-            self._memory.settle(lambda: self._catch_up(then))
+            self._memory.settle(lambda: self._catch_up(callback))
         else:
-            self._catch_up(then)
+            self._catch_up(callback)
 
-    def _catch_up(self, then: Callable[[bool], object]) -> None:
+    def _catch_up(self, callback: Callable[[bool], object]) -> None:
         groups = list(self.slots)
         if not (self._has_durable_history and groups):
-            then(not self._has_durable_history)
+            callback(not self._has_durable_history)
             return
         left = len(groups)
 
         def done(error: RelayError | None) -> None:
             nonlocal left
             left -= 1
-            if late.active() and (error is not None or not left):
-                late.cancel()
-                then(error is None)
+            if timeout.active() and (error is not None or not left):
+                timeout.cancel()
+                callback(error is None)
 
-        late = self._reactor.callLater(CATCH_UP_S, then, False)
+        timeout = self._reactor.callLater(CATCH_UP_S, callback, False)
         for each in groups:
             each.catch_up(done)
 

@@ -47,21 +47,27 @@ class MeshStatus:
     """The backend of ``relay.admin.handlers.cluster`` for nodes that only exchange messages.
 
     Args:
-        by: The way in which the nodes are linked, such as ``workers``.
+        kind: The way in which the nodes are linked, such as ``workers``.
     """
 
     def __init__(
-        self, by: Literal["mesh", "workers"], name: str, exchange: MessageExchange, routes: MultiHopRouter | None = None
+        self,
+        kind: Literal["mesh", "workers"],
+        name: str,
+        exchange: MessageExchange,
+        routes: MultiHopRouter | None = None,
     ) -> None:
         self._routes = routes
-        self._kind = by
+        self._kind = kind
         self._name = name
         self._exchange = exchange
 
     def describe_cluster(self) -> ClusterShown:
         """Describe this node and its peers."""
-        own = NodeSeen(node=str(self._exchange.delivery.node), up=True, here=True)
-        return ClusterShown(by=self._kind, name=self._name, nodes=(own, *describe_peers(self._exchange, self._routes)))
+        this_node = NodeSeen(node=str(self._exchange.delivery.node), up=True, here=True)
+        return ClusterShown(
+            by=self._kind, name=self._name, nodes=(this_node, *describe_peers(self._exchange, self._routes))
+        )
 
     def members(self) -> tuple[int, ...]:
         """Return no nodes, because there is no fixed membership."""
@@ -84,17 +90,17 @@ def describe_raft_cluster(
     service: ClusterService, api: CoordinationService, exchange: MessageExchange, routes: MultiHopRouter
 ) -> ClusterShown:
     """Describe the cluster's nodes, links and replicated state."""
-    config, own = service.config, service.identity.node
+    config, local_node = service.config, service.identity.node
     addresses = {each.node: each.address for each in config.peers}
     addresses |= {node: dialer.address for node, dialer in service.transport.dialers.items()}
     known = {each.node: each for each in describe_peers(exchange, routes)}
     addresses |= {int(node): each.address for node, each in known.items() if each.up and int(node) not in addresses}
     status = None if api.keys is None else api.keys.group.status()
-    numbers = sorted({*addresses, *(() if status is None else (*status.voters, *status.learners)), own})
+    numbers = sorted({*addresses, *(() if status is None else (*status.voters, *status.learners)), local_node})
     nodes = []
-    for node in sorted(numbers, key=lambda each: each != own):
-        seen = known.get(str(node)) or NodeSeen(node=str(node), up=node == own)
-        more: dict[str, Any] = {"address": addresses.get(node, ""), "here": node == own}
+    for node in sorted(numbers, key=lambda each: each != local_node):
+        seen = known.get(str(node)) or NodeSeen(node=str(node), up=node == local_node)
+        more: dict[str, Any] = {"address": addresses.get(node, ""), "here": node == local_node}
         if status is not None:
             more["member"] = "voter" if node in status.voters else "learner" if node in status.learners else ""
             if more["member"] and node in MEMBERS:

@@ -111,7 +111,7 @@ class ServerDialer:
             connection, started_s = _Connection(self.context, server), clock.seconds()
             connecting = connectProtocol(self._endpoint, connection).addTimeout(server.timeout_s, clock)
             # Each type of endpoint has its own exceptions, and all of them call for another attempt.
-            why = await connecting.addCallbacks(lambda made: made.closed, lambda failure: repr(failure.value))
+            why = await connecting.addCallbacks(lambda connected: connected.closed, lambda failure: repr(failure.value))
             if self._stopped:
                 return
             if connection.established and clock.seconds() - started_s > backoff.delay_s:

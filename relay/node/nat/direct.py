@@ -61,13 +61,13 @@ class DirectPathService(NodeService):
         self.turn: TurnServer | None = None
         self._relays: RelayPortPool | None = None
         self._node = node
-        experience = StrategyStats()
+        stats = StrategyStats()
         self._calls = SignalingService(
             core.hub, core.access, node.config.direct, self._servers, lambda: secrets.token_urlsafe(ID_BYTES)
         )
-        self.collectors = (DirectCollector(self._calls, experience, lambda: self.turn),)
+        self.collectors = (DirectCollector(self._calls, stats, lambda: self.turn),)
         core.hooks.add(self._calls)
-        core.provide(DirectProcedures(self._calls, experience))
+        core.provide(DirectProcedures(self._calls, stats))
         core.provide(TurnProcedures(core.hub, self._credentials))
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
@@ -106,8 +106,8 @@ class DirectPathService(NodeService):
                     f"direct.turn.addresses: this machine has no address {host}; behind a NAT, name the machine's own "
                     "here and the outside one as public_address"
                 )
-        most = at_most_half(config.allocations_max, "direct.turn.allocations_max")
-        config = structs.replace(config, allocations_max=most)
+        allocations_max = at_most_half(config.allocations_max, "direct.turn.allocations_max")
+        config = structs.replace(config, allocations_max=allocations_max)
         # The default secret derives from the node's key, so any worker can issue credentials that worker 0 accepts.
         secret = str(config.secret).encode() or hmac.digest(load_identity(data), b"turn credentials", "sha256")
         if self.turn is not None:
@@ -132,14 +132,14 @@ class DirectPathService(NodeService):
         for listener in self._listeners():
             found = endpoint(listener.address)
             if listener.transport == "stun" and "port" in found.options:
-                scheme, over = "turn" if listener.tls is None else "turns", "udp" if found.kind == "udp" else "tcp"
-                urls[f"{scheme}::{found.options['port']}?transport={over}"] = None
+                scheme, transport = "turn" if listener.tls is None else "turns", "udp" if found.kind == "udp" else "tcp"
+                urls[f"{scheme}::{found.options['port']}?transport={transport}"] = None
         return Credentials(tuple(urls), *self.turn.credentials(realm, user, left_s), min(config.credentials_s, left_s))
 
     def _listeners(self) -> tuple[Listener, ...]:
         """Return all of the node's listeners, including those that this worker process does not serve."""
-        place = self._node.worker
-        return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
+        worker = self._node.worker
+        return worker.sockets.listeners if worker is not None and worker.number else self._node.config.listeners
 
     def _servers(self) -> tuple[tuple[str, ...], bool]:
         """Return the node's STUN URLs, and whether it offers TURN.
@@ -155,11 +155,11 @@ class DirectCollector(Collector):
     """Collects the metrics of direct calls, NAT traversal attempts and TURN traffic."""
 
     def __init__(
-        self, calls: SignalingService, experience: StrategyStats, turn: Callable[[], TurnServer | None]
+        self, calls: SignalingService, stats: StrategyStats, turn: Callable[[], TurnServer | None]
     ) -> None:
         self._calls = calls
         self._turn = turn
-        self._stats = experience
+        self._stats = stats
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily("relay_direct_calls", "Ringing or established calls between clients.", len(self._calls))
@@ -167,9 +167,9 @@ class DirectCollector(Collector):
             "relay_direct_attempts", "Direct path attempts reported by callers, by NAT type.",
             labels=["caller", "callee", "method", "result"],
         )  # fmt: skip
-        for key, tried in self._stats.tried.items():
+        for key, attempt_count in self._stats.tried.items():
             attempts.add_metric([*key, "opened"], self._stats.opened[key])
-            attempts.add_metric([*key, "missed"], tried - self._stats.opened[key])
+            attempts.add_metric([*key, "missed"], attempt_count - self._stats.opened[key])
         yield attempts
         turn = self._turn()
         if turn is None:

@@ -105,9 +105,9 @@ class FileService(NodeService):
             sweep = Deferred.fromCoroutine(self._sweep(self.repository))
             sweep.addErrback(lambda failure: log.failure("deleting expired files failed", failure))
 
-    async def _sweep(self, shelf: FileRepository) -> None:
+    async def _sweep(self, repository: FileRepository) -> None:
         try:
-            await shelf.sweep()
+            await repository.sweep()
         except errors.RelayError as error:
             log.error("deleting or closing a file failed: {error}", error=str(error))
         finally:
@@ -129,8 +129,8 @@ class FileService(NodeService):
 class FileCollector(Collector):
     """Collects the number and size of stored files."""
 
-    def __init__(self, shelf: FileRepository) -> None:
-        self._repository = shelf
+    def __init__(self, repository: FileRepository) -> None:
+        self._repository = repository
 
     def collect(self) -> Iterator[Metric]:
         sizes = [each.record.size for each in self._repository.files.values()]

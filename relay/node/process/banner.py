@@ -25,22 +25,22 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
     lines = []
     others: dict[str, str] = {}
     for listener in config.listeners:
-        place, secure = local_address(listener), listener.tls is not None
+        address, secure = local_address(listener), listener.tls is not None
         kind = endpoint(listener.address).kind
         pages = pages_of(listener) if {"http", ADMIN} & set(listener.protocols) else ()
         if DEMO in pages:
-            lines.append(f"  demo app     {'https' if secure else 'http'}://{place}/")
+            lines.append(f"  demo app     {'https' if secure else 'http'}://{address}/")
         if CONSOLE_PAGES in pages:
-            lines.append(f"  console      {'https' if secure else 'http'}://{place}/console{ticket}")
+            lines.append(f"  console      {'https' if secure else 'http'}://{address}/console{ticket}")
             if not ticket:
                 lines.append(f"               {_sign_in_hint(config, path)}")
         if "websocket" in listener.protocols:
-            lines.append(f"  WebSocket    {'wss' if secure else 'ws'}://{place}{listener.websocket.path}")
+            lines.append(f"  WebSocket    {'wss' if secure else 'ws'}://{address}{listener.websocket.path}")
         if RELAY in listener.protocols:
-            lines.append(f"  clients      {_scheme(listener, kind)}{place}")
+            lines.append(f"  clients      {_scheme(listener, kind)}{address}")
         for name in listener.protocols:
             if name not in (*TRANSPORTS, ADMIN, RELAY):
-                others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
+                others.setdefault(name, f"{name} {_scheme(listener, kind)}{address}")
     if others:
         lines.append(f"  protocols    {', '.join(others.values())}")
     if len(lines) > ADDRESSES_MAX:
@@ -122,8 +122,8 @@ def _command() -> str:
     """Return how to call the ``relay`` command of this installation from a shell."""
     if os.path.basename(sys.argv[0]) == "__main__.py":
         return f"{shlex.quote(sys.executable)} -m relay"
-    beside = os.path.join(os.path.dirname(sys.argv[0]), "relay")
+    script = os.path.join(os.path.dirname(sys.argv[0]), "relay")
     found = shutil.which("relay")
-    if found is not None and (not os.path.exists(beside) or os.path.samefile(found, beside)):
+    if found is not None and (not os.path.exists(script) or os.path.samefile(found, script)):
         return "relay"
-    return beside
+    return script

@@ -26,16 +26,16 @@ def raise_fd_limit(connections_max: int) -> None:
                  "limits.connections_max; {cure}", hard=hard, cure=REMEDY)  # fmt: skip
 
 
-def at_most_half(wanted: int, setting: str) -> int:
-    """Return ``wanted``, a number of file descriptors, capped at half of the process's limit.
+def at_most_half(requested: int, setting: str) -> int:
+    """Return ``requested``, a number of file descriptors, capped at half of the process's limit.
 
-    The other half is left for connections and stores. ``setting`` names the setting that ``wanted`` comes from.
+    The other half is left for connections and stores. ``setting`` names the setting that ``requested`` comes from.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if not 0 <= soft // 2 < wanted:
-        return wanted
+    if not 0 <= soft // 2 < requested:
+        return requested
     log.warn("{setting} is {half} instead of {wanted}, half of the {soft} files and connections that the system "
-             "allows; {cure}", setting=setting, half=soft // 2, wanted=wanted, soft=soft, cure=REMEDY)  # fmt: skip
+             "allows; {cure}", setting=setting, half=soft // 2, wanted=requested, soft=soft, cure=REMEDY)  # fmt: skip
     return soft // 2
 
 

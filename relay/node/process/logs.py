@@ -86,8 +86,8 @@ class LogLevelFilter:
 
     def expire(self, now_s: float) -> None:
         """Remove the overrides that have expired by reactor time ``now_s``."""
-        over = [name for name, each in self.overrides.items() if each.until_s is not None and each.until_s <= now_s]
-        for name in over:
+        expired = [name for name, each in self.overrides.items() if each.until_s is not None and each.until_s <= now_s]
+        for name in expired:
             self.change(name, "")
 
     def names(self) -> list[str]:
@@ -119,8 +119,8 @@ def text_line(event: LogEvent) -> str:
     """Format an event as a newline-terminated line of text, followed by any traceback."""
     name, level = event.get("log_namespace") or "-", _level(event)
     trace = CURRENT.get()[TRACE_ID]
-    about = f" [trace {trace}]" if trace else ""
-    lines = [f"{_time(event)} {level:<5} {name}: {_escaped(message_of(event))}{about}"]
+    suffix = f" [trace {trace}]" if trace else ""
+    lines = [f"{_time(event)} {level:<5} {name}: {_escaped(message_of(event))}{suffix}"]
     traceback = _traceback(event)
     if traceback:
         lines += [f"    {line.translate(_ESCAPES)}" for line in traceback.splitlines()]
@@ -205,11 +205,11 @@ class LogFile:
         if self._file.closed:
             return True
         try:
-            there = os.stat(self._path)
+            path_stat = os.stat(self._path)
         except OSError:
             return True
-        mine = os.fstat(self._file.fileno())
-        return (there.st_ino, there.st_dev) != (mine.st_ino, mine.st_dev)
+        open_stat = os.fstat(self._file.fileno())
+        return (path_stat.st_ino, path_stat.st_dev) != (open_stat.st_ino, open_stat.st_dev)
 
 
 class _Stream:
@@ -228,7 +228,7 @@ class _Stream:
 class LogWriter:
     """A log observer that writes the events that ``levels`` allows.
 
-    If a write fails, for example on a full disk, the failure is reported to ``complaints``. Further failures are not
+    If a write fails, for example on a full disk, the failure is reported to ``error_stream``. Further failures are not
     reported until a write has succeeded.
 
     Attributes:
@@ -236,12 +236,12 @@ class LogWriter:
     """
 
     def __init__(
-        self, line: Callable[[LogEvent], str], levels: LogLevelFilter, out: LogFile | _Stream, complaints: TextIO
+        self, line: Callable[[LogEvent], str], levels: LogLevelFilter, out: LogFile | _Stream, error_stream: TextIO
     ) -> None:
         self._format = line
         self._levels = levels
         self._out = out
-        self._error_stream = complaints
+        self._error_stream = error_stream
         self._failing = False
         self.lost = 0
 

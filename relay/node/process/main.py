@@ -125,9 +125,9 @@ class Node(RelayService):
         return config  # the command line has checked it
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:
-        whole, config = super()._read(parts)
-        _reject_external(whole)
-        return whole, config
+        full_config, config = super()._read(parts)
+        _reject_external(full_config)
+        return full_config, config
 
     def _has_defaults_only(self) -> bool:
         return self.path is None

@@ -69,45 +69,45 @@ class ClusterServer:
         member: ClusterNodeService,
         work: InternalRpc,
         count: int,
-        telling: HistoryFanout,
-        soon: Callable[..., object],
+        fanout: HistoryFanout,
+        call_soon: Callable[..., object],
     ) -> None:
         self._member = member
         self._work = work
         self._count = count
         self._state = ClusterSnapshot()
-        member.exchange.follow(lambda node: soon(self.poll), lambda node: soon(self.poll))
+        member.exchange.follow(lambda node: call_soon(self.poll), lambda node: call_soon(self.poll))
         stores = member.stores
         if stores is None:
             return
-        stores.slots.on_leader.append(lambda group: soon(self.poll))
-        stores.notify_workers(telling.forward, partial(work.notify_all, count, "missed", None), self._values)
+        stores.slots.on_leader.append(lambda group: call_soon(self.poll))
+        stores.notify_workers(fanout.forward, partial(work.notify_all, count, "missed", None), self._values)
         sessions = stores.sessions
         sessions.on_lost.append(partial(work.notify_all, count, "lost"))
 
-        def change(worker: int, asked: tuple[str, list[SessionChange]], answer: Answer) -> None:
-            sessions.change(asked[1], partial(answer, None), asked[0])
+        def change(worker: int, request: tuple[str, list[SessionChange]], answer: Answer) -> None:
+            sessions.change(request[1], partial(answer, None), request[0])
 
-        def claim(worker: int, asked: tuple[Device, int], answer: Answer) -> None:
-            def found(held: OwnedSession | RelayError | None) -> None:
-                answer((None, error_row(held)) if isinstance(held, RelayError) else (held, None), None)
+        def claim(worker: int, request: tuple[Device, int], answer: Answer) -> None:
+            def found(owned: OwnedSession | RelayError | None) -> None:
+                answer((None, error_row(owned)) if isinstance(owned, RelayError) else (owned, None), None)
 
-            sessions.claim(asked[0], found, asked[1])
+            sessions.claim(request[0], found, request[1])
 
         work.register("sessions", tuple[str, list[SessionChange]], change)
         work.register("claim", tuple[Device, int], claim)
 
-    def _values(self, what: str, values: Sequence[LastValue]) -> None:
+    def _values(self, method: str, values: Sequence[LastValue]) -> None:
         piece: list[LastValue] = []
         size = 0
         for each in values:
             piece.append(each)
             size += len(each.frame)
             if len(piece) >= STEP or size >= PIECE_BYTES:
-                self._work.notify_all(self._count, what, piece)
+                self._work.notify_all(self._count, method, piece)
                 piece, size = [], 0
         if piece:
-            self._work.notify_all(self._count, what, piece)
+            self._work.notify_all(self._count, method, piece)
 
     def send_state(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""
@@ -155,8 +155,8 @@ class RemoteClusterBackend:
     forwarding.
     """
 
-    def __init__(self, known: ClusterView) -> None:
-        self._view = known
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
 
     def members(self) -> Iterable[int]:
         """Return the numbers of the cluster's permanent nodes."""
@@ -170,7 +170,7 @@ class RemoteClusterBackend:
         """Raise ``Unavailable``, because only worker 0 can describe the cluster."""
         raise Unavailable("only the node's primary worker can describe the cluster")
 
-    def transfer_leadership(self, *asked: object) -> Deferred[Any]:
+    def transfer_leadership(self, *request: object) -> Deferred[Any]:
         """Fail with ``Unavailable``. This is called only if there is no leader to forward the request to."""
         return fail(Unavailable("no leader is known"))
 
@@ -181,9 +181,9 @@ class RemoteClusterBackend:
 class RemoteQueues(QueueTransport):
     """Routes a secondary worker's queue requests to the cluster's leaders."""
 
-    def __init__(self, exchange: MessageExchange, known: ClusterView) -> None:
+    def __init__(self, exchange: MessageExchange, view: ClusterView) -> None:
         super().__init__(exchange.delivery.node, exchange)
-        self._view = known
+        self._view = view
 
     def leader(self, realm: str, queue: str) -> int:
         """Return the node that leads the queue."""
@@ -202,10 +202,10 @@ class RemoteSessions:
     the session. The session can then migrate to another worker.
     """
 
-    def __init__(self, work: InternalRpc, known: ClusterView, holder: str, first: int) -> None:
+    def __init__(self, work: InternalRpc, view: ClusterView, holder: str, first: int) -> None:
         self.first = first
         self._work = work
-        self._view = known
+        self._view = view
         self._holder = holder
 
     def serve(self, core: ISessionHolder) -> None:
@@ -222,8 +222,8 @@ class RemoteSessions:
     ) -> None:
         """Claim a device's stored session through worker 0."""
 
-        def found(held: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
-            done(error if held is None else held[0] or error_of(held[1]))
+        def found(owned: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
+            done(error if owned is None else owned[0] or error_of(owned[1]))
 
         self._work.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, Error | None], found)
 
@@ -255,10 +255,10 @@ def _split_batch(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]
             piece, size = [], 0
         piece.append(msgspec.structs.replace(each, messages=[]))
         size += CHANGE_BYTES + sum(map(len, each.parts.values()))
-        for place, frame in each.messages:
+        for position, frame in each.messages:
             if size > PIECE_BYTES:
                 yield piece
                 piece, size = [SessionChange(each.number, messages=[], ends_ms=each.ends_ms)], 0
-            piece[-1].messages.append((place, frame))
+            piece[-1].messages.append((position, frame))
             size += len(frame)
     yield piece

@@ -53,11 +53,11 @@ def pair() -> tuple[socket.socket, socket.socket]:
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
-def send(line: socket.socket, note: ControlMessage, files: Sequence[int] = ()) -> None:
+def send(line: socket.socket, message: ControlMessage, files: Sequence[int] = ()) -> None:
     """Send a message with file descriptors. Raise ``OSError`` if the peer has exited or is not reading."""
     if len(files) > FILES_MAX:
         raise ConfigError(f"workers: at most {FILES_MAX - 1} listeners")
-    socket.send_fds(line, [_encode(note)], files)
+    socket.send_fds(line, [_encode(message)], files)
 
 
 def receive(line: socket.socket) -> tuple[ControlMessage, list[int]] | None:
@@ -86,7 +86,7 @@ class ControlChannel:
 
     Args:
         on_message: Called with each message and its file descriptors.
-        lost: Called once, when the channel closes.
+        on_lost: Called once, when the channel closes.
     """
 
     def __init__(
@@ -94,24 +94,24 @@ class ControlChannel:
         end: socket.socket,
         reactor: Any,
         on_message: Callable[[ControlMessage, list[int]], object],
-        lost: Callable[[], object],
+        on_lost: Callable[[], object],
     ) -> None:
         end.setblocking(False)
         self._end = end
         self._reactor = reactor
         self._on_message = on_message
-        self._on_lost = lost
+        self._on_lost = on_lost
         reactor.addReader(self)
 
-    def send(self, note: ControlMessage, files: Sequence[int] = ()) -> None:
+    def send(self, message: ControlMessage, files: Sequence[int] = ()) -> None:
         """Send a message, closing the channel if the peer is gone."""
         try:
-            send(self._end, note, files)
+            send(self._end, message, files)
         except OSError:
             self.close()
 
     def close(self) -> None:
-        """Close the channel and call ``lost``, unless it is already closed."""
+        """Close the channel and call ``on_lost``, unless it is already closed."""
         if self._end.fileno() >= 0:
             self._reactor.removeReader(self)
             self._end.close()

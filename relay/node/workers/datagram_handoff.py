@@ -27,28 +27,28 @@ class DatagramHandoff:
         self._method = f"datagrams {listener}"
         self._work = node[WorkerLinkService].work
 
-    def open(self, take: Callable[[Batch], object]) -> None:
-        """Register ``take`` to receive the datagrams that other workers forward."""
+    def open(self, deliver: Callable[[Batch], object]) -> None:
+        """Register ``deliver`` to receive the datagrams that other workers forward."""
 
-        def taken(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
-            take([(content[0], tuple(content[1]))])
+        def received(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
+            deliver([(content[0], tuple(content[1]))])
 
-        self._work.register(self._method, tuple[bytes, list[Any]], taken)
+        self._work.register(self._method, tuple[bytes, list[Any]], received)
 
-    def pass_on(self, worker: int, datagram: bytes, place: Address) -> None:
+    def pass_on(self, worker: int, datagram: bytes, address: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""
-        self._work.notify(worker, self._method, (datagram, place))
+        self._work.notify(worker, self._method, (datagram, address))
 
 
 def install_handoff(listener_context: ListenerContext, node: NodeServices) -> None:
     """Set up the handoff of datagrams or connections for a listener that the workers share."""
-    place = node.worker
-    if place is None:
+    worker = node.worker
+    if worker is None:
         return
-    listener_context.process_count = place.count
+    listener_context.process_count = worker.count
     if listener_context.listener.transport != "stream":
         listener_context.workers = DatagramHandoff(listener_context.name, node)
-    elif place.number:
-        passed = listener_context.handoff = HttpHandoff(listener_context, node.reactor, place.socket_directory)
-        listener_context.http = listener_context.http and passed
-        listener_context.grpc = listener_context.grpc and passed
+    elif worker.number:
+        handoff = listener_context.handoff = HttpHandoff(listener_context, node.reactor, worker.socket_directory)
+        listener_context.http = listener_context.http and handoff
+        listener_context.grpc = listener_context.grpc and handoff

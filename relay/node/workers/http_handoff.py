@@ -70,10 +70,10 @@ _decode: Final = msgspec.msgpack.Decoder(HandoffHeader).decode
 class HttpHandoff:
     """Replaces ``relay.protocols.http.server.HttpServer`` in secondary workers, forwarding connections to worker 0."""
 
-    def __init__(self, listener_context: ListenerContext, reactor: Any, folder: str) -> None:
+    def __init__(self, listener_context: ListenerContext, reactor: Any, directory: str) -> None:
         self._listener_context = listener_context
         self._reactor = reactor
-        self._directory = folder
+        self._directory = directory
         self._log_throttle = LogThrottle(reactor, WARNING_INTERVAL_S)
 
     def configure(self) -> None:
@@ -119,8 +119,8 @@ class HttpHandoff:
         connecting.addErrback(partial(self._handoff_failed, client))
         return client
 
-    def _handoff_failed(self, passage: ClientEnd, failure: Failure) -> None:
-        passage.end()
+    def _handoff_failed(self, client_end: ClientEnd, failure: Failure) -> None:
+        client_end.end()
         others = self._log_throttle.due(self._listener_context.name)
         if others is not None:
             log.warn(
@@ -140,9 +140,9 @@ class SpliceEnd(Protocol):
         if self.other.transport is None:
             self.transport.pauseProducing()  # type: ignore[attr-defined]  # all stream transports have it
             return
-        for one, two in ((self, self.other), (self.other, self)):
-            assert one.transport is not None
-            one.transport.registerProducer(two.transport, True)  # type: ignore[attr-defined]  # as above
+        for end, opposite in ((self, self.other), (self.other, self)):
+            assert end.transport is not None
+            end.transport.registerProducer(opposite.transport, True)  # type: ignore[attr-defined]  # as above
         self.other.transport.resumeProducing()  # type: ignore[attr-defined]  # as above
 
     def dataReceived(self, data: bytes) -> None:
@@ -170,9 +170,9 @@ class SpliceEnd(Protocol):
 class PrimaryEnd(SpliceEnd):
     """The connection to worker 0."""
 
-    def __init__(self, near: ClientEnd, head: bytes) -> None:
-        self.other = near
-        self._client_end = near
+    def __init__(self, client_end: ClientEnd, head: bytes) -> None:
+        self.other = client_end
+        self._client_end = client_end
         self._head = head
 
     def connectionMade(self) -> None:

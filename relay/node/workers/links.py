@@ -56,8 +56,8 @@ class WorkerLinkService(NodeService):
         self._node = node.worker.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
         section = node.config.cluster
-        own = ClusterMessages() if section is None else section.messages
-        options = options_for(own, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
+        messages = ClusterMessages() if section is None else section.messages
+        options = options_for(messages, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
         links = self._links = _Transport(
             node.reactor, b"", self._hello, self._check, _noop, _noop, random.random, os.urandom,
             LinkOptions(
@@ -99,11 +99,11 @@ class WorkerLinkService(NodeService):
         from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
         from relay.node.cluster.service import ClusterNodeService, message_options
 
-        place, section = self._worker, node.config.cluster
+        worker, section = self._worker, node.config.cluster
         assert section is not None
         if self._owns:
-            processes = SecondaryWorkerTransport(place.node, self._links)
-            number = process_of(place.node, place.number)
+            processes = SecondaryWorkerTransport(worker.node, self._links)
+            number = process_of(worker.node, worker.number)
             options = message_options(node.config)
             self.connector = NodeConnector(node, number, self._boot, processes, options, self.tables)
             self.exchange = self.connector.exchange
@@ -115,24 +115,24 @@ class WorkerLinkService(NodeService):
         else:
             self.connector = node[ClusterNodeService].connector
             self.exchange = self.connector.exchange
-            place.node = self.exchange.delivery.node
+            worker.node = self.exchange.delivery.node
             self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
         self.work = InternalRpc(
-            self.exchange, partial(process_of, place.node),
-            lambda process: worker_of(process) if node_of(process) == place.node else -1,
+            self.exchange, partial(process_of, worker.node),
+            lambda process: worker_of(process) if node_of(process) == worker.node else -1,
         )  # fmt: skip
         if self._owns:
             self.tables.serve(self.work)
         else:
             self.tables.serve_cluster(self.work, node[ClusterNodeService].shared)
 
-    def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
+    def follow(self, lost: Callable[[int], object], on_ready: Callable[[int], object]) -> None:
         """Register callbacks for changes in the other workers.
 
-        ``lost(worker)`` is called when a worker exits or stops responding, and ``back(worker)`` when one connects.
+        ``lost(worker)`` is called when a worker exits or stops responding, and ``on_ready(worker)`` when one connects.
         """
         self._on_lost.append(lost)
-        self._on_ready.append(back)
+        self._on_ready.append(on_ready)
 
     def startService(self) -> None:
         """Listen for links and connect to the other workers, which may not have started yet."""
@@ -140,14 +140,14 @@ class WorkerLinkService(NodeService):
         if not self._worker.socket_directory:
             # The path must be short enough for Unix sockets, and private to this user.
             self._worker.socket_directory = tempfile.mkdtemp(prefix="relay-")
-        own, folder = self._worker.number, self._worker.socket_directory
-        Path(folder, str(own)).unlink(missing_ok=True)  # left behind if the previous worker was killed
-        self._listen(ADDRESS.format(folder, own), AcceptFactory(self._links))
-        if not own:
-            self._listen(PAGES.format(folder), HandoffFactory(self._listener_contexts))
+        own_number, directory = self._worker.number, self._worker.socket_directory
+        Path(directory, str(own_number)).unlink(missing_ok=True)  # left behind if the previous worker was killed
+        self._listen(ADDRESS.format(directory, own_number), AcceptFactory(self._links))
+        if not own_number:
+            self._listen(PAGES.format(directory), HandoffFactory(self._listener_contexts))
         for number in range(self._worker.count):
-            if number != own:
-                self._links.add(number + 1, ADDRESS.format(folder, number))
+            if number != own_number:
+                self._links.add(number + 1, ADDRESS.format(directory, number))
         if self._owns:
             self.exchange.start()
         self._links.start()
@@ -167,9 +167,9 @@ class WorkerLinkService(NodeService):
         return stopped if self._worker.number else stopped.addBoth(self._remove)
 
     @staticmethod
-    def forward_event(node: NodeServices, occurrence: LifecycleEvent) -> None:
+    def forward_event(node: NodeServices, lifecycle_event: LifecycleEvent) -> None:
         """Forward a lifecycle event to worker 0, which sends the webhooks."""
-        node[WorkerLinkService].work.notify(0, "occurred", in_trace(occurrence))
+        node[WorkerLinkService].work.notify(0, "occurred", in_trace(lifecycle_event))
 
     def _remove(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)
@@ -195,7 +195,7 @@ class _WorkerLinkLog(LinkLog):
     def connect_failed(self, node: int, address: str, why: str) -> None:
         """Log nothing, because the worker is still starting."""
 
-    def changed(self, node: int, *, stands: bool) -> None:
+    def changed(self, node: int, *, is_up: bool) -> None:
         """Log nothing, because the supervisor reports this."""
 
 
@@ -205,5 +205,5 @@ def _notify_listeners(work: InternalRpc, functions: list[Callable[[int], object]
         each(worker)
 
 
-def _noop(*told: object) -> None:
+def _noop(*args: object) -> None:
     """Ignore a callback."""

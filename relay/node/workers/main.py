@@ -46,14 +46,14 @@ class WorkerProcess:
 
     def __init__(
         self,
-        place: WorkerIdentity,
+        worker: WorkerIdentity,
         config: Config,
         end: socket.socket,
         reactor: Any,
         levels: LogLevelFilter,
         writer: LogWriter,
     ) -> None:
-        self._worker = place
+        self._worker = worker
         self._reactor = reactor
         self._writer = writer
         self._draining = False
@@ -64,7 +64,7 @@ class WorkerProcess:
         config = msgspec.structs.replace(config, listeners=())
         register_protocols(self._config)
         self.parts = NodeServices(
-            config, reactor, service_classes(config, place), place=place, levels=levels,
+            config, reactor, service_classes(config, worker), worker=worker, levels=levels,
             plugin_failed=lambda: exit_with_error(reactor),
         )  # fmt: skip
 
@@ -99,13 +99,13 @@ class WorkerProcess:
             log.error("worker {number} keeps the old configuration: {error}",
                       number=self._worker.number, error=str(error))  # fmt: skip
 
-    def _message_received(self, note: ControlMessage, files: list[int]) -> None:
-        if note.what == "drain":
+    def _message_received(self, message: ControlMessage, files: list[int]) -> None:
+        if message.what == "drain":
             self._drain()
-        elif note.what == "reopen":
+        elif message.what == "reopen":
             self._writer.close()
         elif not self._draining:
-            self._config = unpack_config(note, files, self._worker.sockets)
+            self._config = unpack_config(message, files, self._worker.sockets)
             if self._ready:
                 self._configure()
 
@@ -126,18 +126,18 @@ class WorkerProcess:
             self._reactor.callWhenRunning(self._reactor.stop)
 
 
-def unpack_config(note: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
+def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
     """Unpack a ``configure`` message: pass its sockets to ``sockets`` and return this worker's configuration."""
-    sockets.replace({key: socket.socket(fileno=file) for key, file in zip(note.listeners, files[1:], strict=True)})
+    sockets.replace({key: socket.socket(fileno=file) for key, file in zip(message.listeners, files[1:], strict=True)})
     config = read(files[0])
     sockets.listeners = config.listeners
     # Suppress the informational messages that worker 0 has already logged.
     levels = dict.fromkeys(QUIET_LOGGERS, "warn") | config.log.levels
     return msgspec.structs.replace(
         config,
-        log=msgspec.structs.replace(config.log, levels=levels, file=note.logfile),
+        log=msgspec.structs.replace(config.log, levels=levels, file=message.logfile),
         # Listeners without a socket here are served by worker 0 only.
-        listeners=tuple(each for each in config.listeners if (each.label, each.address) in note.listeners),
+        listeners=tuple(each for each in config.listeners if (each.label, each.address) in message.listeners),
     )
 
 
@@ -149,9 +149,9 @@ def main() -> None:
     found = receive(end)
     if found is None:
         return
-    note, files = found
+    message, files = found
     sockets = SharedSockets()
-    config = unpack_config(note, files, sockets)
+    config = unpack_config(message, files, sockets)
     choose_reactor(config.reactor)
     from twisted.internet import reactor
 
@@ -162,12 +162,19 @@ def main() -> None:
     raise_fd_limit(0)
     tune_malloc()
     shorten_switch_interval()
-    add_config_directory_to_path(note.path)
-    place = WorkerIdentity(
-        note.number, note.count, sockets, note.path, note.logfile, note.folder, note.start, node=note.node
+    add_config_directory_to_path(message.path)
+    worker = WorkerIdentity(
+        message.number,
+        message.count,
+        sockets,
+        message.path,
+        message.logfile,
+        message.folder,
+        message.start,
+        node=message.node,
     )
     try:
-        WorkerProcess(place, config, end, reactor, levels, writer).start()
+        WorkerProcess(worker, config, end, reactor, levels, writer).start()
     except ConfigError as error:
         send(end, ControlMessage("failed", text=str(error)))
         raise SystemExit(1) from None

@@ -46,7 +46,12 @@ class MetricsAggregator:
 
     def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         rows = [
-            (each.name, each.documentation, each.type, [(one.name, one.labels, one.value) for one in each.samples])
+            (
+                each.name,
+                each.documentation,
+                each.type,
+                [(sample.name, sample.labels, sample.value) for sample in each.samples],
+            )
             for each in self._families()
         ]
         answer(rows, None)
@@ -77,20 +82,20 @@ class MetricsAggregator:
     # Users and channels that exist in several workers are counted once.
 
     def _users(self) -> Iterator[tuple[str, int]]:
-        places, workers = self._links.exchange.directory.realms, self._workers()
-        for name in {*self._hub.realms, *places}:
-            own, others = _realm_table(self._hub, name, "users"), places[name].users.items() if name in places else ()
-            yield name, len(own) + sum(each not in own for each, bits in others if bits & workers)
+        realms, workers = self._links.exchange.directory.realms, self._workers()
+        for name in {*self._hub.realms, *realms}:
+            local, others = _realm_table(self._hub, name, "users"), realms[name].users.items() if name in realms else ()
+            yield name, len(local) + sum(each not in local for each, bits in others if bits & workers)
 
     def _channels(self) -> Iterator[tuple[str, int]]:
-        places, workers = self._links.exchange.directory.realms, self._workers()
-        for name in {*self._hub.realms, *places}:
-            own, others = _realm_table(self._hub, name, "channels"), places[name].members if name in places else None
+        realms, workers = self._links.exchange.directory.realms, self._workers()
+        for name in {*self._hub.realms, *realms}:
+            local, others = _realm_table(self._hub, name, "channels"), realms[name].members if name in realms else None
             more = 0
             if others is not None:
-                more = sum(each not in own for each, bits in others.names.items() if bits & workers)
+                more = sum(each not in local for each, bits in others.names.items() if bits & workers)
                 more += len(others.patterns)
-            yield name, len(own) + more
+            yield name, len(local) + more
 
     def _workers(self) -> int:
         """Return a bitmask that selects this node's workers from among all connected peers."""
@@ -98,9 +103,9 @@ class MetricsAggregator:
         return sum(each.interest.bit for each in self._links.exchange.peers.all if work.process_id(each.node) >= 0)
 
 
-def _realm_table(hub: Hub, realm: str, what: str) -> Any:
-    place = hub.realms.get(realm)
-    return {} if place is None else getattr(place, what)
+def _realm_table(hub: Hub, realm: str, attribute: str) -> Any:
+    realm_state = hub.realms.get(realm)
+    return {} if realm_state is None else getattr(realm_state, attribute)
 
 
 def _add(family: Metric, samples: list[tuple[str, dict[str, str], float]]) -> None:

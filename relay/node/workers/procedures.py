@@ -58,27 +58,27 @@ class ProcedureProxy:
         self._open[number] = answer
         answer.on_cancel = partial(self._work.notify, 0, "raft no more", number)
 
-        def done(said: ReplyBody | None, error: errors.RelayError | None) -> None:
-            self._reply(self._open.pop(number), error or said, False)
+        def done(body: ReplyBody | None, error: errors.RelayError | None) -> None:
+            self._reply(self._open.pop(number), error or body, False)
 
-        who = session.realm.name, session.user, session.identity.permissions.permit
-        self._work.request(0, "raft", (number, message.name, message.body, message.codec, *who), ReplyBody, done)
+        caller = session.realm.name, session.user, session.identity.permissions.permit
+        self._work.request(0, "raft", (number, message.name, message.body, message.codec, *caller), ReplyBody, done)
 
     def push(self, session: Session, message: Message) -> None:
         """Raise ``NoProvider``, because these procedures accept calls only."""
         raise errors.NoProvider(f"{message.name} accepts no pushes", temporary=False)
 
-    def _partial_reply(self, worker: int, told: tuple[int, ReplyBody], answer: Answer) -> None:
-        if told[0] in self._open:
-            self._reply(self._open[told[0]], told[1], True)
+    def _partial_reply(self, worker: int, content: tuple[int, ReplyBody], answer: Answer) -> None:
+        if content[0] in self._open:
+            self._reply(self._open[content[0]], content[1], True)
 
     @staticmethod
-    def _reply(answer: IResponder, said: ReplyBody | errors.RelayError | None, more: bool) -> None:
+    def _reply(answer: IResponder, body: ReplyBody | errors.RelayError | None, more: bool) -> None:
         try:
-            if isinstance(said, tuple):
-                answer.reply(*said, more)
-            elif said is not None:
-                answer.fail(said)
+            if isinstance(body, tuple):
+                answer.reply(*body, more)
+            elif body is not None:
+                answer.fail(body)
         except errors.RelayError as error:  # too large for a client
             answer.fail(error)
 
@@ -130,19 +130,19 @@ class ProcedureServer:
         if key in self._open:
             self._open[key].cancel()
 
-    def _handle_call(self, worker: int, asked: ForwardedCall, answer: Answer) -> None:
-        number, name, body, codec, realm, user, permit = asked
+    def _handle_call(self, worker: int, request: ForwardedCall, answer: Answer) -> None:
+        number, name, body, codec, realm, user, permit = request
         guard = self._hub.guards[name.partition(".")[0]]
         assert isinstance(guard, SystemProcedureGuard)
         if guard.closed:
             raise errors.Unavailable(guard.closed)
 
-        def end(said: ReplyBody | None, error: errors.RelayError | None) -> None:
+        def end(body: ReplyBody | None, error: errors.RelayError | None) -> None:
             del self._open[worker, number]
-            answer(said, error)
+            answer(body, error)
 
-        back = _RemoteResponder(lambda said: self._work.notify(worker, "raft goes on", (number, said)), end)
-        self._open[worker, number] = back
+        responder = _RemoteResponder(lambda body: self._work.notify(worker, "raft goes on", (number, body)), end)
+        self._open[worker, number] = responder
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
         caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
-        self._hub.local[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), back)
+        self._hub.local[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)

@@ -103,7 +103,7 @@ class SharedStateService(NodeService):
             registry = core.router.queues.registry
             self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: registry.is_open))
         if self._number or not self._replicated:
-            links.connector.migrations.share(lambda then: self._settle(partial(self._catch_up, then)))
+            links.connector.migrations.share(lambda callback: self._settle(partial(self._catch_up, callback)))
 
     def tick(self, now_s: float) -> None:
         """Send any change in the cluster's state to the other workers."""
@@ -113,15 +113,15 @@ class SharedStateService(NodeService):
         """Return the ``memory`` or ``durable`` history store that all workers share."""
         return self._histories[kind]
 
-    def _catch_up(self, then: Callable[[bool], object]) -> None:
-        """Call ``then(True)`` once every publication stored so far has been sent to this worker's clients.
+    def _catch_up(self, callback: Callable[[bool], object]) -> None:
+        """Call ``callback(True)`` once every publication stored so far has been sent to this worker's clients.
 
         One round trip to worker 0 is enough, because the link delivers those publications before the reply.
         """
         if self._number:
-            self._work.request(0, "told", None, None, lambda found, error: then(error is None))
+            self._work.request(0, "told", None, None, lambda found, error: callback(error is None))
         else:
-            then(True)
+            callback(True)
 
     # --- queues -------------------------------------------------------------------------------------------------------
 
@@ -148,15 +148,15 @@ class SharedStateService(NodeService):
         stores = member.stores
         if stores is not None:
             # Each node's worker 0 notifies its own workers when it applies the entry.
-            own = HistoryServer(
+            server = HistoryServer(
                 stores.history, lambda _, done: self._fanout.send_batch((), done), self._fanout.when_synced
             )
-            own.serve("durable", work)
+            server.serve("durable", work)
 
-            def told(worker: int, _: None, answer: Answer) -> None:
+            def handle_flush(worker: int, _: None, answer: Answer) -> None:
                 stores.catch_up(lambda done: answer(None, None if done else Unavailable("no quorum")))
 
-            work.register("told", None, told)
+            work.register("told", None, handle_flush)
 
     def _follow_cluster(self, work: InternalRpc) -> None:
         from relay.cluster.slots.memory_node import MemoryNode
@@ -192,33 +192,33 @@ class SharedStateService(NodeService):
         stores = storage.stores
         own_stores = () if self._replicated else (stores.history_memory, stores.history_durable)
         for kind, store in zip(HISTORIES, own_stores, strict=False):
-            own = self._histories[kind] = HistoryServer(store, self._fanout.send_batch, self._fanout.when_synced)
-            own.serve(kind, work)
+            server = self._histories[kind] = HistoryServer(store, self._fanout.send_batch, self._fanout.when_synced)
+            server.serve(kind, work)
 
         def seen(worker: int, batch: list[tuple[str, str, int]], answer: Answer) -> None:
             storage.presence.seen(batch)
 
-        def last_seen(worker: int, whom: tuple[str, str], answer: Answer) -> None:
+        def last_seen(worker: int, user_key: tuple[str, str], answer: Answer) -> None:
             def found(at: int | RelayError) -> None:
                 answer(*((None, at) if isinstance(at, RelayError) else (at, None)))
 
-            storage.presence.last_seen(*whom, found)
+            storage.presence.last_seen(*user_key, found)
 
-        def keep(worker: int, batch: list[LastValue], answer: Answer) -> None:
+        def store_values(worker: int, batch: list[LastValue], answer: Answer) -> None:
             store = self._core.router.last_values.store
             if store is None:
                 answer(None, None)
             else:
                 store.keep(batch, lambda error: answer(None, error))
 
-        def occurred(worker: int, occurrence: LifecycleEvent, answer: Answer) -> None:
+        def occurred(worker: int, lifecycle_event: LifecycleEvent, answer: Answer) -> None:
             if hub.on_lifecycle_event is not None:
-                hub.on_lifecycle_event(occurrence)
+                hub.on_lifecycle_event(lifecycle_event)
 
         work.register("told", None, lambda worker, _, answer: answer(None, None))
         work.register("seen", list[tuple[str, str, int]], seen)
         work.register("last seen", tuple[str, str], last_seen)
-        work.register("keep values", list[LastValue], keep)
+        work.register("keep values", list[LastValue], store_values)
         work.register("occurred", LifecycleEvent, occurred)
         work.register("values", None, self._handle_initial_state)
 
@@ -227,11 +227,11 @@ class SharedStateService(NodeService):
 
         Worker 0 may still be waiting for its cluster and for the list of revoked tokens.
         """
-        meeting = self._exchange.delivery.meeting
-        if meeting.over:
+        startup_sync = self._exchange.delivery.meeting
+        if startup_sync.over:
             self._send_values(worker, None, answer)
         else:
-            meeting.after(partial(self._send_values, worker, None, answer))
+            startup_sync.after(partial(self._send_values, worker, None, answer))
 
     def _send_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
         """Send all last values to ``worker``, one batch per reactor iteration."""
@@ -248,11 +248,11 @@ class SharedStateService(NodeService):
     def _follow(self, work: InternalRpc) -> None:
         for kind in HISTORIES:
             self._histories[kind] = RemoteHistory(kind, work, lambda: self._exchange.interest.version)
-        told = self._core.router.histories.told
+        deliver = self._core.router.histories.told
 
         def stored(worker: int, rows: list[StoredPublication], answer: Answer) -> None:
             for row in rows:
-                told(*row)
+                deliver(*row)
 
         def values(worker: int, found: list[LastValue], answer: Answer) -> None:
             self._replicated_values.found(found, _noop)
@@ -281,18 +281,18 @@ class SharedStateService(NodeService):
             self._begin()
 
     def _begin(self) -> None:
-        def told(found: object, error: RelayError | None) -> None:
+        def state_received(found: object, error: RelayError | None) -> None:
             if error is None:
                 self.ready.callback(None)
             else:
                 self._core.hub.wheel.after(RETRY_S, self._begin)  # the link was lost before all values arrived
 
-        self._work.request(0, "values", None, None, told)
+        self._work.request(0, "values", None, None, state_received)
 
 
-def _call_now(then: Callable[[], object]) -> None:
-    then()
+def _call_now(callback: Callable[[], object]) -> None:
+    callback()
 
 
-def _noop(*told: Any) -> None:
+def _noop(*args: Any) -> None:
     """Ignore a callback."""

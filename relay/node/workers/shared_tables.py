@@ -100,9 +100,9 @@ class WorkerTables:
         """Set a row without waiting, or delete it if ``value`` is None."""
         self._submit("want", (table, name, value), _done)
 
-    def _submit(self, what: str, row: Row, done: Answer) -> None:
+    def _submit(self, method: str, row: Row, done: Answer) -> None:
         if self._number:
-            self._work().request(0, what, row, None, done)
+            self._work().request(0, method, row, None, done)
         else:
             self._put(0, row, done)
 

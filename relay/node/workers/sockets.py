@@ -40,11 +40,11 @@ class SharedSockets:
     Worker 0 creates the sockets for all ``count`` workers. Each secondary worker receives its own from worker 0.
     """
 
-    def __init__(self, count: int = 0, given: dict[Key, socket.socket] | None = None) -> None:
+    def __init__(self, count: int = 0, inherited: dict[Key, socket.socket] | None = None) -> None:
         self.listeners: tuple[Listener, ...] = ()
         """In a secondary worker, all of the node's listeners, including those that only worker 0 serves."""
         self._count = count
-        self._inherited = given or {}
+        self._inherited = inherited or {}
         self._created: dict[Key, list[socket.socket]] = {}
 
     def local_socket(self, listener: Listener) -> socket.socket | None:
@@ -55,14 +55,14 @@ class SharedSockets:
 
     def for_worker(self, number: int, listeners: Iterable[Listener]) -> dict[Key, socket.socket]:
         """Return the sockets for worker ``number``, recreating any that were closed. May raise ``OSError``."""
-        found = {}
+        result = {}
         for each in listeners:
             if can_share(each):
-                made = self._sockets_for(each)
-                if made[number].fileno() < 0:
-                    made[number] = _bind(_with_port(each, made[0].getsockname()[1]))
-                found[_key(each)] = made[number]
-        return found
+                created = self._sockets_for(each)
+                if created[number].fileno() < 0:
+                    created[number] = _bind(_with_port(each, created[0].getsockname()[1]))
+                result[_key(each)] = created[number]
+        return result
 
     def close_for_worker(self, number: int) -> None:
         """Close the TCP sockets of a worker that will be down for a while, so that new connections go to other workers.
@@ -70,28 +70,28 @@ class SharedSockets:
         Sockets on privileged ports stay open, because they could not be bound again. UDP sockets also stay open, so
         that each client's datagrams continue to reach the same worker.
         """
-        for made in self._created.values():
-            each = made[number]
+        for created in self._created.values():
+            each = created[number]
             if each.fileno() < 0:
                 continue
             if each.family in (socket.AF_INET, socket.AF_INET6) and each.type == socket.SOCK_STREAM:
                 if each.getsockname()[1] >= FREE_PORT or os.geteuid() == 0:
                     each.close()
 
-    def replace(self, given: dict[Key, socket.socket]) -> None:
+    def replace(self, inherited: dict[Key, socket.socket]) -> None:
         """Replace this worker's sockets, closing the previous ones."""
-        before, self._inherited = self._inherited, given
+        before, self._inherited = self._inherited, inherited
         for each in before.values():
             each.close()
 
     def retain(self, listeners: Iterable[Listener]) -> None:
         """Close the sockets of every listener that is not in ``listeners``."""
-        wanted = {_key(each) for each in listeners}
-        for key in self._created.keys() - wanted:
-            made = self._created.pop(key)
-            if made[0].family == socket.AF_UNIX and key[1].startswith("unix:"):
-                Path(made[0].getsockname()).unlink(missing_ok=True)
-            for each in made:
+        keys = {_key(each) for each in listeners}
+        for key in self._created.keys() - keys:
+            created = self._created.pop(key)
+            if created[0].family == socket.AF_UNIX and key[1].startswith("unix:"):
+                Path(created[0].getsockname()).unlink(missing_ok=True)
+            for each in created:
                 each.close()
 
     def _sockets_for(self, listener: Listener) -> list[socket.socket]:

@@ -1,7 +1,7 @@
 """Starts, reconfigures, restarts and stops the secondary workers from worker 0.
 
-A worker that exits is restarted immediately if it ran for at least ``STABLE_S`` seconds. Otherwise it is restarted after
-a delay that starts at 1 second and doubles each time, up to 10 seconds. No worker is restarted once the node is
+A worker that exits is restarted immediately if it ran for at least ``STABLE_S`` seconds. Otherwise it is restarted
+after a delay that starts at 1 second and doubles each time, up to 10 seconds. No worker is restarted once the node is
 shutting down.
 """
 
@@ -67,19 +67,19 @@ class Worker:
     def _run(self) -> None:
         supervisor = self._supervisor
         self._started_at_s = supervisor.reactor.seconds()
-        own, theirs = pair()
+        parent_end, child_end = pair()
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(each or os.getcwd() for each in sys.path)}
         try:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "relay.node.workers.main", str(theirs.fileno())],
-                stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], env=environment,
+                [sys.executable, "-m", "relay.node.workers.main", str(child_end.fileno())],
+                stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()], env=environment,
             )  # fmt: skip
         except OSError:
-            own.close()
+            parent_end.close()
             raise
         finally:
-            theirs.close()
-        self._channel = ControlChannel(own, supervisor.reactor, self._message_received, self._channel_lost)
+            child_end.close()
+        self._channel = ControlChannel(parent_end, supervisor.reactor, self._message_received, self._channel_lost)
         self.configure(supervisor.config)
 
     def configure(self, config: Config) -> None:
@@ -94,20 +94,20 @@ class Worker:
             log.error("worker {number} cannot listen: {error}", number=self.number, error=str(error))
             self._channel.close()  # it is started again later
             return
-        place = supervisor.identity
-        note = ControlMessage(
-            "configure", self.number, place.count, place.socket_directory, place.start, place.path, place.logfile,
-            tuple(sockets), node=place.node,
+        identity = supervisor.identity
+        message = ControlMessage(
+            "configure", self.number, identity.count, identity.socket_directory, identity.start, identity.path,
+            identity.logfile, tuple(sockets), node=identity.node,
         )  # fmt: skip
         try:
-            self._channel.send(note, [file, *(each.fileno() for each in sockets.values())])
+            self._channel.send(message, [file, *(each.fileno() for each in sockets.values())])
         finally:
             os.close(file)
 
-    def send_control(self, what: str) -> None:
+    def send_control(self, kind: str) -> None:
         """Send a control message that has no arguments."""
         if self._channel is not None:
-            self._channel.send(ControlMessage(what))
+            self._channel.send(ControlMessage(kind))
 
     def cancel_restart(self) -> None:
         """Cancel a scheduled restart."""
@@ -115,12 +115,12 @@ class Worker:
             self._call.cancel()
             self._call = None
 
-    def _message_received(self, note: ControlMessage, files: list[int]) -> None:
-        if note.what == "up":
+    def _message_received(self, message: ControlMessage, files: list[int]) -> None:
+        if message.what == "up":
             self.up = True
             self._supervisor.worker_started()
         else:
-            log.error("worker {number} cannot start: {error}", number=self.number, error=note.text)
+            log.error("worker {number} cannot start: {error}", number=self.number, error=message.text)
 
     def _channel_lost(self) -> None:
         """Kill and restart the worker after its control channel has closed."""

@@ -34,8 +34,8 @@ PLANTS: Final = (
     (
         "answers-of-the-oldest-write",
         "multiraft.log_queue",
-        "                self._in_flight[-1].extend(answers)\n",
-        "                self._in_flight[0].extend(answers)\n",
+        "                self._in_flight[-1].extend(responses)\n",
+        "                self._in_flight[0].extend(responses)\n",
     ),
     (
         "last-write-decides-sync",
@@ -59,16 +59,16 @@ PLANTS: Final = (
         "            except Full:\n"
         "                return False\n",
         "            except Full:\n"
-        "                self._release_responses(answers)\n"
+        "                self._release_responses(responses)\n"
         "                return False\n",
     ),
     (
         "log-queue-newest-first",
         "multiraft.log_queue",
-        "        taken = self._in_flight.popleft()\n"
-        "        assert taken is answers",
-        "        taken = answers\n"
-        "        assert taken is answers",
+        "        oldest = self._in_flight.popleft()\n"
+        "        assert oldest is responses",
+        "        oldest = responses\n"
+        "        assert oldest is responses",
     ),
     (
         "overwritten-is-done",
@@ -104,14 +104,16 @@ PLANTS: Final = (
     (
         "lost-link-is-not-done",
         "multiraft.requests",
-        '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
-        "            self.fail(dones, Unavailable(\"the connection to the leader was link_lost\"))\n",
+        "            self.fail(callbacks, Unavailable(\"the connection to the leader was lost\", "
+        "outcome=\"unknown\"))\n",
+        "            self.fail(callbacks, Unavailable(\"the connection to the leader was link_lost\"))\n",
     ),
     (
         "late-answer-is-not-done",
         "multiraft.requests",
-        '            self.fail(dones, Unavailable("applied before its log index was known", outcome="unknown"))\n',
-        '            self.fail(dones, Unavailable("applied before its log index was known"))\n',
+        "            self.fail(callbacks, Unavailable(\"applied before its log index was known\", "
+        "outcome=\"unknown\"))\n",
+        "            self.fail(callbacks, Unavailable(\"applied before its log index was known\"))\n",
     ),
     (
         "silent-leader-is-not-done",
@@ -128,14 +130,14 @@ PLANTS: Final = (
     (
         "rest-of-block-is-lost",
         "multiraft.requests",
-        "                kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))\n",
+        "                remaining.append(ProposalBlock(last + 1, block.term, rest, block.tick))\n",
         "                pass\n",
     ),
     (
         "rest-of-block-begins-later",
         "multiraft.requests",
-        "                kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))\n",
-        "                kept.append(ProposalBlock(last + 2, block.term, rest, block.tick))\n",
+        "                remaining.append(ProposalBlock(last + 1, block.term, rest, block.tick))\n",
+        "                remaining.append(ProposalBlock(last + 2, block.term, rest, block.tick))\n",
     ),
     (
         "late-read-answer",
@@ -146,9 +148,9 @@ PLANTS: Final = (
     (
         "read-joins-the-one-under-way",
         "multiraft.requests",
-        "            if tick - self._requested_tick < again_ticks:\n"
+        "            if tick - self._requested_tick < retry_ticks:\n"
         "                return None\n",
-        "            if tick - self._requested_tick < again_ticks:\n"
+        "            if tick - self._requested_tick < retry_ticks:\n"
         "                self._in_flight, self._waiting = self._in_flight + self._waiting, []\n"
         "                return None\n",
     ),
@@ -268,38 +270,38 @@ PLANTS: Final = (
         "answers-to-all-under-way",
         "multiraft.log_queue",
         "        self.written += 1\n"
-        "        self._release_responses(answers)\n",
+        "        self._release_responses(responses)\n",
         "        self.written += 1\n"
-        "        for each in (answers, *self._in_flight):\n"
+        "        for each in (responses, *self._in_flight):\n"
         "            self._release_responses(each)\n",
     ),
     (
         "answers-without-entries-at-once",
         "multiraft.log_queue",
-        "                    self._in_flight.append(answers)\n",
-        "                    self._in_flight.append(answers)\n"
-        "                    self._release_responses([each for each in answers if not each[1].entries])\n",
+        "                    self._in_flight.append(responses)\n",
+        "                    self._in_flight.append(responses)\n"
+        "                    self._release_responses([each for each in responses if not each[1].entries])\n",
     ),
     (
         "answers-with-snapshot-at-once",
         "multiraft.log_queue",
-        "                    self._in_flight.append(answers)\n",
-        "                    self._in_flight.append(answers)\n"
-        "                    self._release_responses([each for each in answers if each[1].snapshot is not None])\n",
+        "                    self._in_flight.append(responses)\n",
+        "                    self._in_flight.append(responses)\n"
+        "                    self._release_responses([each for each in responses if each[1].snapshot is not None])\n",
     ),
     (
         "answers-to-votes-at-once",
         "multiraft.log_queue",
-        "                    self._in_flight.append(answers)\n",
-        "                    self._in_flight.append(answers)\n"
-        "                    self._release_responses([each for each in answers if each[1].vote and not "
+        "                    self._in_flight.append(responses)\n",
+        "                    self._in_flight.append(responses)\n"
+        "                    self._release_responses([each for each in responses if each[1].vote and not "
         "each[1].entries])\n",
     ),
     (
         "answers-of-the-write-before",
         "multiraft.log_queue",
-        "                self._in_flight[-1].extend(answers)\n",
-        "                self._in_flight[max(-2, -len(self._in_flight))].extend(answers)\n",
+        "                self._in_flight[-1].extend(responses)\n",
+        "                self._in_flight[max(-2, -len(self._in_flight))].extend(responses)\n",
     ),
     (
         "answers-when-taken",
@@ -359,30 +361,30 @@ PLANTS: Final = (
     (
         "beat-commits-own-tail",
         "multiraft.replica",
-        "NONE, False, 0, beat.context\n"
-        "        )\n"
+        "NONE, False, 0, heartbeat.context\n"
+        "        )  # fmt: skip\n"
         "        self.raw.step(message)\n"
         "        self.host.schedule(self)\n"
-        "        if beat",
-        "NONE, False, 0, beat.context\n"
-        "        )\n"
+        "        if heartbeat",
+        "NONE, False, 0, heartbeat.context\n"
+        "        )  # fmt: skip\n"
         "        self.raw.step(message)\n"
-        "        if beat.commit:\n"
+        "        if heartbeat.commit:\n"
         "            self.raw.raft.log.commit_to(raft.log.last_index)\n"
         "        self.host.schedule(self)\n"
-        "        if beat",
+        "        if heartbeat",
     ),
     (
         "beat-of-any-term",
         "multiraft.replica",
-        "MSG_HEARTBEAT, self.host.node, node, beat.term, 0, 0, (), beat.commit,",
-        "MSG_HEARTBEAT, self.host.node, node, max(beat.term, raft.term), 0, 0, (), beat.commit,",
+        "MSG_HEARTBEAT, self.host.node, node, heartbeat.term, 0, 0, (), heartbeat.commit,",
+        "MSG_HEARTBEAT, self.host.node, node, max(heartbeat.term, raft.term), 0, 0, (), heartbeat.commit,",
     ),
     (
         "beat-back-of-any-term",
         "multiraft.replica",
-        "MSG_HEARTBEAT_RESP, self.host.node, node, beat.term,",
-        "MSG_HEARTBEAT_RESP, self.host.node, node, max(beat.term, self.raw.raft.term),",
+        "MSG_HEARTBEAT_RESP, self.host.node, node, heartbeat.term,",
+        "MSG_HEARTBEAT_RESP, self.host.node, node, max(heartbeat.term, self.raw.raft.term),",
     ),
     (
         "only-the-first-entry-is-looked-at",

@@ -8,23 +8,23 @@ PLANTS: Final = (
     (
         "dedup-lost-in-snapshot",
         "kv.snapshot",
-        "[_Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in "
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
         "state.sessions.all()]",
-        "[_Session(each.id, each.last_used, each.floor, []) for each in state.sessions.all()]",
+        "[_Session(each.id, each.used, each.floor, []) for each in state.sessions.all()]",
     ),
     (
         "dedup-floor-lost-in-snapshot",
         "kv.snapshot",
-        "[_Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in "
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
         "state.sessions.all()]",
-        "[_Session(each.id, each.last_used, 0, sorted(each.results.items())) for each in state.sessions.all()]",
+        "[_Session(each.id, each.used, 0, sorted(each.results.items())) for each in state.sessions.all()]",
     ),
     (
         "dedup-late-in-snapshot",
         "kv.snapshot",
-        "    sessions = [_Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for "
+        "    sessions = [_Session(each.id, each.used, each.floor, sorted(each.results.items())) for "
         "each in state.sessions.all()]\n",
-        "    sessions: Any = (_Session(each.id, each.last_used, each.floor, sorted(each.results.items()))\n"
+        "    sessions: Any = (_Session(each.id, each.used, each.floor, sorted(each.results.items()))\n"
         "                     for each in state.sessions.all())\n",
     ),
     (
@@ -42,13 +42,13 @@ PLANTS: Final = (
     (
         "session-use-is-not-kept",
         "kv.sessions",
-        "            found.last_used = index\n",
+        "            found.used = index\n",
         "",
     ),
     (
         "session-order-after-restore",
         "kv.sessions",
-        "key=lambda session: (session.last_used, session.id)",
+        "key=lambda session: (session.used, session.id)",
         "key=lambda session: session.id",
     ),
     (

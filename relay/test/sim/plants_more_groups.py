@@ -23,8 +23,8 @@ PLANTS: Final = (
         # A burst of proposals does not fit into one message.
         "rest-of-a-burst-has-the-first-outcomes",
         "multiraft.requests",
-        "                self.queued, self.queued_callbacks = queued[at:], dones[at:]\n",
-        "                self.queued, self.queued_callbacks = queued[at:], dones[:-at]\n",
+        "                self.queued, self.queued_callbacks = queued[at:], callbacks[at:]\n",
+        "                self.queued, self.queued_callbacks = queued[at:], callbacks[:-at]\n",
     ),
     (
         "block-of-two-terms-has-the-first-results",
@@ -121,11 +121,11 @@ PLANTS: Final = (
         "entries-of-a-second-turn-wait-for-nobody",
         "multiraft.log_queue",
         "                if submission.must_sync:\n"
-        "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
+        "                    self._log.submit(submission.writes, partial(self._done, responses))\n",
         "                if submission.must_sync:\n"
         "                    if len(self._in_flight) > 1 and not submission.with_entries:\n"
-        "                        self._release_responses(answers[:])\n"
-        "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
+        "                        self._release_responses(responses[:])\n"
+        "                    self._log.submit(submission.writes, partial(self._done, responses))\n",
     ),
     (
         "results-of-a-run-after-a-change-come-first",
@@ -171,12 +171,13 @@ PLANTS: Final = (
     (
         "lost-forwards-are-not-done-when-there-are-more",
         "multiraft.requests",
-        "            dones = self._forwarded.pop(number)[1]\n"
-        '            self.fail(dones, Unavailable("the connection to the leader was lost", '
-        'outcome="unknown"))\n',
-        "            dones = self._forwarded.pop(number)[1]\n"
+        "            callbacks = self._forwarded.pop(number)[1]\n"
+        "            self.fail(callbacks, Unavailable(\"the connection to the leader was lost\", "
+        "outcome=\"unknown\"))\n",
+        "            callbacks = self._forwarded.pop(number)[1]\n"
         "            known = \"not_done\" if self._forwarded else \"unknown\"\n"
-        "            self.fail(dones, Unavailable(\"the connection to the leader was link_lost\", outcome=known))\n",
+        "            self.fail(callbacks, Unavailable(\"the connection to the leader was link_lost\", "
+        "outcome=known))\n",
     ),
     (
         "expired-proposals-are-not-done-without-a-leader",
@@ -212,9 +213,9 @@ PLANTS: Final = (
     (
         "passed-blocks-are-told-by-the-newest",
         "multiraft.inbound",
-        "            index, applied = placed.index, replica.applier.index\n",
+        "            index, applied = response.index, replica.applier.index\n",
         "            shown = replica.raw.raft.log.unstable.offset - 2\n"
-        "            index, applied = placed.index, min(replica.applier.index, shown)\n",
+        "            index, applied = response.index, min(replica.applier.index, shown)\n",
     ),
     (
         "reads-that-wait-too-long-are-served",
@@ -226,10 +227,10 @@ PLANTS: Final = (
     (
         "expired-proposals-stay-in-the-queue",
         "multiraft.requests",
-        "            dones, self.queued, self.queued_callbacks = self.queued_callbacks, [], []\n"
-        "            self.fail(dones, DeadlineExceeded(\"no leader",
-        "            dones, self._queued_tick = self.queued_callbacks[:], before\n"
-        "            self.fail(dones, DeadlineExceeded(\"no leader",
+        "            callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []\n"
+        "            self.fail(callbacks, DeadlineExceeded(\"no leader",
+        "            callbacks, self._queued_tick = self.queued_callbacks[:], before\n"
+        "            self.fail(callbacks, DeadlineExceeded(\"no leader",
     ),
     (
         "results-of-a-run-between-changes-are-lost",
@@ -304,9 +305,11 @@ PLANTS: Final = (
     (
         "lost-forwards-are-not-done-in-a-burst",
         "multiraft.requests",
-        '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
-        "            known = \"unknown\" if len(dones) < 3 else \"not_done\"\n"
-        "            self.fail(dones, Unavailable(\"the connection to the leader was link_lost\", outcome=known))\n",
+        "            self.fail(callbacks, Unavailable(\"the connection to the leader was lost\", "
+        "outcome=\"unknown\"))\n",
+        "            known = \"unknown\" if len(callbacks) < 3 else \"not_done\"\n"
+        "            self.fail(callbacks, Unavailable(\"the connection to the leader was link_lost\", "
+        "outcome=known))\n",
     ),
     (
         # A later reply from the same leader arrives first.

@@ -15,17 +15,17 @@ KV: Final = (
         # This affects a node whose writes stay pending for a long time.
         "snapshot-keeps-the-newest-results",
         "kv.snapshot",
-        "[_Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in "
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
         "state.sessions.all()]",
-        "[_Session(each.id, each.last_used, each.floor, sorted(each.results.items())[-8:]) for each in "
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())[-8:]) for each in "
         "state.sessions.all()]",
     ),
     (
         "snapshot-keeps-the-newest-sessions",
         "kv.snapshot",
-        "[_Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in "
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
         "state.sessions.all()]",
-        "[_Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in "
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
         "state.sessions.all()[-16:]]",
     ),
     (

@@ -39,17 +39,17 @@ GROUPS: Final = (
         # The leader's reply is from an earlier term.
         "late-place-is-not-done",
         "multiraft.inbound",
-        "            index, applied = placed.index, replica.applier.index\n",
-        "            late = placed.term < replica.raw.raft.term\n"
-        "            index, applied = 0 if late else placed.index, replica.applier.index\n",
+        "            index, applied = response.index, replica.applier.index\n",
+        "            late = response.term < replica.raw.raft.term\n"
+        "            index, applied = 0 if late else response.index, replica.applier.index\n",
     ),
     (
         "place-is-one-of-the-present-term",
         "multiraft.inbound",
-        "            replica.proposals.leader_responded(placed.number, index, placed.term, applied, "
+        "            replica.proposals.leader_responded(response.number, index, response.term, applied, "
         "self._host.ticks)\n",
         "            term = replica.raw.raft.term\n"
-        "            replica.proposals.leader_responded(placed.number, index, term, applied, self._host.ticks)\n",
+        "            replica.proposals.leader_responded(response.number, index, term, applied, self._host.ticks)\n",
     ),
     (
         # The leader has reached its limit of uncommitted entries.
@@ -71,7 +71,7 @@ GROUPS: Final = (
         # After a follower forwards several proposals in one frame, its next frame looks like a duplicate.
         "forwards-are-numbered-by-frames",
         "multiraft.requests",
-        "        self._number += len(dones)\n",
+        "        self._number += len(callbacks)\n",
         "        self._number += 1\n",
     ),
     (

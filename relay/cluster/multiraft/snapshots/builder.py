@@ -41,7 +41,7 @@ class SnapshotHost(ReplicaHost, Protocol):
     sending: int
     receiving: int
 
-    def warn(self, form: str, **values: object) -> None:
+    def warn(self, template: str, **values: object) -> None:
         """Log a warning."""
 
 
@@ -169,8 +169,8 @@ class SnapshotBuilder:
             return
         replica.applier.bytes_since = self._grown = 0
         term, state = raft.log.term(index), raft.configuration.conf_state()
-        filed = self._file_machine
-        if filed is None:
+        file_machine = self._file_machine
+        if file_machine is None:
             self._create(index, term, state)
             return
 
@@ -180,7 +180,7 @@ class SnapshotBuilder:
             else:
                 self._create(index, term, state)
 
-        filed.settle(lambda: self._stores.background(filed.sync, synced))
+        file_machine.settle(lambda: self._stores.background(file_machine.sync, synced))
 
     def _create(self, index: int, term: int, state: ConfState) -> None:
         """Start writing the state machine's current contents."""

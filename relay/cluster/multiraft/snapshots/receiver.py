@@ -94,8 +94,8 @@ class SnapshotReceiver:
         refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)
         # A copy that serves only to rebuild the state machine has ``reject`` set, and may come from a follower.
         unneeded = snapshot.index <= raft.log.committed or message.term < raft.term or message.reject
-        filed = self._replica.file_machine
-        rebuilding = filed is not None and 0 < filed.needed_index <= snapshot.index
+        file_machine = self._replica.file_machine
+        rebuilding = file_machine is not None and 0 < file_machine.needed_index <= snapshot.index
         if unneeded and not rebuilding:
             self._host.outbound.send_chunk_response(node, refused)
             if not message.reject:
@@ -111,22 +111,22 @@ class SnapshotReceiver:
 
     def _store(self, receiving: _Receiving, frame: SnapshotChunk) -> None:
         """Write a chunk in the background. The first chunk creates the file, and the last chunk commits it."""
-        stores, number, filed = self._stores, self._replica.number, self._replica.file_machine
+        stores, number, file_machine = self._stores, self._replica.number, self._replica.file_machine
         snapshot = receiving.message.snapshot
         assert snapshot is not None
 
         def work() -> object:
             if receiving.ended:
                 return None
-            if receiving.writer is None and filed is not None:
-                receiving.writer = filed.receive()
+            if receiving.writer is None and file_machine is not None:
+                receiving.writer = file_machine.receive()
             elif receiving.writer is None:
                 receiving.writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
             if frame.data:
                 receiving.writer.write(frame.data)
             if not frame.last:
                 return None
-            if filed is not None:
+            if file_machine is not None:
                 reference = receiving.writer.commit()
                 if receiving.for_raft:
                     writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
@@ -146,8 +146,8 @@ class SnapshotReceiver:
                 return
             receiving.tick = self._host.ticks
             receiving.stored += 1
-            back = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, True)
-            self._host.outbound.send_chunk_response(receiving.node, back)
+            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, True)
+            self._host.outbound.send_chunk_response(receiving.node, response)
             if frame.last:
                 receiving.writer = None
                 self._stop_receiving(receiving)
@@ -219,8 +219,8 @@ class SnapshotReceiver:
         if self._host.ticks - receiving.tick >= self._host.options.election_ticks:
             receiving.tick = self._host.ticks
             number = self._replica.number
-            back = SnapshotChunkResponse(number, snapshot.index, snapshot.term, receiving.stored - 1, True)
-            self._host.outbound.send_chunk_response(receiving.node, back)
+            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, receiving.stored - 1, True)
+            self._host.outbound.send_chunk_response(receiving.node, response)
 
 
 def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:

@@ -87,11 +87,11 @@ class SnapshotSender:
                 sending.reader, sending.chunks, sending.reading = reader, iter(reader), False
                 self._pump(sending)
 
-        filed = self._replica.file_machine
-        if filed is None:
+        file_machine = self._replica.file_machine
+        if file_machine is None:
             stores.background(lambda: stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term)), opened)
         else:
-            filed.settle(lambda: opened(filed.export(snapshot.index, self._host.level.active), None))
+            file_machine.settle(lambda: opened(file_machine.export(snapshot.index, self._host.level.active), None))
 
     def _can_copy(self, index: int) -> bool:
         """Return whether the state file can be copied now, with all entries up to ``index`` applied.

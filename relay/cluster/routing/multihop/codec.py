@@ -2,16 +2,17 @@
 
 Each frame holds one record. Nodes that do not support multi-hop routing skip these records.
 
-A *way* is a virtual link from one node to another, along a fixed path. Each new way gets a higher number. See
+A *circuit* is a virtual link from one node to another, along a fixed path. Each new circuit gets a higher number. See
 ``router`` for details.
 
-    64  PROBE   MessagePack ``LinkProbe``. It is sent once a second on every direct link, and whenever a new way starts
-                on that link.
+    64  PROBE   MessagePack ``LinkProbe``. It is sent once a second on every direct link, and whenever a new circuit
+                starts on that link.
     65  ECHO    The response to PROBE: the probe's timestamp, as MessagePack.
     66  PATHS   MessagePack ``[PathAdvertisement…]``: the nodes that the sender reaches in one or two hops.
-    67  FORWARDED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The nodes
-                are the whole path, from origin to destination. A record with the flag ``BROKEN`` (1) carries no
-                frame. A way's receiver sends such a record back along the reversed path to report missing frames.
+    67  FORWARDED
+                ``boot u64 · circuit u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The
+                nodes are the whole path, from origin to destination. A record with the flag ``BROKEN`` (1) carries no
+                frame. A circuit's receiver sends such a record back along the reversed path to report missing frames.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class LinkProbe(msgspec.Struct, array_like=True, frozen=True):
     """A periodic probe that measures a direct link.
 
     Attributes:
-        way: The number of the sender's current virtual link ("way") to the receiver. It is 0 unless that virtual link
+        way: The number of the sender's current circuit to the receiver. It is 0 unless that circuit
             uses this direct link.
         begins: Whether this probe is the first frame of that virtual link.
         receiving: Whether the sender is receiving data on the link in the other direction.
@@ -90,7 +91,7 @@ class ForwardedHeader(NamedTuple):
 
     flags: int
     boot: int
-    route_id: int
+    circuit_id: int
     number: int
     path: tuple[int, ...]
     payload_offset: int
@@ -114,20 +115,22 @@ def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
         raise RemoteProtocolError(f"a record about routes that cannot be read: {error}") from None
 
 
-def forwarded_frame(boot: int, way: int, number: int, path: tuple[int, ...], frame: bytes, flags: int = 0) -> bytes:
+def forwarded_frame(
+    boot: int, circuit_id: int, number: int, path: tuple[int, ...], frame: bytes, flags: int = 0
+) -> bytes:
     """Wrap ``frame`` for forwarding along ``path``."""
     length = _FORWARDED.size - OP_AT + 8 * len(path) + len(frame)
-    head = _FORWARDED.pack(BATCH, length, FORWARDED, flags, boot, way, number, len(path))
+    head = _FORWARDED.pack(BATCH, length, FORWARDED, flags, boot, circuit_id, number, len(path))
     return b"".join((head, pack(f"<{len(path)}Q", *path), frame))
 
 
 def read_forwarded(frame: bytes) -> ForwardedHeader:
     """Decode the header of a forwarded frame. Raises ``RemoteProtocolError``."""
     try:
-        _, _, _, flags, boot, way, number, count = _FORWARDED.unpack_from(frame)
+        _, _, _, flags, boot, circuit_id, number, count = _FORWARDED.unpack_from(frame)
         path = unpack_from(f"<{count}Q", frame, _FORWARDED.size)
     except struct_error:
         raise RemoteProtocolError("a forwarded frame ends inside its header") from None
     if not 2 <= count <= HOPS_MAX + 1 or len(set(path)) != count:
         raise RemoteProtocolError(f"a path has 2 to {HOPS_MAX + 1} different nodes, not {path}")
-    return ForwardedHeader(flags, boot, way, number, path, _FORWARDED.size + 8 * count)
+    return ForwardedHeader(flags, boot, circuit_id, number, path, _FORWARDED.size + 8 * count)

@@ -3,13 +3,13 @@
 A direct link may be missing because it has failed, or because both nodes are *leaves*, which link only to hub nodes.
 
 The router sits between the links and ``PeerNodes``, the layer that tracks the other nodes. A frame for a direct link is
-sent unchanged. Any other frame is wrapped in a PASSED frame, which adds the path, the *way* (see below) and a sequence
-number. One or two other nodes forward it, and the destination's router unwraps it.
+sent unchanged. Any other frame is wrapped in a FORWARDED frame, which adds the path, the *circuit* (see below) and a
+sequence number. One or two other nodes forward it, and the destination's router unwraps it.
 
-A *way* is a virtual link over one path. It has the guarantees of a real link: frames arrive in order, and if one frame
-is lost, all later frames are lost too. To ensure this, forwarded frames are numbered. When the receiver sees a gap in
-the numbers, it drops all further frames and asks the sender to start a new way. The receiver accepts frames only from
-the sender's newest way.
+A *circuit* is a virtual link over one path. It has the guarantees of a real link: frames arrive in order, and if one
+frame is lost, all later frames are lost too. To ensure this, forwarded frames are numbered. When the receiver sees a
+gap in the numbers, it drops all further frames and asks the sender to start a new circuit. The receiver accepts frames
+only from the sender's newest circuit.
 
 To ``PeerNodes``, a change of path looks like a lost link followed by a reconnect. To avoid that disruption, the router
 keeps the current path for as long as it is good enough.
@@ -58,9 +58,9 @@ class MultiHopRouter:
 
     Args:
         address: Returns the address at which a node is dialled, or '' if it is not dialled.
-        passed_bytes_max: The queue limit for forwarding. A frame from another node is dropped if this many bytes are
+        forwarded_bytes_max: The queue limit for forwarding. A frame from another node is dropped if this many bytes are
             already queued on the next link of its path.
-        learnt: Called each time before paths are recomputed. It receives a ``PathAdvertisement`` for each direct peer
+        on_paths: Called each time before paths are recomputed. It receives a ``PathAdvertisement`` for each direct peer
             and for each of their direct peers, keyed by node number.
     """
 
@@ -72,9 +72,9 @@ class MultiHopRouter:
         clock: IReactorTime,
         *,
         address: Callable[[int], str],
-        passed_bytes_max: int,
+        forwarded_bytes_max: int,
         role: int = 0,
-        learnt: Callable[[dict[int, PathAdvertisement]], object] = lambda known: None,
+        on_paths: Callable[[dict[int, PathAdvertisement]], object] = lambda known: None,
     ) -> None:
         self.peers: dict[int, HopPeer] = {}
         self.forwarded = 0  # frames forwarded for other nodes
@@ -84,11 +84,11 @@ class MultiHopRouter:
         self._links = links
         self._clock = clock
         self.address = address
-        self._forwarded_bytes_max = passed_bytes_max
+        self._forwarded_bytes_max = forwarded_bytes_max
         self._role = role
-        self._on_paths = learnt
+        self._on_paths = on_paths
         self._upper: Any = None
-        self._last_route_id = 0
+        self._last_circuit_id = 0
         self._routes: dict[int, list[HopRoute]] = {}
         self._paths: list[PathAdvertisement] = []
         self._version = 1
@@ -111,8 +111,8 @@ class MultiHopRouter:
     def route(self, node: int) -> HopRoute:
         """Return the current route to ``node``. It has no hops if the node is unreachable."""
         peer = self.peers.get(node) or HopPeer()
-        through = (each for each in self._routes.get(node, ()) if each.hops == peer.hops)
-        return next(through, HopRoute(peer.cost_us if peer.hops else 0, peer.hops))
+        matching = (each for each in self._routes.get(node, ()) if each.hops == peer.hops)
+        return next(matching, HopRoute(peer.cost_us if peer.hops else 0, peer.hops))
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
@@ -124,10 +124,10 @@ class MultiHopRouter:
         hops = peer.hops
         if hops[0] == node:
             return self._links.send(node, lane, frame)
-        frame = codec.forwarded_frame(self._boot, peer.route_id, peer.sent, (self._node, *hops), frame)
-        taken = self._links.send(hops[0], lane, frame)
-        peer.sent += taken
-        return taken
+        frame = codec.forwarded_frame(self._boot, peer.circuit_id, peer.sent, (self._node, *hops), frame)
+        accepted = self._links.send(hops[0], lane, frame)
+        peer.sent += accepted
+        return accepted
 
     def waiting_bytes(self, node: int, lane: int) -> int:
         """Return the number of bytes queued on the first link of the route to ``node``."""
@@ -193,11 +193,11 @@ class MultiHopRouter:
         if peer.role != probe.role:
             peer.role = probe.role
             self._schedule_recompute()
-        if not probe.way or (probe.boot == peer.boot and probe.way <= peer.peer_route_id):
+        if not probe.way or (probe.boot == peer.boot and probe.way <= peer.peer_circuit_id):
             return
         if probe.begins:
-            peer.boot, peer.peer_route_id, peer.accepts_direct, peer.next = probe.boot, probe.way, True, -1
-        else:  # a delayed frame from the peer's previous process has displaced this way
+            peer.boot, peer.peer_circuit_id, peer.accepts_direct, peer.next = probe.boot, probe.way, True, -1
+        else:  # a delayed frame from the peer's previous process has displaced this circuit
             self._links.send(
                 node, LANE, codec.forwarded_frame(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN)
             )
@@ -208,29 +208,29 @@ class MultiHopRouter:
         if not at or path[at - 1] != source:
             raise RemoteProtocolError(f"node {source} forwarded a frame with the invalid path {path}")
         if at < len(path) - 1:
-            room = self._links.waiting_bytes(path[at + 1], LANE) < self._forwarded_bytes_max
-            taken = room and self._links.send(path[at + 1], LANE, frame)
-            self.forwarded += taken
-            self.forward_drops += not taken
+            has_room = self._links.waiting_bytes(path[at + 1], LANE) < self._forwarded_bytes_max
+            accepted = has_room and self._links.send(path[at + 1], LANE, frame)
+            self.forwarded += accepted
+            self.forward_drops += not accepted
             return
         origin = path[0]
         peer = self.peers.setdefault(origin, HopPeer())
         if head.flags & codec.BROKEN:
-            if (head.boot, head.route_id) == (self._boot, peer.route_id) and peer.hops:
+            if (head.boot, head.circuit_id) == (self._boot, peer.circuit_id) and peer.hops:
                 self._switch_path(origin, peer, peer.hops)
             return
-        if head.boot == peer.boot and head.route_id < peer.peer_route_id:
+        if head.boot == peer.boot and head.circuit_id < peer.peer_circuit_id:
             return
         if head.number == 0:
-            peer.boot, peer.peer_route_id, peer.accepts_direct, peer.next = head.boot, head.route_id, False, 0
-        if (head.boot, head.route_id, head.number) == (peer.boot, peer.peer_route_id, peer.next):
+            peer.boot, peer.peer_circuit_id, peer.accepts_direct, peer.next = head.boot, head.circuit_id, False, 0
+        if (head.boot, head.circuit_id, head.number) == (peer.boot, peer.peer_circuit_id, peer.next):
             peer.next += 1
             if head.payload_offset < len(frame):
                 self._upper.received(origin, frame[head.payload_offset :])
         elif not peer.gap_reported:
             peer.gap_reported = True
             self._links.send(
-                source, LANE, codec.forwarded_frame(head.boot, head.route_id, 0, path[::-1], b"", codec.BROKEN)
+                source, LANE, codec.forwarded_frame(head.boot, head.circuit_id, 0, path[::-1], b"", codec.BROKEN)
             )
 
     # --- path selection ---------------------------------------------------------------------------------------------
@@ -245,13 +245,15 @@ class MultiHopRouter:
                 self._probe(node, peer, begins=False)
             elif not peer.hops and not peer.down and peer.silent_polls > FORGET_POLLS:
                 del self.peers[node]
-                if not peer.route_id:  # it was seen but never reached, so its loss has not been reported yet
+                if not peer.circuit_id:  # it was seen but never reached, so its loss has not been reported yet
                     self._upper.unlinked(node)
         self._recompute()
 
     def _probe(self, node: int, peer: HopPeer, *, begins: bool) -> None:
-        way = peer.route_id if peer.hops == (node,) else 0
-        probe = LinkProbe(self._boot, way, begins, peer.silent_polls < SUSPECT_POLLS, self._role, self._clock.seconds())
+        circuit_id = peer.circuit_id if peer.hops == (node,) else 0
+        probe = LinkProbe(
+            self._boot, circuit_id, begins, peer.silent_polls < SUSPECT_POLLS, self._role, self._clock.seconds()
+        )
         self._links.send(node, LANE, codec.control_frame(PROBE, probe))
 
     def _schedule_recompute(self) -> None:
@@ -261,13 +263,13 @@ class MultiHopRouter:
     def _recompute(self) -> None:
         """Choose the path to each node, and advertise the nodes that this one can reach."""
         linked = {node: peer for node, peer in self.peers.items() if peer.is_working(SUSPECT_POLLS)}
-        told = (path for peer in linked.values() for path in peer.paths.values())
+        advertised = (path for peer in linked.values() for path in peer.paths.values())
         direct = {
             node: PathAdvertisement(node, 0, peer.cost_us, peer.role, self.address(node))
             for node, peer in linked.items()
             if peer.samples
         }
-        self._on_paths({path.node: path for path in told if not path.via and path.node != self._node} | direct)
+        self._on_paths({path.node: path for path in advertised if not path.via and path.node != self._node} | direct)
         offered = self._routes = routes(self._node, self.peers)
         for node in offered.keys() - self.peers.keys():
             self.peers[node] = HopPeer()
@@ -306,8 +308,8 @@ class MultiHopRouter:
             peer.hops = ()
             self._upper.unlinked(node)
         if hops:
-            self._last_route_id += 1
-            peer.hops, peer.route_id, peer.sent = hops, self._last_route_id, 0
+            self._last_circuit_id += 1
+            peer.hops, peer.circuit_id, peer.sent = hops, self._last_circuit_id, 0
             if len(hops) == 1:
                 self._probe(node, peer, begins=True)
             self._upper.linked(node)

@@ -54,16 +54,16 @@ class HopPeer:
     __slots__ = (
         "accepts_direct",
         "boot",
+        "circuit_id",
         "direct_up",
         "down",
         "gap_reported",
         "hops",
         "next",
         "paths",
-        "peer_route_id",
+        "peer_circuit_id",
         "received_data",
         "role",
-        "route_id",
         "samples",
         "sent",
         "sent_version",
@@ -82,13 +82,13 @@ class HopPeer:
         self.role = 0
         self.paths: dict[int, PathAdvertisement] = {}  # the paths that it advertises
         self.sent_version = 0  # the version of this node's paths last sent to it
-        # The outgoing way.
+        # The outgoing circuit.
         self.hops: tuple[int, ...] = ()  # empty if it is unreachable
-        self.route_id = 0
+        self.circuit_id = 0
         self.sent = 0
-        # The incoming way.
+        # The incoming circuit.
         self.boot = 0
-        self.peer_route_id = 0
+        self.peer_circuit_id = 0
         self.accepts_direct = True  # frames on the direct link are accepted
         self.next = -1  # the number of the next forwarded frame expected, or -1 to accept none
         self.gap_reported = False  # a gap was reported since the last poll
@@ -98,26 +98,26 @@ class HopPeer:
         """The round-trip time on the direct links, or 0 if it is unknown."""
         return min(self.samples, default=0)
 
-    def is_working(self, looks: int) -> bool:
+    def is_working(self, polls_max: int) -> bool:
         """Return whether the direct link is working.
 
-        A link is working if it is up and data has arrived in both directions within the last ``looks`` polls.
+        A link is working if it is up and data has arrived in both directions within the last ``polls_max`` polls.
         """
-        return self.direct_up and (not self.samples or max(self.silent_polls, self.unheard_polls) < looks)
+        return self.direct_up and (not self.samples or max(self.silent_polls, self.unheard_polls) < polls_max)
 
 
-def routes(own: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
+def routes(local_node: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
     """Return all paths through other nodes, grouped by destination."""
-    found: dict[int, list[HopRoute]] = {}
+    result: dict[int, list[HopRoute]] = {}
     for first, peer in peers.items():
         if not peer.is_working(SUSPECT_POLLS):
             continue
         cost_us = peer.cost_us + HOP_US
         for node, path in peer.paths.items():
-            if len({own, first, node, path.via}) == 4:
+            if len({local_node, first, node, path.via}) == 4:
                 hops = (first, path.via, node) if path.via else (first, node)
-                found.setdefault(node, []).append(HopRoute(cost_us + path.cost_us, hops))
-    return found
+                result.setdefault(node, []).append(HopRoute(cost_us + path.cost_us, hops))
+    return result
 
 
 def choose_path(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
@@ -132,10 +132,10 @@ def choose_path(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int,
     return present
 
 
-def differ(told: list[PathAdvertisement], now: list[PathAdvertisement]) -> bool:
+def differ(advertised: list[PathAdvertisement], now: list[PathAdvertisement]) -> bool:
     """Return whether the paths have changed enough to advertise again, ignoring small changes in round-trip time."""
-    return len(told) != len(now) or any(
+    return len(advertised) != len(now) or any(
         (old.node, old.via, old.role, old.address) != (new.node, new.via, new.role, new.address)
         or abs(old.cost_us - new.cost_us) > max(old.cost_us // 4, BETTER_US // 4)
-        for old, new in zip(told, now, strict=True)
+        for old, new in zip(advertised, now, strict=True)
     )

@@ -128,7 +128,7 @@ class CableApi:
         stored = {} if self._directory is None else await self._directory.stored(user)
         return {names.to_text(each.channel): each.role for each in found.memberships} | stored
 
-    async def switch_listeners(self, network: str, on: bool) -> None:
+    async def switch_listeners(self, network: str, enabled: bool) -> None:
         """Start or stop the listeners for one of Cable's networks, such as ``wss``, on every node."""
         view = await self._execute(status.STATUS)
         labels = [label for label, each in self._context.listeners().items() if network_of(each) == network]
@@ -137,7 +137,7 @@ class CableApi:
         config = self._context.config
         # Outside a cluster, each worker appears as a node, although the workers share their listeners.
         nodes = [each.node for each in view.views] if config.cluster is not None or config.workers == 1 else [""]
-        operation: Operation[Any, Any] = listeners.START_LISTENER if on else listeners.STOP_LISTENER
+        operation: Operation[Any, Any] = listeners.START_LISTENER if enabled else listeners.STOP_LISTENER
         for number in nodes:
             for label in labels:
                 await self._execute(operation, listener=label, node=number)
@@ -147,14 +147,14 @@ class CableApi:
 
     async def users_of(self, number: str) -> list[str]:
         """List the users on node ``number``, or on all nodes if it is empty."""
-        found: list[str] = []
+        result: list[str] = []
         after = ""
-        while len(found) < USERS_MAX:
+        while len(result) < USERS_MAX:
             page = await self._execute(users.LIST_USERS, node=number, after=after, limit=PAGE_MAX)
-            found += [each.user for each in page.users]
+            result += [each.user for each in page.users]
             after = page.next
             if not after:
-                return found
+                return result
         raise errors.LimitExceeded(f"more than {USERS_MAX} users; use relay's paginated user.list instead")
 
     async def inspect(self) -> Reply:
@@ -296,5 +296,5 @@ def routes(context: CableContext, ready: Callable[[], bool]) -> list[Route]:
         "GET": ("/inspect", "/isOnline", "/kickUser", "/listChannels", "/listUsers"),
         "POST": ("/kickNode", "/sendToAll", "/sendToUser", "/sendToChannel", "/joinChannel", "/leaveChannel"),
     }
-    served = [Route(method, path, serve, limits) for method, some in paths.items() for path in some]
+    served = [Route(method, path, serve, limits) for method, method_paths in paths.items() for path in method_paths]
     return [Route("GET", "/health", health), *served]

@@ -42,26 +42,26 @@ async def _dispatch(methods: CableApi, name: str, message: bytes) -> bytes:
         return b""
     if name == "SendToAll":
         return flat(*enumerate(await methods.send_to_all(*_content(message, 1)), 1))
-    whom = decoded.data(1).decode()
+    target = decoded.data(1).decode()
     match name:
         case "IsOnline":
-            return flat((1, await methods.is_online(whom)))
+            return flat((1, await methods.is_online(target)))
         case "SendToUser" | "SendToChannel":
             send = methods.send_to_user if name == "SendToUser" else methods.send_to_channel
-            return flat(*enumerate(await send(whom, *_content(message, 2)), 1))
+            return flat(*enumerate(await send(target, *_content(message, 2)), 1))
         case "ListChannels":
-            roles = await methods.channels_of(whom)
+            roles = await methods.channels_of(target)
             return flat(*((1, flat((1, key.encode()), (2, role.encode()))) for key, role in roles.items()))
         case "KickUser":
-            await methods.kick_user(whom)
+            await methods.kick_user(target)
         case "StartListener" | "StopListener":
-            await methods.switch_listeners(whom, name == "StartListener")
+            await methods.switch_listeners(target, name == "StartListener")
         case _:
             entries = [
                 FlatMessage(each) for field, each in read_fields(message) if field == 2 and isinstance(each, bytes)
             ]
             roles = {each.data(1).decode(): each.data(2).decode() for each in entries}
-            await (methods.join if name == "JoinChannel" else methods.leave)(whom, roles)
+            await (methods.join if name == "JoinChannel" else methods.leave)(target, roles)
     return b""
 
 

@@ -137,44 +137,44 @@ class CentrifugoMethods:
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
-    async def _publish(self, wanted: ApiParams, caller: Caller) -> Json:
-        reply = await self._dispatcher.execute(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
+    async def _publish(self, params: ApiParams, caller: Caller) -> Json:
+        reply = await self._dispatcher.execute(messages.PUBLISH, _publication(params, params.channel), caller)
         return _position(reply)
 
-    async def _broadcast(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _broadcast(self, params: ApiParams, caller: Caller) -> Json:
         """Publish to several channels and return the outcome for each."""
-        steps = tuple(messages.Step(publish=_publication(wanted, each)) for each in wanted.channels)
+        steps = tuple(messages.Step(publish=_publication(params, each)) for each in params.channels)
         found = await self._dispatcher.execute(messages.BATCH, messages.Batch(steps=steps), caller)
         return {"responses": [_step_result(each) for each in found.replies]}
 
-    async def _rpc(self, wanted: ApiParams, caller: Caller) -> Json:
-        data = b"" if wanted.params is UNSET else bytes(wanted.params)
-        call = messages.Call(name=name_of(wanted.method), data=data, codec="json" if data else "raw")
+    async def _rpc(self, params: ApiParams, caller: Caller) -> Json:
+        data = b"" if params.params is UNSET else bytes(params.params)
+        call = messages.Call(name=name_of(params.method), data=data, codec="json" if data else "raw")
         answer = await self._dispatcher.execute(messages.CALL, call, caller)
         return {"data": _value(answer)}
 
     # --- channels ---------------------------------------------------------------------------------------------------
 
-    async def _presence(self, wanted: ApiParams, caller: Caller) -> Json:
-        found = await self._members(wanted, caller)
+    async def _presence(self, params: ApiParams, caller: Caller) -> Json:
+        found = await self._members(params, caller)
         return {
             "presence": {each.session: client_info_of(each.user, each.session, each.info) for each in found.members}
         }
 
-    async def _presence_stats(self, wanted: ApiParams, caller: Caller) -> Json:
-        found = await self._members(wanted, caller)
+    async def _presence_stats(self, params: ApiParams, caller: Caller) -> Json:
+        found = await self._members(params, caller)
         return {"num_clients": found.count, "num_users": len({each.user for each in found.members})}
 
-    async def _members(self, wanted: ApiParams, caller: Caller) -> channels.MembersShown:
-        request = channels.AskPresence(channel=_channel(wanted.channel))
+    async def _members(self, params: ApiParams, caller: Caller) -> channels.MembersShown:
+        request = channels.AskPresence(channel=_channel(params.channel))
         return await self._dispatcher.execute(channels.PRESENCE, request, caller)
 
-    async def _history(self, wanted: ApiParams, caller: Caller) -> Json:
-        since = wanted.since or StreamPosition()
-        limit = PAGE_MAX if wanted.limit < 0 else min(wanted.limit, PAGE_MAX)
+    async def _history(self, params: ApiParams, caller: Caller) -> Json:
+        since = params.since or StreamPosition()
+        limit = PAGE_MAX if params.limit < 0 else min(params.limit, PAGE_MAX)
         request = channels.AskHistory(
-            channel=_channel(wanted.channel), limit=limit, backwards=wanted.reverse,
-            after=0 if wanted.reverse else since.offset, before=since.offset if wanted.reverse else 0,
+            channel=_channel(params.channel), limit=limit, backwards=params.reverse,
+            after=0 if params.reverse else since.offset, before=since.offset if params.reverse else 0,
         )  # fmt: skip
         found = await self._dispatcher.execute(channels.HISTORY, request, caller)
         if found.stale:
@@ -183,12 +183,12 @@ class CentrifugoMethods:
             raise ApiError(codes.UNRECOVERABLE)
         return {"publications": list(map(_message_json, found.messages)), "offset": found.last, "epoch": found.epoch}
 
-    async def _history_remove(self, wanted: ApiParams, caller: Caller) -> Json:
-        request = channels.PurgeHistory(channel=_channel(wanted.channel))
+    async def _history_remove(self, params: ApiParams, caller: Caller) -> Json:
+        request = channels.PurgeHistory(channel=_channel(params.channel))
         await self._dispatcher.execute(channels.PURGE, request, caller)
         return {}
 
-    async def _channels(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _channels(self, params: ApiParams, caller: Caller) -> Json:
         """List the channels that have subscribers, optionally filtered by a shell-style pattern."""
         found: dict[str, Json] = {}
         after = ""
@@ -197,7 +197,7 @@ class CentrifugoMethods:
             page = await self._dispatcher.execute(channels.LIST_CHANNELS, request, caller)
             for each in page.channels:
                 name = channel_of(each.channel)
-                if not wanted.pattern or fnmatchcase(name, wanted.pattern):
+                if not params.pattern or fnmatchcase(name, params.pattern):
                     found[name] = {"num_clients": each.members}
             after = page.next
             if len(found) > CHANNELS_MAX:
@@ -207,53 +207,55 @@ class CentrifugoMethods:
 
     # --- users ------------------------------------------------------------------------------------------------------
 
-    async def _subscribe(self, wanted: ApiParams, caller: Caller) -> Json:
-        request = channels.Subscribe(channel=_channel(wanted.channel), user=_user(wanted))
+    async def _subscribe(self, params: ApiParams, caller: Caller) -> Json:
+        request = channels.Subscribe(channel=_channel(params.channel), user=_user(params))
         await self._dispatcher.execute(channels.SUBSCRIBE, request, caller)
         return {}
 
-    async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _unsubscribe(self, params: ApiParams, caller: Caller) -> Json:
         """Unsubscribe a user, no matter whether the server or the client created the subscription."""
-        name, user = _channel(wanted.channel), _user(wanted)
-        if not wanted.client:
+        name, user = _channel(params.channel), _user(params)
+        if not params.client:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
-        request = channels.Remove(channel=name, user=user, session=wanted.client)
+        request = channels.Remove(channel=name, user=user, session=params.client)
         await self._dispatcher.execute(channels.REMOVE, request, caller)
         return {}
 
-    async def _disconnect(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _disconnect(self, params: ApiParams, caller: Caller) -> Json:
         """Disconnect one or all of a user's sessions, except those in the whitelist."""
-        if not wanted.whitelist:
-            await self._end(wanted, wanted.client, caller)
+        if not params.whitelist:
+            await self._end(params, params.client, caller)
             return {}
         after = ""
         while True:
-            request = sessions.ListSessions(user=_user(wanted), session=wanted.client, limit=PAGE_MAX, after=after)
+            request = sessions.ListSessions(user=_user(params), session=params.client, limit=PAGE_MAX, after=after)
             page = await self._dispatcher.execute(sessions.LIST_SESSIONS, request, caller)
             for each in page.sessions:
-                if each.session not in wanted.whitelist:
-                    await self._end(wanted, each.session, caller)
+                if each.session not in params.whitelist:
+                    await self._end(params, each.session, caller)
             after = page.next
             if not after:
                 return {}
 
-    async def _end(self, wanted: ApiParams, session: str, caller: Caller) -> None:
+    async def _end(self, params: ApiParams, session: str, caller: Caller) -> None:
         """Close one of the user's sessions, or all of them if ``session`` is empty."""
-        said = wanted.disconnect or Disconnect()
-        end = sessions.EndSessions(user=_user(wanted), session=session, text=said.reason[:REASON_MAX], code=said.code)
+        disconnect = params.disconnect or Disconnect()
+        end = sessions.EndSessions(
+            user=_user(params), session=session, text=disconnect.reason[:REASON_MAX], code=disconnect.code
+        )
         await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
 
-    async def _refresh(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _refresh(self, params: ApiParams, caller: Caller) -> Json:
         """Require the client to present a new token by ``expire_at``, or immediately if ``expired`` is set."""
-        within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
-        if wanted.expired or wanted.expire_at:
-            request = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
+        within_s = 0.0 if params.expired else max(0.0, params.expire_at - self._wall())
+        if params.expired or params.expire_at:
+            request = sessions.RefreshSessions(user=_user(params), session=params.client, within_s=within_s)
             await self._dispatcher.execute(sessions.REFRESH_SESSIONS, request, caller)
         return {}
 
     # --- the node ---------------------------------------------------------------------------------------------------
 
-    async def _info(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _info(self, params: ApiParams, caller: Caller) -> Json:
         found = await self._dispatcher.execute(node.SHOW_NODE, node.ShowNode(), caller)
         return {"nodes": [{
             "uid": found.node, "name": found.node, "version": found.version, "num_clients": found.connections,
@@ -261,12 +263,12 @@ class CentrifugoMethods:
             "uptime": max(0, int(self._wall() - found.started_at_ms / 1000)),
         }]}  # fmt: skip
 
-    async def _batch(self, wanted: ApiParams, caller: Caller) -> Json:
+    async def _batch(self, params: ApiParams, caller: Caller) -> Json:
         """Run the commands sequentially."""
-        if len(wanted.commands) > messages.MANY_MAX:
+        if len(params.commands) > messages.MANY_MAX:
             raise ApiError(106, f"at most {messages.MANY_MAX} commands in a batch")
         replies: list[Json] = []
-        for entry in wanted.commands:
+        for entry in params.commands:
             command = {name: each for name, each in entry.items() if bytes(each) != b"null"} or entry
             method, data = next(iter(command.items()), ("", Raw(b"")))
             if method not in METHODS or method == "batch" or len(command) != 1:
@@ -338,10 +340,10 @@ class CentrifugoApi:
         try:
             if listed:
                 lines = [bytes(each) for each in msgspec.json.decode(data, type=_Commands)]
-            wanted = [_decode_params(line) for line in lines if line.strip()]
+            commands = [_decode_params(line) for line in lines if line.strip()]
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
-        for each in wanted:
+        for each in commands:
             params = b"{}" if isinstance(each.params, UnsetType) else bytes(each.params)
             answers.append(msgspec.json.encode(await self._methods.execute(each.method, params, caller)))
         return Response(b"[%b]" % b",".join(answers) if listed else b"\n".join(answers), headers=[JSON, NO_STORE])
@@ -388,21 +390,21 @@ def _channel(channel: str) -> str:
     return name_of(channel)
 
 
-def _user(wanted: ApiParams) -> str:
-    if not wanted.user:
+def _user(params: ApiParams) -> str:
+    if not params.user:
         raise ApiError(codes.BAD_REQUEST, "user is needed")
-    return wanted.user
+    return params.user
 
 
-def _publication(wanted: ApiParams, channel: str) -> messages.Publish:
+def _publication(params: ApiParams, channel: str) -> messages.Publish:
     codec: Codec = "json"
-    data = wanted.b64data if isinstance(wanted.data, UnsetType) else bytes(wanted.data)
+    data = params.b64data if isinstance(params.data, UnsetType) else bytes(params.data)
     if not data:
         raise ApiError(codes.BAD_REQUEST, "data is needed")
-    if wanted.b64data and not is_json(data):
+    if params.b64data and not is_json(data):
         codec = "text" if text_or_raw(data) == kinds.TEXT else "raw"
     return messages.Publish(
-        channel=_channel(channel), data=data, codec=codec, tags=wanted.tags, idempotency_key=wanted.idempotency_key,
+        channel=_channel(channel), data=data, codec=codec, tags=params.tags, idempotency_key=params.idempotency_key,
     )  # fmt: skip
 
 
@@ -417,9 +419,9 @@ def _step_result(step: messages.Stepped) -> Json:
     return {"result": _position(step.publish)}
 
 
-def _value(said: MessageShown | messages.Called) -> Any:
+def _value(message: MessageShown | messages.Called) -> Any:
     """Return a message body as Centrifuge's JSON clients receive it."""
-    return next((each for each in (said.body, said.text, said.data) if each is not UNSET), None)
+    return next((each for each in (message.body, message.text, message.data) if each is not UNSET), None)
 
 
 def _message_json(message: MessageShown) -> Json:

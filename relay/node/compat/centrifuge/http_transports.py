@@ -40,11 +40,11 @@ _emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
 def routes(hub: Hub) -> list[Route]:
     """Return the routes of all of Centrifuge's HTTP transports."""
     found = [Route("POST", "/emulation", EmulationEndpoint(hub).handle)]
-    for name, made in {
+    for name, factory in {
         "http_stream": _lines, "sse": _events, "uni_http_stream": _one_way_lines, "uni_sse": _one_way_events,
     }.items():  # fmt: skip
         path = f"/connection/{name}"
-        found += [Route("POST", path, _stream(name, made)), Route("GET", path, _stream(name, made))]
+        found += [Route("POST", path, _stream(name, factory)), Route("GET", path, _stream(name, factory))]
     return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]
 
 
@@ -122,14 +122,14 @@ class EmulationEndpoint:
         headers: Headers = shared(request)
         data = await request.read()
         try:
-            wanted = _emulation(data) if data[:1] == b"{" else protobuf.emulation(data)
-            commands = bytes(wanted.data)
+            parsed = _emulation(data) if data[:1] == b"{" else protobuf.emulation(data)
+            commands = bytes(parsed.data)
             if data[:1] == b"{":
                 commands = msgspec.json.decode(commands or b'""', type=str).encode()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RemoteProtocolError) as error:
-            sentence = f"expected session, node and data: {error}"
-            raise HttpError(HTTPStatus.BAD_REQUEST, sentence, headers) from None
-        realm, target = http_streaming.target_of(wanted.session)
+            text = f"expected session, node and data: {error}"
+            raise HttpError(HTTPStatus.BAD_REQUEST, text, headers) from None
+        realm, target = http_streaming.target_of(parsed.session)
         if not (take_commands(self._hub, realm, target, commands) or await self._remote_nodes(realm, target, commands)):
             raise HttpError(HTTPStatus.NOT_FOUND, "there is no such session: connect again", headers)
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)

@@ -38,10 +38,10 @@ def problems(config: Config, section: DueCluster) -> Iterator[str]:
 
 def _addresses(section: DueCluster) -> Iterator[str]:
     try:
-        own = ip_address(host_and_port(section.address)[0])
-        if own.is_unspecified:
+        own_address = ip_address(host_and_port(section.address)[0])
+        if own_address.is_unspecified:
             yield ".address: this address is advertised to peers; use one at which they can reach this machine"
-        elif not (own.is_loopback or section.allow):
+        elif not (own_address.is_loopback or section.allow):
             yield ".allow: any peer that connects can act as any user; list the networks of your gates and nodes"
     except ValueError as error:
         yield f".address: {error}"

@@ -67,20 +67,20 @@ class DueGate:
     """A plugin that tracks the gate's clients and forwards their frames to due's nodes.
 
     Args:
-        forms: The frame layout of each due listener.
+        layouts: The frame layout of each due listener.
     """
 
     name = "due_cluster"
 
     def __init__(
-        self, hub: Hub, access: NodeApi, peers: Peers, forms: list[FrameLayout], locator: Locator | None
+        self, hub: Hub, access: NodeApi, peers: Peers, layouts: list[FrameLayout], locator: Locator | None
     ) -> None:
         self.clients: dict[int, GateClient] = {}
         self.users: dict[int, GateClient] = {}
         self._hub = hub
         self._access = access
         self._peers = peers
-        self._layouts = forms
+        self._layouts = layouts
         self._locator = locator
         self._by_session: dict[Session, GateClient] = {}
         self._nodes = RouteTable()
@@ -92,8 +92,8 @@ class DueGate:
         self._nodes, local = RouteTable(self._peers.instances.values()), self._hub.local
         for name in self._provided:
             del local[name]
-        named = {form.meaning(number)[1]: number for form in self._layouts for number in self._nodes.routes}
-        self._provided = {name: number for name, number in named.items() if name not in local}
+        route_numbers = {layout.meaning(number)[1]: number for layout in self._layouts for number in self._nodes.routes}
+        self._provided = {name: number for name, number in route_numbers.items() if name not in local}
         self._hub.provide(dict.fromkeys(self._provided, self))
 
     def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
@@ -235,13 +235,13 @@ class GateRequestHandler:
     events: tuple[int, ...] = ()
 
     def __init__(
-        self, hub: Hub, access: NodeApi, peers: Peers, forms: list[FrameLayout], locator: Locator | None
+        self, hub: Hub, access: NodeApi, peers: Peers, layouts: list[FrameLayout], locator: Locator | None
     ) -> None:
         self._hub = hub
         self._access = access
         self._links = peers.links
-        self._layout = forms[0]
-        self._gate = DueGate(hub, access, peers, forms, locator)
+        self._layout = layouts[0]
+        self._gate = DueGate(hub, access, peers, layouts, locator)
         self._table: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
             link.BIND: self._bind, link.UNBIND: self._unbind, link.GET_IP: self._address, link.STAT: self._count,
             link.IS_ONLINE: self._is_online, link.DISCONNECT: self._disconnect, link.PUSH: self._push,
@@ -324,14 +324,14 @@ class GateRequestHandler:
         return b""
 
     def _send(self, request: Request, kind: int, name: str, sessions: list[Session]) -> bytes:
-        form = self._layout
-        if not form.is_data(request.frame):
+        layout = self._layout
+        if not layout.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
-        route, seq = (*form.head.unpack_from(request.frame)[2:], 0)[:2]
+        route, seq = (*layout.head.unpack_from(request.frame)[2:], 0)[:2]
         # If the game uses encryption, the node has already applied it.
         fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq), VERBATIM: "true"}}
-        body = request.frame[form.head.size :]
-        message = Message(kind, name or form.meaning(route)[1], body, form.codec, 0, 0, fields)
+        body = request.frame[layout.head.size :]
+        message = Message(kind, name or layout.meaning(route)[1], body, layout.codec, 0, 0, fields)
         reached = self._hub.deliver(message, sessions)
         if request.last:
             _close(sessions)

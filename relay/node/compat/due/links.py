@@ -64,25 +64,25 @@ class DueLinkFactory(protocol.Factory):
     def __init__(
         self,
         section: DueCluster,
-        own: Request,
+        handshake: Request,
         frame_bytes_max: int,
         clock: IReactorTime,
-        served: Callable[[], LinkHandler],
+        get_handler: Callable[[], LinkHandler],
     ) -> None:
         self.section = section
-        self.handshake = own
+        self.handshake = handshake
         self.frame_bytes_max = frame_bytes_max
         self.clock = clock
-        self.get_handler = served
+        self.get_handler = get_handler
         self.incoming: set[IncomingLink] = set()
         self._networks = NetworkFilter(section.allow)
         self._log_throttle = LogThrottle(clock, WARN_S)
 
-    def warn(self, cause: str, sentence: str) -> None:
+    def warn(self, cause: str, text: str) -> None:
         """Log a warning, rate-limited per ``cause``."""
         others = self._log_throttle.due(cause)
         if others is not None:
-            log.warn("due_cluster: {sentence}{others}", sentence=sentence, others=and_others(others))
+            log.warn("due_cluster: {sentence}{others}", sentence=text, others=and_others(others))
 
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
@@ -332,6 +332,6 @@ class _OutgoingProtocol(_Link):
 
 
 def _check_capacity(links: DueLinkFactory, name: str, waiting_bytes: int) -> None:
-    most = links.section.waiting_bytes_max
-    if waiting_bytes > most:
-        raise Full(f"more than {most} bytes are queued for {name} (due_cluster.waiting_bytes_max)")
+    bytes_max = links.section.waiting_bytes_max
+    if waiting_bytes > bytes_max:
+        raise Full(f"more than {bytes_max} bytes are queued for {name} (due_cluster.waiting_bytes_max)")

@@ -113,12 +113,12 @@ class Locator:
         key = f"{self._prefix}:user:{uid}:node"
         return self._done(self._commands.execute(key, "HGETALL", key).addCallback(read))
 
-    def _done(self, asked: Deferred[Any]) -> Deferred[bool]:
+    def _done(self, pending: Deferred[Any]) -> Deferred[bool]:
         def failed(failure: Any) -> bool:
             self._warn("locator", f"the locator failed: {failure.getErrorMessage()}")
             return False
 
-        return asked.addCallbacks(lambda _: True, failed)
+        return pending.addCallbacks(lambda _: True, failed)
 
     def _read_all(self, _: object = None) -> None:
         """Reload all node bindings after a reconnect, because events may have been missed."""

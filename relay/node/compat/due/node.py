@@ -64,11 +64,11 @@ class RemoteClients:
 
     def routes(self) -> list[Route]:
         """Return the routes to register with due: the configured routes, plus every route that has a handler."""
-        form = self._layout
+        layout = self._layout
         numbers = {each.route for each in self._listener_context.listener.due.routes}
-        handled = (form.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
+        handled = (layout.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
         numbers.update(each for each in handled if each is not None)
-        return [Route(each, authorized=each in form.stateful) for each in sorted(numbers)]
+        return [Route(each, authorized=each in layout.stateful) for each in sorted(numbers)]
 
     def peers_changed(self) -> None:
         """Do nothing. Gates are looked up when there is something to send."""

@@ -52,16 +52,16 @@ class DueRegistry:
         )
         return [each for each in found if each]
 
-    async def register(self, own: Instance) -> None:
-        """Register this node as ``own``, or renew its registration. Raises ``Unavailable``."""
-        fields = msgspec.to_builtins(own)
+    async def register(self, instance: Instance) -> None:
+        """Register this node as ``instance``, or renew its registration. Raises ``Unavailable``."""
+        fields = msgspec.to_builtins(instance)
         metadata = {key: msgspec.json.encode(each).decode() if key in JSON_FIELDS else each
                     for key, each in fields.items()}  # fmt: skip
         if self._kind == "consul":
             metadata.pop("routes", None)
-            metadata |= {f"routes-{index}": each for index, each in enumerate(_route_lists(own.routes))}
-        record = Record(own.id, written(*own.address), value=msgspec.json.encode(own), metadata=metadata)
-        await self._catalog.register_record(own.name, record)
+            metadata |= {f"routes-{index}": each for index, each in enumerate(_route_lists(instance.routes))}
+        record = Record(instance.id, written(*instance.address), value=msgspec.json.encode(instance), metadata=metadata)
+        await self._catalog.register_record(instance.name, record)
 
 
 def _decode(record: Record) -> Instance | None:

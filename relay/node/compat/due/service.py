@@ -61,8 +61,10 @@ class DueService(NodeService):
         self._reactor = reactor = node.reactor
         self._id = section.id or core.node_id
         self._state = "work"
-        own = Request(link.HANDSHAKE, HANDSHAKE_SEQ, link.GATE if section.role == "gate" else link.NODE, text=self._id)
-        self._links = DueLinkFactory(section, own, config.limits.frame_bytes_max, reactor, lambda: self)
+        handshake = Request(
+            link.HANDSHAKE, HANDSHAKE_SEQ, link.GATE if section.role == "gate" else link.NODE, text=self._id
+        )
+        self._links = DueLinkFactory(section, handshake, config.limits.frame_bytes_max, reactor, lambda: self)
         self._peers = Peers(self._links, self._endpoint)
         self._locator: Locator | None = None
         if section.locator is not None:
@@ -70,8 +72,8 @@ class DueService(NodeService):
         self._listener_context: ListenerContext | None = None
         self._role: GateRequestHandler | RemoteClients
         if section.role == "gate":
-            forms = [layout_of(each.due) for each in config.listeners if "due" in each.protocols]
-            self._role = GateRequestHandler(core.hub, core.access, self._peers, forms, self._locator)
+            layouts = [layout_of(each.due) for each in config.listeners if "due" in each.protocols]
+            self._role = GateRequestHandler(core.hub, core.access, self._peers, layouts, self._locator)
         else:
             gate = node[AdmissionService].gate
             listener = Listener(name=LISTENER, address=section.address, protocols=("due",), due=section.clients)
@@ -157,11 +159,11 @@ class DueService(NodeService):
 
     async def _register(self, registry: DueRegistry) -> None:
         role, at = self._section.role, self.port.getHost()
-        own = Instance(
+        instance = Instance(
             self._id, endpoint_of(at.host, at.port), role, role, ALIAS, self._state, list(self._role.events),
             self._role.routes(), 1,
         )  # fmt: skip
-        await registry.register(own)
+        await registry.register(instance)
 
     async def _leave(self) -> None:
         for poller in self._pollers:

@@ -105,9 +105,9 @@ class _WireTransport(NullTransport):
     """The transport of a dialled link."""
 
     def __init__(
-        self, listener_context: ListenerContext, link: MajulaLinkProtocol, address: Address, below: Transport
+        self, listener_context: ListenerContext, link: MajulaLinkProtocol, address: Address, underlying: Transport
     ) -> None:
-        self._underlying = below
+        self._underlying = underlying
         super().__init__(listener_context, link, address.host, address.scheme)
 
     def write(self, data: bytes) -> None:
@@ -182,9 +182,9 @@ class PeerDialer:
 
     def lost(self, reason: str) -> None:
         """Schedule a reconnect after a failed attempt or a lost link."""
-        was, self._open = self._open, None
-        if was is not None:
-            link, transport = was
+        was_open, self._open = self._open, None
+        if was_open is not None:
+            link, transport = was_open
             transport.end(reason)
             reason = str(link.failed or reason)
             if link.registered:

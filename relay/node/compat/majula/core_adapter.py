@@ -74,9 +74,9 @@ class CoreAdapter:
         """Create a session in the core for a remote Majula node."""
         user = names.user_of(member.node)
         identity = Identity(user, self._options.realm, permissions_for(self._options.permissions, user), MAJULA)
-        inside = NullTransport(self._listener_context, member)
-        member.connect(identity, inside.stream.apart)
-        inside.start()
+        transport = NullTransport(self._listener_context, member)
+        member.connect(identity, transport.stream.apart)
+        transport.start()
 
     def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         """Handle ``node``'s call to open or close a stream, and pass the result to ``answer``."""

@@ -46,9 +46,9 @@ class _File:
 
     def writable(self, yes: bool) -> None:
         """Set ``write_waiter`` to a Deferred while the stream is full, and fire it when the stream drains."""
-        room, self.write_waiter = self.write_waiter, None if yes else Deferred()
-        if room is not None:
-            room.callback(None)
+        waiter, self.write_waiter = self.write_waiter, None if yes else Deferred()
+        if waiter is not None:
+            waiter.callback(None)
 
     def closed(self, why: str) -> None:
         """Wake the coroutine, whether it is waiting to read or to write."""
@@ -75,14 +75,14 @@ class SharedFolder:
             for each in self._path.glob(PARTS):
                 each.unlink()
 
-    async def serve(self, node: str, peer: str, filename: str, mode: str, made: Callable[[Stub], None]) -> None:
+    async def serve(self, node: str, peer: str, filename: str, mode: str, on_open: Callable[[Stub], None]) -> None:
         """Serve a file transfer that ``node`` requested.
 
         A stub is Majula's term for one end of a stream. ``peer`` is the stub on the requesting node.
 
         Args:
             mode: ``r`` to send the file, or ``w`` to receive it.
-            made: Called with the local stub before any data is transferred.
+            on_open: Called with the local stub before any data is transferred.
 
         Raises:
             RelayError: If the transfer is rejected or fails.
@@ -96,7 +96,7 @@ class SharedFolder:
         end = _File(mode == "w")
         stub = end.stub = self._streams.accept(node, peer, end)
         try:
-            await (self._receive if mode == "w" else self._send)(self._path / name, end, made)
+            await (self._receive if mode == "w" else self._send)(self._path / name, end, on_open)
         except OSError as error:
             raise errors.Unavailable(f"{name}: {error.strerror}") from None
         finally:
@@ -104,7 +104,7 @@ class SharedFolder:
                 stub.reset("the transfer has failed")
 
     async def start(
-        self, filename: str, writing: bool, connect: Callable[[StreamEndpoint], Stub], made: Callable[[Stub], None]
+        self, filename: str, writing: bool, connect: Callable[[StreamEndpoint], Stub], on_open: Callable[[Stub], None]
     ) -> None:
         """Check the local file name, then transfer the file over a stream opened by ``connect``. See ``serve``."""
         name = filename.removeprefix(f"{self._path}/")
@@ -116,7 +116,7 @@ class SharedFolder:
             await self._in_thread(self._check_destination if writing else _readable, path)
             stub = end.stub = connect(end)
             try:
-                await (self._receive if writing else self._send)(path, end, made)
+                await (self._receive if writing else self._send)(path, end, on_open)
             finally:
                 if not end.finished:
                     stub.reset("the transfer has failed")
@@ -125,9 +125,9 @@ class SharedFolder:
         if end.arrived.pending and not writing:
             raise errors.Unavailable(str(end.arrived.pending[0]) or "the other node has closed the stream early")
 
-    async def _send(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
+    async def _send(self, path: Path, end: _File, on_open: Callable[[Stub], None]) -> None:
         with await self._in_thread(_open_regular_file, path) as file:
-            made(end.stub)
+            on_open(end.stub)
             while not end.finished and (data := await self._in_thread(file.read, READ_BYTES)):
                 end.stub.write(data)
                 if end.write_waiter is not None:
@@ -135,7 +135,7 @@ class SharedFolder:
         end.finished = True
         end.stub.close()
 
-    async def _receive(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
+    async def _receive(self, path: Path, end: _File, on_open: Callable[[Stub], None]) -> None:
         part = self._path / PARTS.replace("*", end.stub.id.removeprefix("relay-"))
         found = await self._in_thread(self._check_destination, path)
         # While other transfers are running, the disk does not yet hold everything that has been counted.
@@ -144,7 +144,7 @@ class SharedFolder:
         self._writing += 1
         try:
             with await self._in_thread(part.open, "xb") as file:
-                made(end.stub)
+                on_open(end.stub)
                 while isinstance(piece := await end.arrived.get(), bytes):
                     self._count(len(piece))
                     await self._in_thread(file.write, piece)

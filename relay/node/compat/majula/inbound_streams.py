@@ -41,12 +41,12 @@ class _StreamParams(msgspec.Struct):
 
 
 class InboundStreams:
-    """Opens tunnel and file streams for other nodes. ``folder`` is None unless ``majula.files`` is set."""
+    """Opens tunnel and file streams for other nodes. ``shared_folder`` is None unless ``majula.files`` is set."""
 
-    def __init__(self, network: Network, targets: TargetConnector, folder: SharedFolder | None) -> None:
+    def __init__(self, network: Network, targets: TargetConnector, shared_folder: SharedFolder | None) -> None:
         self._network = network
         self._targets = targets
-        self._folder = folder
+        self._folder = shared_folder
         self.running: set[Deferred[None]] = set()
 
     def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
@@ -66,12 +66,12 @@ class InboundStreams:
     async def _respond(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         opened: list[Stub] = []
 
-        def made(stub: Stub) -> None:
+        def on_open(stub: Stub) -> None:
             opened.append(stub)
             answer(msgspec.json.encode({"ok": True, "peer_stub_id": stub.id}))
 
         try:
-            await self._open(node, function, params, made)
+            await self._open(node, function, params, on_open)
             if not opened:
                 raise errors.Unavailable("the stream was closed before it was open")
         except errors.RelayError as error:
@@ -79,26 +79,26 @@ class InboundStreams:
             if not opened:
                 answer(msgspec.json.encode({"error": str(error)}))
 
-    async def _open(self, node: str, function: str, params: bytes, made: Callable[[Stub], None]) -> None:
+    async def _open(self, node: str, function: str, params: bytes, on_open: Callable[[Stub], None]) -> None:
         if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
             raise errors.NotFound(NOT_FOUND)
-        wanted, limit = parameters(params, _StreamParams), self._network.options.streams_max
-        if not wanted.stub_id:
+        request, limit = parameters(params, _StreamParams), self._network.options.streams_max
+        if not request.stub_id:
             raise errors.BadBody("Params: stub_id is empty")
         if function == CLOSE_FILE:
-            stub = self._network.streams.find(node, wanted.stub_id)
+            stub = self._network.streams.find(node, request.stub_id)
             if stub is None:
                 raise errors.NotFound("there is no such stub")
             stub.peer_closed()
-            made(stub)
+            on_open(stub)
         elif len(self.running) >= limit:
             # Count tasks, not stubs: a stream closed while it dials or waits for the disk has no stub.
             raise errors.Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
         elif function == CONNECT:
-            await self._targets.open(node, wanted.stub_id, "", wanted.code, made)
+            await self._targets.open(node, request.stub_id, "", request.code, on_open)
         elif function == CONNECT_TO:
-            await self._targets.open(node, wanted.stub_id, wanted.tcp_target, "", made)
+            await self._targets.open(node, request.stub_id, request.tcp_target, "", on_open)
         elif self._folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
         else:
-            await self._folder.serve(node, wanted.stub_id, wanted.filename, wanted.mode, made)
+            await self._folder.serve(node, request.stub_id, request.filename, request.mode, on_open)

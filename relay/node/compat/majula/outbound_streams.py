@@ -33,8 +33,8 @@ class OutboundStreams:
     A port stays open until shutdown. Methods raise ``RelayError``.
     """
 
-    def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
-        self._adapter = home
+    def __init__(self, adapter: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
+        self._adapter = adapter
         self._reactor = reactor
         self._wheel = wheel
         self._ports: dict[MajulaForward, IListeningPort] = {}
@@ -50,10 +50,10 @@ class OutboundStreams:
         if forward in self._ports:
             return
         self._check_capacity(len(self._ports) - len(self._adapter.network.options.forwards))
-        place, factory = host_and_port(forward.listen), PortForwarder(self._adapter.network, self._wheel, forward)
-        assert place is not None
+        address, factory = host_and_port(forward.listen), PortForwarder(self._adapter.network, self._wheel, forward)
+        assert address is not None
         try:
-            self._ports[forward] = self._reactor.listenTCP(place[1], factory, interface=place[0])
+            self._ports[forward] = self._reactor.listenTCP(address[1], factory, interface=address[0])
         except CannotListenError as error:
             raise errors.Unavailable(f"{forward.listen}: {error.socketError}") from None
 
@@ -96,31 +96,32 @@ class OutboundStreams:
 
     async def _transfer(self, node: str, local: str, remote: str, mode: str) -> None:
         """Start a transfer and return once the local file is open. Later failures are logged."""
-        folder, network = self._adapter.folder, self._adapter.network
-        if folder is None:
+        shared_folder, network = self._adapter.folder, self._adapter.network
+        if shared_folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
         if node not in network.members:
             raise errors.Unavailable(f"there is no route to the node {node}")
-        begun: Deferred[None] = Deferred()
+        started: Deferred[None] = Deferred()
 
-        def made(stub: Stub) -> None:
-            if not begun.called:  # the request may have been cancelled
-                begun.callback(None)
+        def on_open(stub: Stub) -> None:
+            if not started.called:  # the request may have been cancelled
+                started.callback(None)
 
         async def run() -> None:
             try:
-                await folder.start(
+                await shared_folder.start(
                     local, mode == "r",
-                    lambda end: network.streams.connect(node, OPEN_FILE, {"filename": remote, "mode": mode}, end), made,
+                    lambda end: network.streams.connect(node, OPEN_FILE, {"filename": remote, "mode": mode}, end),
+                    on_open,
                 )  # fmt: skip
             except errors.RelayError as error:
-                if not begun.called:
-                    begun.errback(error)
+                if not started.called:
+                    started.errback(error)
                     return
                 log.warn("majula: the transfer of {name!r} has failed: {error}", name=local, error=str(error))
 
         self._adapter.openings.track(run(), OPEN_FILE)
-        await begun
+        await started
 
 
 def _forward(args: Args) -> MajulaForward:

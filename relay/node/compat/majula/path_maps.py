@@ -108,13 +108,15 @@ class PathMaps:
             found = self._find(head)
             if found is None or _has_api_key(head):
                 return None
-            address, asked = client_of(
+            address, requested = client_of(
                 connection, head, context.locality, lambda address: not context.gate.admit(address, context.name)
             )
         except HttpError:
             return None  # The path is ambiguous or the client is not admitted, so the listener rejects the request.
-        proxy, asked = self._proxy(), headers.with_host(asked, found.address.encode())
-        return RequestForwarder(connection, head, proxy, proxy.pools[TUNNEL + found.name], asked, head.target, address)
+        proxy, requested = self._proxy(), headers.with_host(requested, found.address.encode())
+        return RequestForwarder(
+            connection, head, proxy, proxy.pools[TUNNEL + found.name], requested, head.target, address
+        )
 
     def _find(self, head: ParsedHead) -> _Map | None:
         path = plain_path(head.path) + "/"
@@ -134,9 +136,9 @@ def _has_api_key(head: ParsedHead) -> bool:
 
     It must not be forwarded, or a map of ``/`` would reveal an operator's key to the mapped server.
     """
-    given = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
-    given += [value for name, value in parse_qsl(head.query) if name == "api_key"]
-    return any(looks_like_key(word) for each in given for word in each.split())
+    credentials = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
+    credentials += [value for name, value in parse_qsl(head.query) if name == "api_key"]
+    return any(looks_like_key(word) for each in credentials for word in each.split())
 
 
 def _split(url: str) -> tuple[str, str, int, str]:
@@ -162,8 +164,8 @@ def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _value_matches(wanted: str, actual: str) -> bool:
-    return actual != wanted[1:] if wanted.startswith("~") else wanted in ("", actual)
+def _value_matches(expected: str, actual: str) -> bool:
+    return actual != expected[1:] if expected.startswith("~") else expected in ("", actual)
 
 
 def _describe(key: Key, found: _Map) -> Args:

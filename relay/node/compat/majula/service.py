@@ -172,9 +172,11 @@ class MajulaService(NodeService):
         return found if isinstance(found, Message) else await found
 
     def _tunnel(self, name: str) -> TunnelEndpoint | None:
-        made = self._node[TunnelService].runtime
-        return None if made is None else made.registry.names.get(name)
+        runtime = self._node[TunnelService].runtime
+        return None if runtime is None else runtime.registry.names.get(name)
 
 
-def _spawn(work: Coroutine[Any, Any, None], what: str) -> None:
-    Deferred.fromCoroutine(work).addErrback(lambda failure: log.failure("majula: {what} failed", failure, what=what))
+def _spawn(work: Coroutine[Any, Any, None], description: str) -> None:
+    Deferred.fromCoroutine(work).addErrback(
+        lambda failure: log.failure("majula: {what} failed", failure, what=description)
+    )

@@ -74,9 +74,9 @@ class _LinkPort(KcpPort):
 
     def receive(self, batch: Batch) -> None:
         links = []
-        for datagram, place in batch:
-            if place[:2] != self.server:
-                links.append((datagram, place))
+        for datagram, source in batch:
+            if source[:2] != self.server:
+                links.append((datagram, source))
             elif address := messages.address_in(datagram):
                 self.public_address, self.age_s = address, 0
         super().receive(links)

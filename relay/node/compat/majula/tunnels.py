@@ -44,11 +44,11 @@ class StreamSocket(protocol.Protocol):
     transport: Any
 
     def __init__(
-        self, network: Network, wheel: TimerWheel, make: Callable[[StreamSocket], Stub], made: Callable[[Stub], None]
+        self, network: Network, wheel: TimerWheel, make: Callable[[StreamSocket], Stub], on_open: Callable[[Stub], None]
     ) -> None:
         self._network = network
         self._wheel = wheel
-        self._on_open = made
+        self._on_open = on_open
         self._close_reason: str | None = None
         self._deadline: TimerCall | None = None
         self.stub = make(self)
@@ -119,11 +119,11 @@ class TargetConnector:
         self._wheel = wheel
         self._tunnel = tunnel
 
-    async def open(self, node: str, peer: str, address: str, code: str, made: Callable[[Stub], None]) -> None:
+    async def open(self, node: str, peer: str, address: str, code: str, on_open: Callable[[Stub], None]) -> None:
         """Connect a stream from ``node`` to a target, or raise ``RelayError``.
 
         The target is selected from ``majula.targets`` by its ``address`` or its ``code``. ``peer`` is the stub on the
-        remote node. ``made`` is called with the local stub before any data is transferred.
+        remote node. ``on_open`` is called with the local stub before any data is transferred.
         """
         network = self._network
         for target in network.options.targets:
@@ -131,7 +131,7 @@ class TargetConnector:
                 break
         else:
             raise errors.Denied(f"{address or code!r} is not in majula.targets")
-        socket = StreamSocket(network, self._wheel, lambda end: network.streams.accept(node, peer, end), made)
+        socket = StreamSocket(network, self._wheel, lambda end: network.streams.accept(node, peer, end), on_open)
         try:
             if target.address.startswith(TUNNEL):
                 self._connect_via_tunnel(target.address.removeprefix(TUNNEL), socket)
@@ -142,9 +142,9 @@ class TargetConnector:
             raise
 
     async def _dial(self, address: str, socket: StreamSocket) -> None:
-        place, timeout_s = host_and_port(address), self._network.options.call_timeout_s
-        assert place is not None
-        endpoint = HostnameEndpoint(self._reactor, *place, timeout=timeout_s)
+        host_port, timeout_s = host_and_port(address), self._network.options.call_timeout_s
+        assert host_port is not None
+        endpoint = HostnameEndpoint(self._reactor, *host_port, timeout=timeout_s)
         factory = protocol.Factory.forProtocol(lambda: socket)
         factory.noisy = False
         try:
@@ -152,12 +152,12 @@ class TargetConnector:
         except (ConnectError, ConnectingCancelledError, CancelledError, DNSLookupError) as error:
             raise errors.Unavailable(f"{address}: {error}") from None
 
-    def _connect_via_tunnel(self, wanted: str, socket: StreamSocket) -> None:
+    def _connect_via_tunnel(self, address: str, socket: StreamSocket) -> None:
         from relay.nat.tunnels.http_ingress import tunnel_transport
 
-        name = self._tunnel(wanted)
+        name = self._tunnel(address)
         if name is None or name.owner[0] != self._network.options.realm or name.request.kind == "udp":
-            raise errors.NotFound(f"there is no tunnel {wanted!r} for TCP or HTTP")
+            raise errors.NotFound(f"there is no tunnel {address!r} for TCP or HTTP")
         client = HttpPeer(None, UNKNOWN_HOST)
         transport = tunnel_transport(name.choose(UNKNOWN_HOST), socket, client, self._call_soon)
         socket.makeConnection(transport)  # type: ignore[no-untyped-call]  # twisted's is untyped

@@ -44,7 +44,7 @@ class ProxyOperations:
         caller.require_node_wide()
         return self._get_runtime()
 
-    def _show(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyShown:
+    def _show(self, request: table.ShowProxy, caller: Caller) -> table.ProxyShown:
         running = self._runtime_for(caller)
         backends = tuple(
             table.ProxyBackend(
@@ -60,77 +60,77 @@ class ProxyOperations:
             error="" if running.driver is None else running.driver.error, backends=backends,
         )  # fmt: skip
 
-    def _get(self, wanted: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
+    def _get(self, request: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
         versions = self._runtime_for(caller).versions
-        found = versions.get(wanted.version) if wanted.version else versions.newest
+        found = versions.get(request.version) if request.version else versions.newest
         return table.ProxyTable(version=found.number, table=msgspec.json.decode(msgspec.json.encode(found.table)))
 
-    def _versions(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
+    def _versions(self, request: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
         return table.ProxyVersions(
             versions=tuple(map(_describe_version, reversed(self._runtime_for(caller).versions.saved.versions)))
         )
 
-    async def _set(self, wanted: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
+    async def _set(self, request: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
         running = self._runtime_for(caller)
         try:
-            new = read_part(floats_to_ints(wanted.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
+            new = read_part(floats_to_ints(request.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
         except errors.BadBody as error:
             raise errors.Conflict(str(error)) from None
         found = Table(routes=new.routes, pools=new.pools)
         if new != type(new)(routes=new.routes, pools=new.pools):
             raise errors.Conflict("table: expected routes and pools only; other settings belong in the configuration")
         newest = running.versions.newest
-        if wanted.if_version not in (0, newest.number):
-            raise errors.Conflict(f"version {newest.number} of the table is active, not {wanted.if_version}")
-        if wanted.check:
+        if request.if_version not in (0, newest.number):
+            raise errors.Conflict(f"version {newest.number} of the table is active, not {request.if_version}")
+        if request.check:
             running.check(found)
             return _describe_version(newest)
         return _describe_version(await running.change(found, caller.name, "set"))
 
-    async def _add(self, wanted: table.AddProxyBackend, caller: Caller) -> table.ProxyVersion:
+    async def _add(self, request: table.AddProxyBackend, caller: Caller) -> table.ProxyVersion:
         def add(backends: Backends) -> None:
-            backends[wanted.backend] = Backend(address=wanted.backend, weight=wanted.weight)
+            backends[request.backend] = Backend(address=request.backend, weight=request.weight)
 
-        return await self._edit(wanted, caller, "add", add)
+        return await self._edit(request, caller, "add", add)
 
-    async def _drain(self, wanted: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
+    async def _drain(self, request: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
         def drain(backends: Backends) -> None:
-            backends[wanted.backend] = replace(_find_backend(backends, wanted), draining=True)
+            backends[request.backend] = replace(_find_backend(backends, request), draining=True)
 
-        return await self._edit(wanted, caller, "drain", drain)
+        return await self._edit(request, caller, "drain", drain)
 
-    async def _remove(self, wanted: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
+    async def _remove(self, request: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
         def remove(backends: Backends) -> None:
-            del backends[_find_backend(backends, wanted).address]
+            del backends[_find_backend(backends, request).address]
 
-        return await self._edit(wanted, caller, "remove", remove)
+        return await self._edit(request, caller, "remove", remove)
 
-    async def _roll_back(self, wanted: table.RollBackProxy, caller: Caller) -> table.ProxyVersion:
+    async def _roll_back(self, request: table.RollBackProxy, caller: Caller) -> table.ProxyVersion:
         running = self._runtime_for(caller)
-        old = running.versions.get(wanted.version)
+        old = running.versions.get(request.version)
         return _describe_version(await running.change(old.table, caller.name, f"back to version {old.number}"))
 
     async def _edit(
-        self, wanted: table.AddProxyBackend | table.NameProxyBackend, caller: Caller, verb: str,
+        self, request: table.AddProxyBackend | table.NameProxyBackend, caller: Caller, verb: str,
         edit: Callable[[Backends], None],
     ) -> table.ProxyVersion:  # fmt: skip
         running = self._runtime_for(caller)
         old = running.proxy.table
         pools = {each.name: each for each in old.pools}
-        if wanted.pool not in pools:
-            raise errors.NotFound(f"there is no pool {wanted.pool!r}{nearest(wanted.pool, pools)}")
-        backends = {each.address: each for each in pools[wanted.pool].backends}
+        if request.pool not in pools:
+            raise errors.NotFound(f"there is no pool {request.pool!r}{nearest(request.pool, pools)}")
+        backends = {each.address: each for each in pools[request.pool].backends}
         edit(backends)
-        pools[wanted.pool] = replace(pools[wanted.pool], backends=tuple(backends.values()))
+        pools[request.pool] = replace(pools[request.pool], backends=tuple(backends.values()))
         new = replace(old, pools=tuple(pools.values()))
-        return _describe_version(await running.change(new, caller.name, f"{verb} {wanted.backend} of {wanted.pool}"))
+        return _describe_version(await running.change(new, caller.name, f"{verb} {request.backend} of {request.pool}"))
 
 
-def _find_backend(backends: Backends, wanted: table.NameProxyBackend) -> Backend:
-    if wanted.backend not in backends:
-        hint = nearest(wanted.backend, backends)
-        raise errors.NotFound(f"pool {wanted.pool} has no backend {wanted.backend!r}{hint}")
-    return backends[wanted.backend]
+def _find_backend(backends: Backends, request: table.NameProxyBackend) -> Backend:
+    if request.backend not in backends:
+        hint = nearest(request.backend, backends)
+        raise errors.NotFound(f"pool {request.pool} has no backend {request.backend!r}{hint}")
+    return backends[request.backend]
 
 
 def _describe_version(version: Version) -> table.ProxyVersion:

@@ -87,7 +87,7 @@ class ProxyRuntime:
     worker. The constructor may raise ``ConfigError``.
     """
 
-    def __init__(self, node: NodeServices, config: Config, folder: Path) -> None:
+    def __init__(self, node: NodeServices, config: Config, directory: Path) -> None:
         self._node = node
         self._config = config
         self._has_links = bool(node.config.majula.token)
@@ -96,11 +96,11 @@ class ProxyRuntime:
         self._acceptors: dict[str, ProxyListener] = {}
         self._orders = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
         self.proxy = Proxy(config.proxy, node.reactor, core.hub.wheel, self._opener, pass_on, self._https_port)
-        self.versions = TableHistory(folder / "tables.json" if node.owns_data else None)
+        self.versions = TableHistory(directory / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
         if node.config.proxy.driver != "builtin" and node.owns_data:
             kind = Nginx if node.config.proxy.driver == "nginx" else HAProxy
-            self.driver = kind(node.reactor, self.proxy, folder, self._local_address)
+            self.driver = kind(node.reactor, self.proxy, directory, self._local_address)
 
     def create_acceptor(self, listener_context: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
         """Create and register the acceptor for a ``proxy`` listener."""

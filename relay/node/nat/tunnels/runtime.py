@@ -60,19 +60,21 @@ class TunnelRuntime:
         names = [each for _, each in sorted(self.registry.names.items()) if realm in ("", each.owner[0])]
         return [_describe_tunnel(tunnel) for name in names for tunnel in name.tunnels]
 
-    async def request_tunnel(self, wanted: OpenTunnel, realm: str) -> str:
+    async def request_tunnel(self, request: OpenTunnel, realm: str) -> str:
         """Ask the user's most recently connected client to open a tunnel.
 
         Return the tunnel's URL. May raise ``RelayError``.
         """
-        sessions = [each.session for each in self.registry.mux_sessions.values() if each.owner == (realm, wanted.user)]
-        found = [each for each in sessions if each is not None and wanted.device in ("", each.device)]
+        sessions = [each.session for each in self.registry.mux_sessions.values() if each.owner == (realm, request.user)]
+        found = [each for each in sessions if each is not None and request.device in ("", each.device)]
         if not found:
-            raise errors.NotFound(f"no client of {wanted.user} waits for tunnels here (relay expose --allow TARGET)")
-        asked = OpenTunnelCommand(TunnelRequest(kind=wanted.kind, name=wanted.tunnel, port=wanted.port), wanted.target)
-        message = Message(kinds.PULL, f"{PREFIX}.asked", msgspec.json.encode(asked), kinds.JSON)
+            raise errors.NotFound(f"no client of {request.user} waits for tunnels here (relay expose --allow TARGET)")
+        command = OpenTunnelCommand(
+            TunnelRequest(kind=request.kind, name=request.tunnel, port=request.port), request.target
+        )
+        message = Message(kinds.PULL, f"{PREFIX}.asked", msgspec.json.encode(command), kinds.JSON)
         await self._core.access.pull_session(found[-1], message, None)
-        name = self.registry.names.get(wanted.tunnel)
+        name = self.registry.names.get(request.tunnel)
         if name is None:
             raise errors.Refused("the client accepted the request but did not open the tunnel")
         return name.ingress.url
@@ -108,8 +110,8 @@ class TunnelRuntime:
 
     def _port_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
         kind, reactor, wheel = name.request.kind, self._node.reactor, self._core.hub.wheel
-        taken = {each.ingress.port for each in self.registry.names.values() if each.request.kind == kind}
-        for port in (each for each in ports if each not in taken):
+        used_ports = {each.ingress.port for each in self.registry.names.values() if each.request.kind == kind}
+        for port in (each for each in ports if each not in used_ports):
             try:
                 if kind == "udp":
                     return UdpIngress(name, port, reactor, wheel, self._config)
@@ -136,15 +138,17 @@ def _base(config: Config) -> str:
     A TLS listener is preferred. Raise ``Unsupported`` if the proxy has no suitable listener.
     """
     if config.proxy.driver != "builtin":
-        places = [("http", config.proxy.outside.listen.rpartition(":")[2])]
+        addresses = [("http", config.proxy.outside.listen.rpartition(":")[2])]
     else:
         serving = sorted((each for each in config.listeners if PROXY in each.protocols), key=lambda each: not each.tls)
-        places = [("https" if each.tls else "http", endpoint(each.address).options.get("port", "")) for each in serving]
-    if not places:
+        addresses = [
+            ("https" if each.tls else "http", endpoint(each.address).options.get("port", "")) for each in serving
+        ]
+    if not addresses:
         raise errors.Unsupported("HTTP tunnels need a listener with `protocols: [proxy]`, and this node has none")
-    scheme, port = places[0]
-    usual = not port or (scheme, port) in (("http", "80"), ("https", "443"))
-    return f"{scheme}://{{}}" if usual else f"{scheme}://{{}}:{port}"
+    scheme, port = addresses[0]
+    default_port = not port or (scheme, port) in (("http", "80"), ("https", "443"))
+    return f"{scheme}://{{}}" if default_port else f"{scheme}://{{}}:{port}"
 
 
 def _has_timeout(connection: IngressConnection) -> bool:

@@ -95,18 +95,18 @@ class TunnelService(NodeService):
     def _find(self, ticket: bytes) -> MuxTarget | None:
         return None if self.runtime is None else self.runtime.registry.find_by_ticket(ticket)
 
-    def _list(self, wanted: table.ListTunnels, caller: Caller) -> table.TunnelsShown:
+    def _list(self, request: table.ListTunnels, caller: Caller) -> table.TunnelsShown:
         return table.TunnelsShown(tunnels=() if self.runtime is None else tuple(self.runtime.describe(caller.realm)))
 
-    async def _open(self, wanted: table.OpenTunnel, caller: Caller) -> table.TunnelOpened:
+    async def _open(self, request: table.OpenTunnel, caller: Caller) -> table.TunnelOpened:
         if self.runtime is None:
             raise errors.NotFound(OFF)
-        return table.TunnelOpened(url=await self.runtime.request_tunnel(wanted, caller.realm or "default"))
+        return table.TunnelOpened(url=await self.runtime.request_tunnel(request, caller.realm or "default"))
 
-    def _close(self, wanted: table.CloseTunnel, caller: Caller) -> table.TunnelClosed:
-        name = None if self.runtime is None else self.runtime.registry.names.get(wanted.tunnel)
+    def _close(self, request: table.CloseTunnel, caller: Caller) -> table.TunnelClosed:
+        name = None if self.runtime is None else self.runtime.registry.names.get(request.tunnel)
         if self.runtime is None or name is None or caller.realm not in ("", name.owner[0]):
-            raise errors.NotFound(f"there is no tunnel {wanted.tunnel!r}")
+            raise errors.NotFound(f"there is no tunnel {request.tunnel!r}")
         tunnels = list(name.tunnels)
         for tunnel in tunnels:
             self.runtime.registry.close(tunnel, "an operator has closed it")
@@ -116,8 +116,8 @@ class TunnelService(NodeService):
 class TunnelCollector(Collector):
     """Collects the metrics of open tunnels, by name."""
 
-    def __init__(self, shown: Callable[[], list[table.TunnelShown]]) -> None:
-        self._describe = shown
+    def __init__(self, describe: Callable[[], list[table.TunnelShown]]) -> None:
+        self._describe = describe
 
     def collect(self) -> Iterator[Metric]:
         by_name: dict[str, list[table.TunnelShown]] = {}

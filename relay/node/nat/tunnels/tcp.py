@@ -44,9 +44,9 @@ class TcpIngress(protocol.ServerFactory):
         reactor: Any,
         wheel: TimerWheel,
         config: Callable[[], Tunnels],
-        visitors: set[IngressConnection],
+        connections: set[IngressConnection],
     ) -> None:
-        self.connections = visitors
+        self.connections = connections
         self.name = name
         self.port = port
         self.url = f"tcp://{config().host}:{port}"
@@ -85,9 +85,9 @@ class IngressConnection(TimerEntry, protocol.Protocol):
 
     transport: Any
 
-    def __init__(self, door: TcpIngress, host: str, port: int) -> None:
+    def __init__(self, ingress: TcpIngress, host: str, port: int) -> None:
         TimerEntry.__init__(self)
-        self._ingress = door
+        self._ingress = ingress
         self._source = host, port
         self._stream: MeteredStream | None = None
         self._header: bytes | None = None
@@ -129,18 +129,18 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
 
     def _begin(self, host: str, port: int) -> None:
-        door, transport = self._ingress, self.transport
-        if door.addresses.of(host) >= door.config().streams_per_address_max:
-            door.name.refused += 1
+        ingress, transport = self._ingress, self.transport
+        if ingress.addresses.of(host) >= ingress.config().streams_per_address_max:
+            ingress.name.refused += 1
             transport.abortConnection()
             return
         try:
-            self._stream = door.name.choose(host).open(self, host, port, host_of(transport.getHost()), door.port)
+            self._stream = ingress.name.choose(host).open(self, host, port, host_of(transport.getHost()), ingress.port)
         except RelayError:  # already counted, and TCP has no way to report the reason
             transport.abortConnection()
             return
         self._source, self._counted = (host, port), True
-        door.addresses.arrive(host)
+        ingress.addresses.arrive(host)
         transport.registerProducer(self, True)
         if not getattr(transport, "nodelay", False):
             transport.setTcpNoDelay(True)
@@ -192,9 +192,9 @@ class IngressConnection(TimerEntry, protocol.Protocol):
         self._ingress.connections.discard(self)
         if self._counted:
             self._ingress.addresses.leave(self._source[0])
-        passage, self._stream = self._stream, None
-        if passage is not None:
-            passage.reset("the external client disconnected")
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.reset("the external client disconnected")
 
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 

@@ -100,18 +100,18 @@ class UdpIngress(TimerEntry):
         self._retain_flows(lambda flow: flow.used_at > oldest)
         self._wheel.add(self, SWEEP_S)
 
-    def _retain_flows(self, keeps: Callable[[Flow], bool]) -> None:
-        for flow in [each for each in self._flows.values() if not keeps(each)]:
+    def _retain_flows(self, predicate: Callable[[Flow], bool]) -> None:
+        for flow in [each for each in self._flows.values() if not predicate(each)]:
             del self._flows[flow.address], self._by_id[flow.id]
 
     def _receive(self, batch: Batch) -> None:
         now = self._wheel.clock.seconds()
-        for data, place in batch:
+        for data, address in batch:
             path = self._paths_by_tag.get(data[:MARK_BYTES])
             if path is not None:
-                self._from_client(path, data, place, now)
+                self._from_client(path, data, address, now)
                 continue
-            flow = self._flows.get(place) or self._begin(place, now)
+            flow = self._flows.get(address) or self._begin(address, now)
             if flow is None or not flow.tunnel.allow_datagram(INBOUND, len(data)):
                 continue
             flow.used_at, tunnel = now, flow.tunnel
@@ -121,28 +121,28 @@ class UdpIngress(TimerEntry):
             elif not tunnel.mux_session.mux.datagram(tunnel.number, flow.id, data):
                 tunnel.refused += 1
 
-    def _from_client(self, path: DatagramPathState, packet: bytes, place: Address, now: float) -> None:
-        whole = path.shortcut.unpack(packet)
-        if whole is None or path.tunnel.mux_session.session is None:
+    def _from_client(self, path: DatagramPathState, packet: bytes, address: Address, now: float) -> None:
+        unpacked = path.shortcut.unpack(packet)
+        if unpacked is None or path.tunnel.mux_session.session is None:
             return
-        flow, data = whole
+        flow, data = unpacked
         if flow != PROBE:
             self.answer(path.tunnel, flow, data)
             return
-        path.address, path.until = place, now + SILENCE_S if data == b"\x01" else -inf
-        self._socket.send(path.shortcut.pack(PROBE, data[:1]), place)
+        path.address, path.until = address, now + SILENCE_S if data == b"\x01" else -inf
+        self._socket.send(path.shortcut.pack(PROBE, data[:1]), address)
 
-    def _begin(self, place: Address, now: float) -> Flow | None:
+    def _begin(self, address: Address, now: float) -> Flow | None:
         if len(self._flows) >= self._config().flows_max:
             self._name.refused += 1
             return None
         try:
-            tunnel = self._name.choose(host_of(address_of(place)))
+            tunnel = self._name.choose(host_of(address_of(address)))
         except RelayError:  # already counted, and UDP has no way to report the reason
             return None
         tunnel.opened += 1
         self._last_id = self._last_id % (2**32 - 1) + 1
         while self._last_id in self._by_id:
             self._last_id = self._last_id % (2**32 - 1) + 1
-        flow = self._flows[place] = self._by_id[self._last_id] = Flow(self._last_id, place, tunnel, now)
+        flow = self._flows[address] = self._by_id[self._last_id] = Flow(self._last_id, address, tunnel, now)
         return flow

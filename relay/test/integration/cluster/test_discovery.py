@@ -201,8 +201,8 @@ class Finding(ReactorTestCase):
             for number in range(1, 9):
                 node, told = self.node(number, direct_max=0 if number == 1 else 3)
                 routes = MultiHopRouter(
-                    number, number, node.links, self.reactor, address=node.links.address_of, passed_bytes_max=65_536,
-                    role=HUB if number == 1 else 0, learnt=node.finder.learn,
+                    number, number, node.links, self.reactor, address=node.links.address_of, forwarded_bytes_max=65_536,
+                    role=HUB if number == 1 else 0, on_paths=node.finder.learn,
                 )  # fmt: skip
                 routes.start(Mock(spec=["linked", "unlinked", "unreachable"]))
                 self.addCleanup(routes.stop)

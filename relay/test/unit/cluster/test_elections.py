@@ -160,7 +160,7 @@ class RaftElectionTests(SynchronousTestCase):
         """Who slept does not believe to be on duty any more when it wakes up, until the state has said so again."""
         slept_s = [0.0]
         keys = self.cluster.keys[1]
-        candidacy = RaftElections(keys, "sleeper", 2.0, asleep=lambda: slept_s[0]).campaign("job", lambda _: None)
+        candidacy = RaftElections(keys, "sleeper", 2.0, suspended_s=lambda: slept_s[0]).campaign("job", lambda _: None)
         self.cluster.run(0.3)
         self.assertEqual(candidacy.state, ELECTED)
         slept_s[0] = 3600.0

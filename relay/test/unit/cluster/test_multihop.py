@@ -35,7 +35,7 @@ class Node:
         self.lost: list[int] = []
         self.got: defaultdict[int, list[tuple[int, ...]]] = defaultdict(list)
         self.routes = MultiHopRouter(
-            node, next(world.numbers), self, world.clock, address=self.address, passed_bytes_max=ROOM
+            node, next(world.numbers), self, world.clock, address=self.address, forwarded_bytes_max=ROOM
         )
         self.routes.start(self)
 

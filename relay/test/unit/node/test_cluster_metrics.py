@@ -406,7 +406,7 @@ class DocumentTests(SynchronousTestCase):
         messages = MessageCluster(2)
         text += text_of(MessageCollector(messages.messages[1], messages.cores[1].hub.migrations))
         links = messages.transports[1]
-        text += text_of(RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, passed_bytes_max=1)))
+        text += text_of(RouteCollector(MultiHopRouter(1, 1, links, messages.clock, address=str, forwarded_bytes_max=1)))
         named = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")}
         page = (DOCS / "deployment/monitoring.md").read_text()
         told = set(re.findall(r"`(relay_cluster_\w+)`", page))

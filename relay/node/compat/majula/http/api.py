@@ -83,8 +83,8 @@ class MajulaApi:
             return json_response(
                 await _with_majula_errors(self._operations.execute(path, caller, args)), headers=headers
             )
-        at_once = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}
-        return json_response(await at_once[path](caller, client, args), headers=headers)
+        one_shot = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}
+        return json_response(await one_shot[path](caller, client, args), headers=headers)
 
     async def _publish(self, caller: Caller, client: str, args: Args) -> Args:
         topic, text = texts(args, "topic", "msg", missing="missing topic or msg")
@@ -101,17 +101,19 @@ class MajulaApi:
 
     async def _call(self, caller: Caller, client: str, args: Args) -> Args:
         function, node, provider = texts(args, *CALL, missing="missing required fields: fun, targetNode, provider")
-        given = args.get("args")
-        wanted = packages.object_in(given) if isinstance(given, str) else {k: args[k] for k in args if k not in CALL}
-        if wanted is None:
+        raw_args = args.get("args")
+        call_args = (
+            packages.object_in(raw_args) if isinstance(raw_args, str) else {k: args[k] for k in args if k not in CALL}
+        )
+        if call_args is None:
             raise errors.BadBody("invalid args JSON")
-        said = {"fun": function, "args": wanted, "client": client, "provider": provider, "target_node": node}
+        call_fields = {"fun": function, "args": call_args, "client": client, "provider": provider, "target_node": node}
         try:
-            result = await self._operations.call(caller, node, provider, function, wanted)
+            result = await self._operations.call(caller, node, provider, function, call_args)
         except errors.RelayError as error:
             why = {"error": packages.failure(node, provider), "detail": str(error)}
-            return said | {"result": None, "success": False} | why
-        return said | {"result": result, "success": True}
+            return call_fields | {"result": None, "success": False} | why
+        return call_fields | {"result": result, "success": True}
 
     async def _list(self, caller: Caller, client: str, args: Args) -> Args:
         node, provider = texts(args, "target_node", "provider", missing="missing to_node or provider")

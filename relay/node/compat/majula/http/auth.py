@@ -143,8 +143,8 @@ def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler
     async def handler(request: Request) -> Response:
         headers = shared(request)
         if not headers and is_cross_origin(request):
-            sentence = "pages of other origins may use this API by fetch only, if websocket.origins names them"
-            raise HttpError(HTTPStatus.FORBIDDEN, sentence)
+            text = "pages of other origins may use this API by fetch only, if websocket.origins names them"
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
         try:
             return await serve(request, headers)
         except HttpError as refused:

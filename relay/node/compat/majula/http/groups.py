@@ -51,13 +51,13 @@ class RaftGroupApi:
 
     Args:
         elections: Returns the node's elections, or raises ``RelayError`` if they are unavailable.
-        here: Returns the node's Majula ID.
+        local_id: Returns the node's Majula ID.
     """
 
-    def __init__(self, pull: Pull, elections: Callable[[], RaftElections], here: Callable[[], str]) -> None:
+    def __init__(self, pull: Pull, elections: Callable[[], RaftElections], local_id: Callable[[], str]) -> None:
         self._pull = pull
         self._elections = elections
-        self._local_id = here
+        self._local_id = local_id
         self._joined: dict[str, _Joined] = {}
         """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
 
@@ -85,8 +85,11 @@ class RaftGroupApi:
             if group in self._joined:
                 raise errors.Conflict(f"candidate for group {group} already exists")
             self._joined[group] = _Joined(self._campaign(elections, group))
-            wanted = args.get("base_overtime_t")
-            config = {"BaseOvertimeT": wanted if isinstance(wanted, int) else OVERTIME_MS, "GroupName": group}
+            base_timeout = args.get("base_overtime_t")
+            config = {
+                "BaseOvertimeT": base_timeout if isinstance(base_timeout, int) else OVERTIME_MS,
+                "GroupName": group,
+            }
             return {"status": "ok", "group": group, "config": config}
         if group not in self._joined:
             raise errors.NotFound(NO_GROUP)

@@ -98,32 +98,34 @@ class MajulaOperations:
     async def publish(self, caller: Caller, topic: str, text: str) -> None:
         """Publish ``text`` to a topic, as JSON if it parses as JSON."""
         data = text.encode()
-        wanted = messages.Publish(channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text")
-        await self._dispatcher.execute(messages.PUBLISH, wanted, caller)
+        request = messages.Publish(
+            channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text"
+        )
+        await self._dispatcher.execute(messages.PUBLISH, request, caller)
 
     async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
         """Send a private message. It is not an error if the client is offline."""
         push = packages.build_push(self.config.node, node, client, text, SEQ)
-        wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
+        request = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
         try:
-            await self._dispatcher.execute(messages.PUSH, wanted, caller)
+            await self._dispatcher.execute(messages.PUSH, request, caller)
         except errors.NoReceiver:
             return
 
     async def call(self, caller: Caller, node: str, provider: str, function: str, args: Args) -> object:
         """Call a provider's function and return its result."""
         config = self.config
-        own = (node, provider) == (config.node, names.INIT)
-        if own and function == ALL_FUNCTIONS:
+        is_builtin = (node, provider) == (config.node, names.INIT)
+        if is_builtin and function == ALL_FUNCTIONS:
             return await self.built_in(caller, function, args)
         pull = packages.build_call(config, node, provider, function, args, SEQ)
-        wanted = messages.Call(
+        request = messages.Call(
             name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
         )
         try:
-            called = await self._dispatcher.execute(messages.CALL, wanted, caller)
+            called = await self._dispatcher.execute(messages.CALL, request, caller)
         except errors.NoProvider:
-            if own and function in OWN:
+            if is_builtin and function in OWN:
                 return await self.built_in(caller, function, args)
             raise
         result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
@@ -165,12 +167,12 @@ class MajulaOperations:
             service = self._require_links(path)
             if part == "map":
                 result = service.make_maps().execute(action, args)
-                shown = {key: args.get(key) for key in ("remote_node", "url")}
+                fields = {key: args.get(key) for key in ("remote_node", "url")}
             else:
-                result = shown = await service.starts.execute(path, args)
+                result = fields = await service.starts.execute(path, args)
             if action != "list":
                 log.info(
-                    "{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=shown
+                    "{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=fields
                 )
             return result
         linked, group = self._service(), args.get("group")
@@ -222,8 +224,8 @@ class MajulaOperations:
         """List the provider's functions that the caller is allowed to call."""
         reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
         pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
-        wanted = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
-        page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, wanted, reader)
+        request = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
+        page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, request, reader)
         known = [each.procedure for each in page.procedures]
         local = (each for each in self.hub.local if each[0] != "$")
         known += [each for each in local if is_allowed(caller.name_permissions, "call", "procedure", each)]
@@ -272,18 +274,18 @@ class WebSocketBackend:
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
         """If the call is for a built-in function, start that function and return True. Otherwise return False."""
-        taken = function == ALL_FUNCTIONS if provided else function in OWN
-        if taken:
+        conflicts = function == ALL_FUNCTIONS if provided else function in OWN
+        if conflicts:
             self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
-        return taken
+        return conflicts
 
     def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:
-        most = self._operations.hub.config.limits.pending_pulls_max
-        if self._open >= most:
-            done(errors.LimitExceeded(f"at most {most} unanswered packages per client (limits.pending_pulls_max)"))
+        calls_max = self._operations.hub.config.limits.pending_pulls_max
+        if self._open >= calls_max:
+            done(errors.LimitExceeded(f"at most {calls_max} unanswered packages per client (limits.pending_pulls_max)"))
             return
 
-        async def tell() -> None:
+        async def report() -> None:
             self._open += 1
             try:
                 result = await work()
@@ -293,4 +295,4 @@ class WebSocketBackend:
                 self._open -= 1
             done(result)
 
-        Deferred.fromCoroutine(tell()).addErrback(lambda failure: log.failure("a package of Majula failed", failure))
+        Deferred.fromCoroutine(report()).addErrback(lambda failure: log.failure("a package of Majula failed", failure))

@@ -36,12 +36,12 @@ class MajulaWeb:
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
         """Return the API and signaling routes that ``listener`` enables."""
-        found = []
+        result = []
         if MAJULA in listener.protocols and listener.http.api:
-            found += MajulaApi(self._operations, self._admission).routes(request_bytes_max)
+            result += MajulaApi(self._operations, self._admission).routes(request_bytes_max)
         if SIGNALING in listener.protocols:
-            found += SignalingApi(self._core.dispatcher, self._admission, self._core.hub.wall).routes()
-        return found
+            result += SignalingApi(self._core.dispatcher, self._admission, self._core.hub.wall).routes()
+        return result
 
     def serve_maps(self, context: ListenerContext) -> None:
         """Make a listener that serves the API also serve the paths of the dynamic proxy."""

@@ -74,16 +74,16 @@ class SignalingApi:
         online: dict[str, str] = {}
         after = ""
         while len(online) < options.nodes_max:
-            wanted = sessions.ListSessions(device=NAME, after=after, limit=min(PAGE_MAX, options.nodes_max))
-            page = await self._dispatcher.execute(sessions.LIST_SESSIONS, wanted, caller)
+            query = sessions.ListSessions(device=NAME, after=after, limit=min(PAGE_MAX, options.nodes_max))
+            page = await self._dispatcher.execute(sessions.LIST_SESSIONS, query, caller)
             online |= {each.user: each.client for each in page.sessions}
             after = page.next
             if not after:
                 break
         now, realm = self._wall(), caller.realm or "default"
         found = {node: self._last_seen.get((realm, node), (name, now)) for node, name in online.items()}
-        for (its_realm, node), (name, at) in reversed(self._last_seen.items()):
-            if its_realm == realm and now - at < options.offline_s:
+        for (node_realm, node), (name, at) in reversed(self._last_seen.items()):
+            if node_realm == realm and now - at < options.offline_s:
                 found.setdefault(node, (name, at))
         return [
             {

@@ -60,14 +60,14 @@ class LinesTests(SynchronousTestCase):
         lines = lines_said(self)
         said = self.said
         for _ in range(50):
-            said.changed(2, stands=True)
-            said.changed(2, stands=False)
-        said.changed(2, stands=True)
+            said.changed(2, is_up=True)
+            said.changed(2, is_up=False)
+        said.changed(2, is_up=True)
         said.log_summaries()
         self.assertEqual(lines, ["linked to node 2", "the link to node 2 is down"])
         self.clock.advance(60)
         said.log_summaries()
         said.log_summaries()
         self.assertEqual(lines[2:], ["the link to node 2 went up or down 99 more times, and is up"])
-        said.changed(2, stands=False)
+        said.changed(2, is_up=False)
         self.assertEqual(lines[3:], ["the link to node 2 is down"])

@@ -246,7 +246,7 @@ class Openings(SynchronousTestCase):
         """A node ends when that is sure, and not otherwise."""
         for theirs, sure, code in product((True, False), (True, False), (REFUSED_INCARNATION, REFUSED_SECRET)):
             service = mock.Mock()
-            ClusterService._refused(service, 2, LinkRefused(code, "emptied", theirs=theirs, sure=sure))
+            ClusterService._refused(service, 2, LinkRefused(code, "emptied", by_peer=theirs, trusted=sure))
             self.assertEqual(service.refuse.called, theirs and sure and code == REFUSED_INCARNATION)
 
     def test_secret_and_randomness_must_come_together(self):
