@@ -108,14 +108,14 @@ def status_of(url: str, timeout_s: float, as_json: bool, token: str = "") -> int
     try:
         page = page_of(url)
         try:
-            health, health_text, place = _get(f"{page}/healthz", timeout_s)
+            health, health_text, final_url = _get(f"{page}/healthz", timeout_s)
         except NotAnHttpServer:
             # Older nodes do not redirect from their stream port, so try the default HTTP port.
             page = page_of(url, HTTP_PORT)
-            health, health_text, place = _get(f"{page}/healthz", timeout_s)
-        if urlsplit(place).hostname != urlsplit(page).hostname:
+            health, health_text, final_url = _get(f"{page}/healthz", timeout_s)
+        if urlsplit(final_url).hostname != urlsplit(page).hostname:
             token = ""  # A redirect must not send the credential to another host.
-        page = place.removesuffix("/healthz")
+        page = final_url.removesuffix("/healthz")
         ready, ready_text, _ = _get(f"{page}/readyz", timeout_s)
         metrics_status, metrics_text, _ = _get(f"{page}/metrics", timeout_s, token.strip())
     except (CannotConnect, ConfigError) as error:

@@ -103,14 +103,14 @@ def run_recover(data: str, as_json: bool) -> None:
     from relay.node.cluster.recovery import recover  # Lazy: it imports the server.
 
     with _Output(as_json) as output:
-        contents, kept = recover(data, output.progress)
+        contents, saved_as = recover(data, output.progress)
         lines = [
             f"{data}: recovered: {contents}",
             "list only this node in cluster.peers, or this node and new ones with empty data directories, and start it",
         ]
-        if kept is not None:
-            lines.append(f"the old cluster's files are in {kept}: remove them when you do not need them")
-        output.result("\n".join(lines), contents, replaced=kept and str(kept))
+        if saved_as is not None:
+            lines.append(f"the old cluster's files are in {saved_as}: remove them when you do not need them")
+        output.result("\n".join(lines), contents, replaced=saved_as and str(saved_as))
 
 
 def _verify(path: str, output: _Output) -> tuple[Origin, Contents]:

@@ -139,9 +139,9 @@ def tree(value: Config) -> Any:
 def dump_yaml(document: object) -> str:
     """Format ``document`` as YAML, preserving the order of its keys."""
 
-    def dump(as_it_is: bool) -> str:
+    def dump(verbatim: bool) -> str:
         return str(
-            yaml.safe_dump(document, sort_keys=False, allow_unicode=as_it_is, default_flow_style=False, width=120)
+            yaml.safe_dump(document, sort_keys=False, allow_unicode=verbatim, default_flow_style=False, width=120)
         )
 
     text = dump(True)

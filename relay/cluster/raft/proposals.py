@@ -46,7 +46,7 @@ def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Ent
     for offset, entry in enumerate(entries, 1):
         if entry.type != ENTRY_NORMAL:
             change = decode_conf_change(entry)
-            refusal = _refusal(r, leaves=not as_v2(change).changes)
+            refusal = _refusal(r, leaves_joint_config=not as_v2(change).changes)
             if refusal and not r.options.disable_conf_change_validation:
                 if r.logger.level <= INFO:
                     emit(
@@ -65,7 +65,7 @@ def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Ent
     return tuple(checked)
 
 
-def _refusal(r: RaftState, leaves: bool) -> str:
+def _refusal(r: RaftState, leaves_joint_config: bool) -> str:
     """Return the reason why a membership change cannot be accepted now, or '' if it can.
 
     The check uses the last applied configuration. That configuration may be out of date, so a valid change is sometimes
@@ -74,8 +74,8 @@ def _refusal(r: RaftState, leaves: bool) -> str:
     joint = bool(r.configuration.outgoing)
     if r.pending_conf_index > r.log.applied:
         return f"possible unapplied conf change at index {r.pending_conf_index} (applied to {r.log.applied})"
-    if joint and not leaves:
+    if joint and not leaves_joint_config:
         return "must transition out of joint config first"
-    if not joint and leaves:
+    if not joint and leaves_joint_config:
         return "not in joint state; refusing empty conf change"
     return ""

@@ -354,12 +354,12 @@ class RemoteNodes:
                 finally:
                     announced[0]()
 
-        def acked(over: Callable[[], None]) -> None:
-            announced.append(over)
+        def acked(release: Callable[[], None]) -> None:
+            announced.append(release)
             both()
 
-        def on_claimed(over: FinishClaim) -> None:
-            claimed.append(over)
+        def on_claimed(release: FinishClaim) -> None:
+            claimed.append(release)
             both()
 
         self._announcements.expect(realm, user, acked)

@@ -110,9 +110,9 @@ class ProviderSelector:
             providers = self._usable(table, best, excluded)
             if not providers:
                 return LOCAL
-        label = message.get(kinds.PROVIDER)
-        if label is not None:
-            return self._peers.owner(label) & sum(providers)
+        provider_id = message.get(kinds.PROVIDER)
+        if provider_id is not None:
+            return self._peers.owner(provider_id) & sum(providers)
         shares = {bit: value >> 8 for bit, value in providers.items()}
         if local is not None and local[0] == best:
             shares[LOCAL] = local[1]
@@ -142,12 +142,12 @@ class ProviderSelector:
 
         ``relay.core.rpc.load_balancing.narrowed`` does the same for local providers.
         """
-        key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
+        key, provider_id = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
         if key is not None and message.get(kinds.PROVIDER) is None:
             bound = variant(BOUND, key, best)
             if self._usable(table, bound, 0) or (local is not None and local[0] == bound):
                 return bound
-        return best if label is None else variant(LABELLED, label, best)
+        return best if provider_id is None else variant(LABELLED, provider_id, best)
 
     def _best_match(self, table: RealmDirectory, name: str, excluded: int) -> tuple[str, dict[int, int]]:
         """Return the narrowest matching name or pattern that has remote providers, and their nodes."""

@@ -138,24 +138,24 @@ class RemoteCalls:
         link = self.link_to(peer)
         link.incoming[number] = _ignore
         try:
-            further = self._local.pull(realm, target, message, ReplyPath(link, number))
+            receiver = self._local.pull(realm, target, message, ReplyPath(link, number))
         except RelayError as error:
             link.send_reply(number, error_message(error, 0))
             return
         if number in link.incoming:  # Otherwise it has been answered already.
-            link.incoming[number] = further
+            link.incoming[number] = receiver
 
     def part_received(self, peer: PeerNode, number: int, message: Message) -> None:
         """Handle the next part of a call, or its cancellation. Both are ignored once the call has been answered."""
         incoming = self.link_to(peer).incoming
-        further = incoming.get(number)
-        if further is None:
+        receiver = incoming.get(number)
+        if receiver is None:
             return
         if message.kind == kinds.PULL:
-            further(message)
+            receiver(message)
         else:
             del incoming[number]
-            further()
+            receiver()
 
 
 def _end(call: OutgoingCall) -> OnReply:

@@ -86,9 +86,9 @@ class RemoteHistory:
         pieces = list(split_batch(batch))
         left = len(pieces)
 
-        def stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
+        def stored(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
             nonlocal left
-            record_results(piece, found, error)
+            record_results(piece, result, error)
             left -= 1
             if not left:
                 done(batch)
@@ -128,16 +128,16 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
     ]  # fmt: skip
 
 
-def record_results(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
+def record_results(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
     """Record the outcome of a request in each ``HistoryAppend`` of ``piece``.
 
-    ``found`` holds one result for each append. If it is None, the whole request failed with ``error``.
+    ``result`` holds one result for each append. If it is None, the whole request failed with ``error``.
     """
     for at, each in enumerate(piece):
-        if found is None:
+        if result is None:
             each.error = error
         else:
-            each.offset, each.epoch, each.repeated, why = found[at]
+            each.offset, each.epoch, each.repeated, why = result[at]
             each.error = error_of(why)
 
 

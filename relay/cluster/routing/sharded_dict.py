@@ -50,15 +50,15 @@ class ShardedBitmaskDict(Generic[K]):
         shards = self._shards
         return shards[hash(key) % len(shards)].get(key, 0)
 
-    def put(self, key: K, bits: int, of: int = -1) -> int:
+    def put(self, key: K, bits: int, mask: int = -1) -> int:
         """Update the value of ``key``, and return its previous value.
 
-        The bits in the mask ``of`` (by default, all bits) are cleared, and then ``bits`` are set.
+        The bits in the mask ``mask`` (by default, all bits) are cleared, and then ``bits`` are set.
         """
         shards = self._shards
         part = shards[hash(key) % len(shards)]
         before = part.get(key, 0)
-        after = before & ~of | bits
+        after = before & ~mask | bits
         if after:
             part[key] = after
             if not before:

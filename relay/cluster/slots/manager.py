@@ -255,7 +255,7 @@ class SlotManager:
         self._opening = False
         self.by_number: dict[int, SlotGroup] = {}
         """The running groups, by number."""
-        self._has_served = False
+        self._startup_done = False
         self._stopped = False
         self._groups: MultiRaft | None = None
         self._stores: RaftStores | None = None
@@ -316,7 +316,7 @@ class SlotManager:
         # Each prefix needs a listener of its own.
         self._unsubscribers = [keys.listen(each, partial(self._changed)) for each in (KEY, PLAN_PREFIX)]
         self._check_startup()
-        if not self._has_served:
+        if not self._startup_done:
             self._founding = Deferred.fromCoroutine(self._bootstrap(keys, importers))
             self._founding.addErrback(self._not_founded)
 
@@ -332,11 +332,11 @@ class SlotManager:
         for slot in self:
             slot.proposer.stop()
         self._by_slot, self.by_number = [], {}
-        self._has_served = True
+        self._startup_done = True
 
     async def _bootstrap(self, keys: KeyValueClient, importers: Importers) -> None:
         """Write the slot map and the import plan, unless another node already has."""
-        while not self._has_served:
+        while not self._startup_done:
             voters = keys.group.status().voters
             try:
                 if voters:
@@ -349,7 +349,7 @@ class SlotManager:
             await deferLater(self._clock, RETRY_S)
 
     def _not_founded(self, failure: Failure) -> None:
-        if not self._has_served:
+        if not self._startup_done:
             log.failure("starting the cluster's histories has failed", failure=failure)
 
     def _changed(self, events: list[Event] | None) -> None:
@@ -359,9 +359,9 @@ class SlotManager:
     def _check_startup(self) -> None:
         """Start the groups if the slot map is known, and serve requests if the planned imports have finished."""
         assert self._keys is not None
-        pair = None if self._has_served else self._keys.state.keys.get(KEY)
+        pair = None if self._startup_done else self._keys.state.keys.get(KEY)
         if pair is not None:
-            self._has_served = True
+            self._startup_done = True
             try:
                 self._begin(_decode_slot_map(pair, self._stored_groups))
             except RelayError as error:

@@ -137,7 +137,7 @@ class GroupRequests:
         self._waiting.popleft().done(None, Unavailable(text))
         return True
 
-    def _ended(self, request: Request, found: object, error: RelayError | None) -> None:
+    def _ended(self, request: Request, result: object, error: RelayError | None) -> None:
         del self._in_flight[request]
         if isinstance(error, Conflict):
             self._rejected_by = self._target
@@ -145,7 +145,7 @@ class GroupRequests:
         elif isinstance(error, Unavailable) and request.method == "read" and not self._leader_unchanged():
             self._retries.append(request)
         else:
-            request.done(found, error)
+            request.done(result, error)
         self._resume()
 
     def _leader_unchanged(self) -> bool:
@@ -201,9 +201,9 @@ class LeaderHostedHistory:
         pieces = [(group, piece) for group, appends in groups.items() for piece in split_batch(appends)]
         left = len(pieces)
 
-        def stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
+        def stored(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
             nonlocal left
-            record_results(piece, found, error)
+            record_results(piece, result, error)
             left -= 1
             if not left:
                 done(batch)

@@ -218,10 +218,10 @@ class MemoryLeader:
         left = len(others) + 1
         terms: dict[int, int] = {}
 
-        def answered(node: int, found: tuple[int, int] | None, error: RelayError | None) -> None:
+        def answered(node: int, result: tuple[int, int] | None, error: RelayError | None) -> None:
             nonlocal left
-            if found is not None:
-                state.served_term, terms[found[1]] = max(state.served_term, found[0]), node
+            if result is not None:
+                state.served_term, terms[result[1]] = max(state.served_term, result[0]), node
             left -= 1
             if left or not self._is_leader(slot.number, term):
                 return

@@ -93,7 +93,9 @@ class RedisService(LeaderlessStatus, NodeService):
             if client.cluster is None:
                 subscriber.set_subscribed(enabled)
 
-        self._shards = ShardSubscriber(client, history.partition_channels, received, subscriber.set_subscribed, node.reactor)
+        self._shards = ShardSubscriber(
+            client, history.partition_channels, received, subscriber.set_subscribed, node.reactor
+        )
         connect = partial(client.connect, cluster_prefix(stores.names))
         options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # The number is unique to this run of the process, so a copied data directory causes no conflict.

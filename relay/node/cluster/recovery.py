@@ -92,7 +92,7 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
     """
     old, new = Path(data) / CLUSTER_DIRECTORY, Path(data) / RECOVERING_DIRECTORY
     staged, files = new / SLOTS_DIRECTORY / RESTORE, OsFileSystem()
-    kept = None
+    saved_as = None
     with ExitStack() as locked:
         if old.exists() or not staged.exists():
             stores = _open_stores(old, locked)
@@ -102,11 +102,11 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
             _write_backup(old, stores, staged, progress)
         _, contents = verify(str(staged), lambda done: progress("verifying", done, staged.stat().st_size))
         if old.exists():
-            kept = Path(free_name(f"{old}{REPLACED_SUFFIX}"))
-            files.rename(str(old), str(kept))
+            saved_as = Path(free_name(f"{old}{REPLACED_SUFFIX}"))
+            files.rename(str(old), str(saved_as))
         files.rename(str(new), str(old))
         files.sync_directory(data)
-    return contents, kept
+    return contents, saved_as
 
 
 def _open_stores(directory: Path, locked: ExitStack) -> RaftStores:

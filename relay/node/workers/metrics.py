@@ -72,9 +72,9 @@ class MetricsAggregator:
     def _request_from(self, worker: int) -> Deferred[list[Row] | None]:
         pending: Deferred[list[Row] | None] = Deferred()
 
-        def done(found: list[Row] | None, error: RelayError | None) -> None:
+        def done(result: list[Row] | None, error: RelayError | None) -> None:
             if not pending.called:
-                pending.callback(found)
+                pending.callback(result)
 
         self._links.work.request(worker, "metrics", None, list[Row], done)
         return pending.addTimeout(WAIT_S, self._reactor).addErrback(_ignore_timeout)

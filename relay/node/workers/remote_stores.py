@@ -28,7 +28,7 @@ class RemotePresenceStore:
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in Unix milliseconds, or with an error."""
-        self._work().request(0, "last seen", (realm, user), int, lambda found, error: done(error or found))
+        self._work().request(0, "last seen", (realm, user), int, lambda result, error: done(error or result))
 
 
 @implementer(ILastValues)

@@ -119,7 +119,7 @@ class SharedStateService(NodeService):
         One round trip to worker 0 is enough, because the link delivers those publications before the reply.
         """
         if self._number:
-            self._work.request(0, "told", None, None, lambda found, error: callback(error is None))
+            self._work.request(0, "told", None, None, lambda result, error: callback(error is None))
         else:
             callback(True)
 
@@ -153,10 +153,10 @@ class SharedStateService(NodeService):
             )
             server.serve("durable", work)
 
-            def handle_flush(worker: int, _: None, answer: Answer) -> None:
+            def handle_catch_up(worker: int, _: None, answer: Answer) -> None:
                 stores.catch_up(lambda done: answer(None, None if done else Unavailable("no quorum")))
 
-            work.register("told", None, handle_flush)
+            work.register("told", None, handle_catch_up)
 
     def _follow_cluster(self, work: InternalRpc) -> None:
         from relay.cluster.slots.memory_node import MemoryNode
@@ -281,7 +281,7 @@ class SharedStateService(NodeService):
             self._begin()
 
     def _begin(self) -> None:
-        def state_received(found: object, error: RelayError | None) -> None:
+        def state_received(result: object, error: RelayError | None) -> None:
             if error is None:
                 self.ready.callback(None)
             else:

@@ -126,6 +126,6 @@ class WorkerTables:
         return before
 
 
-def _done(found: object, error: RelayError | None) -> None:
+def _done(result: object, error: RelayError | None) -> None:
     if error is not None:
         log.warn("updating a table on all workers failed: {error}", error=str(error))

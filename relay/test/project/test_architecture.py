@@ -90,8 +90,8 @@ PACKAGES_WITH_CODE = (
 
 EXCEPTIONS = {
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
-    "relay.cluster.coordination.kv_client assigns machine.changed": "the state machine is built before its group",
-    "relay.cluster.coordination.lease_clock assigns machine.led": "the state machine is built before its group",
+    "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",
+    "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",
     "relay.core.sessions.admission assigns router.with_token": "admission verifies tokens, and is built last",
     "relay.core.wamp.meta_events assigns self._hub.watch": "an observer that exists only while it has subscribers",
     "relay.reactor.datagram assigns receiver.when_closed": "the callback exists only once the port is closing",

@@ -101,7 +101,7 @@ class NullTransport:
         """Do nothing, because reading is never paused."""
 
 
-class _WireTransport(NullTransport):
+class _DialledTransport(NullTransport):
     """The transport of a dialled link."""
 
     def __init__(
@@ -139,7 +139,7 @@ class PeerDialer:
         self._backoff = Backoff(REDIAL_S_MIN, timeout_s)
         self._timer: Task | None = None
         self._attempt: Task | None = None
-        self._open: tuple[MajulaLinkProtocol, _WireTransport] | None = None
+        self._open: tuple[MajulaLinkProtocol, _DialledTransport] | None = None
         self.stopped = False
 
     def dial(self) -> None:
@@ -161,7 +161,7 @@ class PeerDialer:
         """Hand the new connection to the core, which enforces timeouts from here on."""
         self._cancel()
         link = MajulaLinkProtocol(self._listener_context, dialled=True)
-        self._open = link, _WireTransport(self._listener_context, link, self._address, transport)
+        self._open = link, _DialledTransport(self._listener_context, link, self._address, transport)
         self._open[1].start()
 
     def received(self, data: bytes) -> None:

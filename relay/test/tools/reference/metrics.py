@@ -74,10 +74,10 @@ def _having(**attributes: object) -> Placeholder:
 
 
 ARGUMENTS: Final[dict[str, list[dict[str, object]]]] = {
-    "BrokerCollector": [{"what": "bridge"}, {"what": "bus"}],
+    "BrokerCollector": [{"kind": "bridge"}, {"kind": "bus"}],
     "ClusterCollector": [{"log": _having(sync_times=_having(buckets=lambda: [("+Inf", 0)]))}],
     "SpanCollector": [{"tracing": _having(counts=lambda: (0, 0))}],
-    "TunnelCollector": [{"shown": lambda: [Placeholder()]}],
+    "TunnelCollector": [{"describe": lambda: [Placeholder()]}],
 }
 """The constructor arguments for which a plain placeholder is not enough, for each instance that a node creates."""
 

@@ -144,8 +144,8 @@ class GroupTests(SynchronousTestCase):
         cluster = GroupCluster(1, numbers=(1, 2, 3))
         member = cluster[1]
         config = SimpleNamespace(metrics_groups_max=1)
-        kept = SimpleNamespace(stores=SimpleNamespace(log=member.log))
-        service: Any = SimpleNamespace(groups=member.groups, transport=transport(), kept=kept, config=config)
+        storage = SimpleNamespace(stores=SimpleNamespace(log=member.log))
+        service: Any = SimpleNamespace(groups=member.groups, transport=transport(), storage=storage, config=config)
         found = samples(text_of(collector(service)))
         self.assertEqual([name for name in found if "group_term" in name], ['group_term{group="1"}'])
 
