@@ -121,7 +121,7 @@ class Peer(BufferedPeer):
             self.freshen()
 
     def build_output(self, adapter: DialectProtocol, whole: bool) -> StreamOutput:
-        """Create the output object that the protocol adapter ``adapter`` writes to."""
+        """Create the output object that ``adapter`` writes to."""
         return StreamOutput(adapter, self.outbox)
 
     def queued_bytes(self) -> int:
@@ -168,7 +168,7 @@ class Peer(BufferedPeer):
             shrink_send_buffer(self._io, self._listener_context.limits.unsent_bytes_max)
 
     def pause(self, reason: str) -> None:
-        """Pause reading for the reason ``reason``. Data that has already been read is still delivered."""
+        """Pause reading because of ``reason``. Data that has already been read is still delivered."""
         if self._io is None or self.ended:
             return
         if not self._pauses:
@@ -212,7 +212,7 @@ class Peer(BufferedPeer):
     def end(self, reason: str, last: bytes, orderly: bool = False) -> None:
         """Send the final bytes ``last`` and start closing.
 
-        ``reason`` is the reason to log. ``orderly`` is true if the client asked to close.
+        ``reason`` is the text to log. ``orderly`` is true if the client asked to close.
         """
         io = self._io
         if io is None or self.ended:

@@ -149,9 +149,9 @@ class IWriter(IBrokerConnection):
 
 
 class IBus(IBrokerConnection):
-    """Carries packets between nodes. Constructed as ``Bus(site, number, heard)``.
+    """Carries packets between nodes. Constructed as ``Bus(site, number, on_packet)``.
 
-    ``number`` is this node's address on the bus. The callback ``heard(packet)`` receives the packets that are addressed
+    ``number`` is this node's address on the bus. The callback ``on_packet`` receives the packets that are addressed
     to ``number`` or to ``ALL``. Packets may be lost or duplicated. The packets from one sender usually arrive in order.
     """
 

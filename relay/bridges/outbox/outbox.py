@@ -177,7 +177,7 @@ class DurableOutbox:
         self._stopped = True
 
     def add(self, partition: str, event: bytes, at_ms: int, client: str = "") -> None:
-        """Queue ``event`` for delivery in the partition ``partition``.
+        """Queue ``event`` for delivery in ``partition``.
 
         The event is dropped if the outbox is full, or if ``client`` has used up its share of the outbox.
         """
@@ -267,7 +267,7 @@ class DurableOutbox:
         self._partitions.release(group.entries)
 
     def finished(self, group: OutboxBatch, entries: list[OutboxEntry], reason: str = "") -> None:
-        """Remove ``entries`` from a batch. ``reason`` is the reason for dropping them, or "" if they were delivered."""
+        """Remove ``entries`` from a batch. ``reason`` says why they were dropped, or is "" if they were delivered."""
         if entries:
             done = set(entries)
             group.entries = [each for each in group.entries if each not in done]
@@ -330,7 +330,7 @@ class DurableOutbox:
     # --- removing events ------------------------------------------------------------------------------------------
 
     def _settle(self, entries: list[OutboxEntry], reason: str = "") -> None:
-        """Delete ``entries`` from the store. ``reason`` is the reason for dropping them, or "" if delivered."""
+        """Delete ``entries`` from the store. ``reason`` says why they were dropped, or is "" if delivered."""
         for each in entries:
             self._discard(each, reason)
         self._store.settle(

@@ -1,7 +1,7 @@
 """Orders an outbox's events by partition and groups them into batches.
 
-A partition holds the events of one channel, user or session, which must be delivered in order. The code calls it a
-*lane*. A batch holds the events for one request. It takes events from the front of several partitions, and locks those
+A partition holds the events of one channel, user or session, which must be delivered in order.
+A batch holds the events for one request. It takes events from the front of several partitions, and locks those
 partitions until the request has finished. The events in one partition are therefore delivered in order, while different
 partitions are delivered concurrently::
 

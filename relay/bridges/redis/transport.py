@@ -6,7 +6,7 @@
     PREFIX:DATABASE:to:INBOX   frames for one node: ``node u64 · publisher generation u32 · frame``, big-endian
 
 Each node has a publisher connection and a subscriber connection. A node receives frames on its inbox, a pub/sub channel
-with a random name (``inbox`` in the code). It picks a new name each time its subscriber reconnects. A frame that is
+with a random name. It picks a new name each time its subscriber reconnects. A frame that is
 sent to the old inbox therefore has no recipients, and Redis reports that to the sender. Each publisher connection has a
 generation number, and frames from an older generation are ignored once a newer one has been seen.
 

@@ -48,7 +48,7 @@ GOING_AWAY: Final = 1001
 
 
 class WampProtocol(DialectProtocol):
-    """The state machine of one WAMP connection. Subclasses set the serializer, ``serializer``.
+    """The state machine of one WAMP connection. Subclasses set ``serializer``.
 
     Attributes:
         session_state: The session state, if the client can resume its session.

@@ -78,7 +78,7 @@ class FileMetadata(msgspec.Struct):
 class StoredFile:
     """The runtime state of a stored file.
 
-    ``lock`` is a lock that serializes access to the partial file ``part``. ``used_at`` is None until the first write.
+    ``lock`` serializes access to the partial file ``part``. ``used_at`` is None until the first write.
     """
 
     record: FileMetadata

@@ -73,7 +73,7 @@ class PunchIO(Protocol):
     """
 
     def send(self, socket: int, datagram: bytes, address: HostPort, ttl: int) -> None:
-        """Send a datagram to the address ``address``. ``ttl`` is the TTL, or 0 for the default."""
+        """Send a datagram to ``address``. ``ttl`` is the TTL, or 0 for the default."""
 
     def more(self, count: int) -> range:
         """Open up to ``count`` more sockets and return their numbers."""
@@ -112,9 +112,9 @@ class PunchPlan:
 
 @attrs.frozen
 class PunchResult:
-    """A working path from ``socket`` to the peer's address, ``address``.
+    """A working path from ``socket`` to the peer's ``address``.
 
-    ``method`` is the method that found the path: dial, predict or birthday.
+    ``method`` tells how the path was found: dial, predict or birthday.
     """
 
     socket: int

@@ -102,7 +102,7 @@ class Pool:
             self.review()
 
     def checked(self, backend: Backend, reason: str) -> None:
-        """Mark ``backend`` as down for the reason ``reason``, or as up if ``reason`` is ''."""
+        """Mark ``backend`` as down because of ``reason``, or as up if ``reason`` is ''."""
         backend.down = bool(reason)
         if reason:
             backend.error = reason

@@ -138,7 +138,7 @@ class SseFormat:
         return encode(ServerSentEvent(data.decode()))
 
     def with_id(self, event_id: str, event: bytes) -> bytes:
-        """Add the ID ``event_id`` to an encoded event."""
+        """Add ``event_id`` to an encoded event."""
         return b"id: %b\n%b" % (event_id.encode(), event)
 
     def notice(self, name: str, details: dict[str, object], retry_ms: int = 0) -> bytes:
@@ -166,7 +166,7 @@ class JsonLinesFormat:
         return data + b"\n"
 
     def with_id(self, event_id: str, event: bytes) -> bytes:
-        """Add the ID ``event_id`` to an encoded event."""
+        """Add ``event_id`` to an encoded event."""
         return b'{"id":"%b",%b' % (event_id.encode(), event[1:])
 
     def notice(self, name: str, details: dict[str, object], retry_ms: int = 0) -> bytes:

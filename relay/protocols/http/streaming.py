@@ -148,7 +148,7 @@ def arrival_of(request: Request) -> PendingConnection:
 
 
 def streaming_response(request: Request, adapter: HttpStreamProtocol, data: bytes = b"") -> Response:
-    """Start a streaming response that carries the output of the protocol adapter ``adapter``.
+    """Start a streaming response that carries the output of ``adapter``.
 
     ``data`` is the adapter's first input. May raise ``HttpError``.
     """
@@ -167,7 +167,7 @@ def streaming_response(request: Request, adapter: HttpStreamProtocol, data: byte
 
 
 def upgraded(request: Request, adapter: DialectProtocol) -> Response:
-    """Upgrade the request to a WebSocket (RFC 6455 section 4.2) that the protocol adapter ``adapter`` serves.
+    """Upgrade the request to a WebSocket (RFC 6455 section 4.2) that ``adapter`` serves.
 
     No subprotocol or extension is negotiated.
 
@@ -227,7 +227,7 @@ class BufferingTransport:
 
 
 async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float) -> bytes:
-    """Wait until the protocol adapter ``adapter`` writes something, and return that output.
+    """Wait until ``adapter`` writes something, and return that output.
 
     Returns:
         All bytes written in the same reactor iteration as the first write, or ``b""`` if nothing was written within

@@ -181,7 +181,7 @@ class SmuxTransport:
         self._ended = False  # the peer's FIN follows the buffered data
         self._closing = False
 
-    # --- the carrier ----------------------------------------------------------------------------------------------
+    # --- the session ----------------------------------------------------------------------------------------------
 
     def received(self, data: bytes) -> None:
         """Deliver data from the peer, or buffer it while reading is paused or earlier data is waiting."""
