@@ -30,7 +30,7 @@ import peers
 from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, folder
+from relay.bench.server import START_S, Server, temp_directory
 
 ROOT = Path(__file__).parent.parent
 LOCAL = "127.0.0.1"
@@ -106,11 +106,11 @@ def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[
     issuer = credentials.RelayIssuer()
     links = {number: free_port() for number in range(1, nodes + 1)}
     with ExitStack() as stack:
-        shared = stack.enter_context(folder())
+        shared = stack.enter_context(temp_directory())
         certificate, key = make_certificate(str(shared))
         servers = []
         for number, link in links.items():
-            directory = stack.enter_context(folder())
+            directory = stack.enter_context(temp_directory())
             ports = {"wss": free_port(), "tcp": free_port(), "http": free_port()}
             listeners = {
                 "wss": {"protocols": ["http", "websocket"], "tls": {"certificate": certificate, "key": key}},
@@ -207,12 +207,12 @@ def nats(nodes: int = 1, jetstream: str | None = None, production: bool = True) 
     operator = credentials.NatsOperator()
     routes = [f"{LOCAL}:{free_port()}" for _ in range(nodes)]
     with ExitStack() as stack:
-        certificate, key = make_certificate(str(stack.enter_context(folder())))
+        certificate, key = make_certificate(str(stack.enter_context(temp_directory())))
         tls = f'cert_file: "{certificate}", key_file: "{key}", timeout: 10'
         authentication = operator.settings(jetstream is not None) if production else ""
         servers = []
         for number, route in enumerate(routes):
-            directory = stack.enter_context(folder())
+            directory = stack.enter_context(temp_directory())
             hosts = {name: f"{LOCAL}:{free_port()}" for name in ("wss", "tcp", "http")}
             lines = [
                 f'server_name: n{number}\nlisten: "{hosts["tcp"]}"\nhttp: "{hosts["http"]}"',
@@ -268,7 +268,7 @@ def centrifugo() -> Iterator[Deployment]:
     """Run Centrifugo with its memory engine, JWTs and metrics, and without its usage statistics."""
     program = peers.go_program("github.com/centrifugal/centrifugo/v6", peers.CENTRIFUGO)
     port, secret = free_port(), secrets.token_hex(32)
-    with folder() as directory:
+    with temp_directory() as directory:
         certificate, key = make_certificate(str(directory))
         tls = {"enabled": True, "cert_pem": certificate, "key_pem": key}
         allowed = ("allow_subscribe_for_client", "allow_publish_for_client", "allow_user_limited_channels")
@@ -295,7 +295,7 @@ def mosquitto() -> Iterator[Deployment]:
     """Run Mosquitto with passwords and an access list. Its rules are literal, which is faster than patterns."""
     program = peers.executable("mosquitto")
     port, password, users = free_port(), secrets.token_hex(16), credentials.user_names(MQTT_USERS)
-    with folder() as directory:
+    with temp_directory() as directory:
         files = {
             "passwords": "".join(f"{user}:{password}\n" for user in users),
             "acl": "".join(f"user {user}\ntopic write user/+\ntopic read user/{user}\n" for user in users),

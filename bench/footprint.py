@@ -18,7 +18,7 @@ from figures import Figure, Target
 
 from relay.bench.load import LoadFailed
 from relay.bench.ports import free_port
-from relay.bench.server import Server, folder, resident_bytes
+from relay.bench.server import Server, resident_bytes, temp_directory
 
 SESSIONS = 15_000
 SETTLE_S = 1.0
@@ -88,7 +88,7 @@ def _seconds_until_ready(source: Path) -> float:
         for name, port in ports.items()
     ]
     web = f"http://{deployments.LOCAL}:{ports['web']}"
-    with folder() as directory:
+    with temp_directory() as directory:
         config = directory / "relay.json"
         config.write_text(json.dumps({"listeners": listeners, "data": "data", "timing": {"unready_s": 0.0}}))
         began = time.monotonic()

@@ -17,7 +17,7 @@ import attrs
 
 from relay.bench import load
 from relay.bench.ports import free_port
-from relay.bench.server import Server, bare_echo, folder, node, process
+from relay.bench.server import Server, bare_echo, node, process, temp_directory
 from relay.errors import RelayError
 
 HERE = Path(__file__).parent
@@ -92,7 +92,7 @@ def jetstream() -> Iterator[Peer]:
     """Run nats-server with a file stream that acknowledges each publication once it is synced."""
     program = go_program("github.com/nats-io/nats-server/v2", NATS)
     port = free_port()
-    with folder() as at:
+    with temp_directory() as at:
         stored = f'jetstream {{ store_dir: "{at}", sync_interval: always }}'
         (at / "conf").write_text(f'listen: "127.0.0.1:{port}"\n{stored}\n')
         with Server([str(program), "-c", str(at / "conf")], {"tcp": f"tcp://127.0.0.1:{port}"}, at) as server:
@@ -111,7 +111,7 @@ def mosquitto() -> Iterator[Peer]:
     """Run the distribution's Mosquitto, for QoS 0."""
     program = executable("mosquitto")
     port = free_port()
-    with folder() as at:
+    with temp_directory() as at:
         conf = at / "mosquitto.conf"
         conf.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nlog_type error\nset_tcp_nodelay true\n")
         conf.chmod(0o644)
@@ -136,7 +136,7 @@ def crossbar() -> Iterator[Peer]:
     config = json.loads((HERE / "peers" / "crossbar.json").read_text())
     for transport, its in zip(config["workers"][0]["transports"], (port, web), strict=True):
         transport["endpoint"]["port"] = its
-    with folder() as at:
+    with temp_directory() as at:
         (at / "config.json").write_text(json.dumps(config))
         argv = [str(program), "start", "--cbdir", str(at), "--loglevel", "warn"]
         addresses = {"tcp": f"tcp://127.0.0.1:{port}", "ws": f"ws://127.0.0.1:{web}/ws"}
@@ -157,7 +157,7 @@ def centrifugo() -> Iterator[Peer]:
     """Run Centrifugo, built from its Go module, for JSON over WebSocket."""
     program = go_program("github.com/centrifugal/centrifugo/v6", CENTRIFUGO)
     port = free_port()
-    with folder() as at:
+    with temp_directory() as at:
         (at / "config.json").write_text(json.dumps({
             "http_server": {"address": "127.0.0.1", "port": port}, "log": {"level": "error"},
             "client": {"insecure": True, "allowed_origins": ["*"]}, "usage_stats": {"disabled": True},
@@ -229,7 +229,7 @@ def autobahn() -> Iterator[Peer]:
 
 def go_module(path: str) -> None:
     """Raise ``Missing`` with the reason why Teleport (erpc) or due cannot be measured: Go's error, or no driver."""
-    with folder() as at:
+    with temp_directory() as at:
         go = shutil.which("go") or "/usr/local/go/bin/go"
         if not Path(go).exists():
             raise Missing("Go is not installed")

@@ -16,7 +16,7 @@ from deployments import Deployment
 
 from relay.bench import load
 from relay.bench.load import LoadFailed
-from relay.bench.server import cores, cpu_s, folder, pin
+from relay.bench.server import cores, cpu_s, pin, temp_directory
 
 TIMEOUT_S = 120.0
 """How long a generator may take to connect, to finish a round or to disconnect."""
@@ -93,7 +93,7 @@ def connected(
     """
     flags = {"address": deployment.address(transport), "dialect": deployment.dialects[transport], **options}
     users = int(str(flags.pop("users")))
-    with folder() as directory:
+    with temp_directory() as directory:
         if transport == "wss":
             flags["ca"] = deployment.ca
         if deployment.issue is not None:

@@ -30,7 +30,7 @@ import attrs
 from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, generator, go_program, run_all
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, folder, node, node_config, process
+from relay.bench.server import START_S, Server, node, node_config, process, temp_directory
 from relay.client.aio import connect
 from relay.cluster.routing.codec import frame_of, interest_record, read_interest, records_of
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
@@ -76,7 +76,7 @@ def nodes(reactor: str, count: int = 3) -> Iterator[Servers]:
     with contextlib.ExitStack() as stack:
         servers = []
         for number, port in enumerate(ports, 1):
-            at = stack.enter_context(folder())
+            at = stack.enter_context(temp_directory())
             config, urls = node_config(at, reactor)
             listen = f"tcp:{port}:interface=127.0.0.1"
             config["cluster"] = {"name": "bench", "node": number, "listen": listen, "peers": peers, "secret": "b" * 32}

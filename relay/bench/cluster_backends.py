@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, cpu_s, folder, node_config
+from relay.bench.server import START_S, Server, cpu_s, node_config, temp_directory
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import ConfigError
@@ -84,10 +84,10 @@ def _running(engine: str, program: str, reactor: str) -> Iterator[tuple[list[Ser
         if program:
             options = "--addr 127.0.0.1" if "nats" in engine else "--bind 127.0.0.1"
             argv, addresses = [program, *options.split(), "--port", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}
-            broker = stack.enter_context(Server(argv, addresses, stack.enter_context(folder()), pinned=False))
+            broker = stack.enter_context(Server(argv, addresses, stack.enter_context(temp_directory()), pinned=False))
         nodes = []
         for at in range(NODES):
-            directory = stack.enter_context(folder())
+            directory = stack.enter_context(temp_directory())
             config, urls = node_config(directory, reactor)
             if engine == "cluster":
                 config["cluster"] = {"node": at + 1, "listen": f"tcp:{ports[at]}:interface=127.0.0.1", "peers": peers}

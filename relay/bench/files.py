@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.bench.measurement import Measurement
-from relay.bench.server import Server, cpu_s, folder, node
+from relay.bench.server import Server, cpu_s, node, temp_directory
 from relay.bench.tunnel import RELAY
 from relay.config import Slow
 from relay.errors import ConfigError
@@ -62,7 +62,7 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
 
     Raises ``ConfigError`` if the disk has no space for two copies of the file.
     """
-    with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
+    with temp_directory() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
         if shutil.disk_usage(at).free < 2.2 * size:
             raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")
         size_label = f"{size / 2**30:g} GiB"

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, cpu_s, folder
+from relay.bench.server import START_S, Server, cpu_s, temp_directory
 from relay.bench.wrk import LARGE_BYTES, WrkResult, backend, counted, start_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
@@ -62,7 +62,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
     ports, round_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
-    with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
+    with temp_directory() as at, backend(at, ports), contextlib.ExitStack() as stack:
         nodes = {driver: stack.enter_context(_node(reactor, driver, ports[0])) for driver in DRIVERS}
         (at / "varied.lua").write_text(VARIED)
         same = _turns(nodes, round_s, "/")
@@ -138,7 +138,7 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[ProxyNode]:
         listeners.append({"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["proxy"]})
     else:
         proxy["outside"] = {"listen": f"127.0.0.1:{port}"}
-    with folder() as at:
+    with temp_directory() as at:
         config = {
             "data": str(at / "data"), "reactor": reactor, "listeners": listeners, "proxy": proxy,
             "api": {"this_machine": "admin"}, "timing": {"drain_s": 0, "unready_s": 0}, "log": {"level": "warn"},

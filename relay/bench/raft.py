@@ -26,7 +26,7 @@ from typing import IO, Any, Final
 
 from relay.bench.load import Load, generator, run_all
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, cpu_s, folder, is_open
+from relay.bench.server import START_S, Server, cpu_s, is_open, temp_directory
 from relay.client.aio import connect
 from relay.errors import ConfigError, Unavailable
 
@@ -167,7 +167,7 @@ def _check_generator() -> None:
 def relay_nodes(reactor: str) -> Iterator[Target]:
     """Run three relay nodes from this installation. Raises ``ToolNotInstalled``."""
     _check_generator()
-    with folder() as at, contextlib.ExitStack() as stack:
+    with temp_directory() as at, contextlib.ExitStack() as stack:
         twistd = shutil.which("twistd", path=str(Path(sys.executable).parent)) or "twistd"
         waiting, urls = [], []
         for number, config in enumerate(_sections(at), 1):
@@ -211,7 +211,7 @@ def _relay_leader(urls: Sequence[str]) -> int:
 @contextlib.contextmanager
 def log_nodes(reactor: str) -> Iterator[Target]:
     """Run three nodes that do nothing but replicate a log."""
-    with folder() as at:
+    with temp_directory() as at:
         processes: list[subprocess.Popen[str]] = []
         logs: list[IO[str]] = []
         try:
@@ -245,7 +245,7 @@ def etcd_nodes(_: str) -> Iterator[Target]:
             f"not installed: {', '.join(missing)}; Debian's packages are etcd-server and etcd-client"
         )
     _check_generator()
-    with folder() as at, contextlib.ExitStack() as stack:
+    with temp_directory() as at, contextlib.ExitStack() as stack:
         clients, peers = [free_port() for _ in range(NODES)], [free_port() for _ in range(NODES)]
         members = ",".join(f"n{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
         servers = []

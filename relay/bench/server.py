@@ -133,7 +133,7 @@ class Server:
 
 
 @contextlib.contextmanager
-def folder() -> Iterator[Path]:
+def temp_directory() -> Iterator[Path]:
     """Create a temporary directory for a server, and delete it afterwards."""
     path = Path(tempfile.mkdtemp(prefix="relay-bench-"))
     try:
@@ -223,7 +223,7 @@ def node(
         addresses: The listener URLs, if ``more`` replaces the listeners.
         pure: Whether to disable the C extension.
     """
-    with folder() as at:
+    with temp_directory() as at:
         config, urls = node_config(at, reactor, jwt)
         add_transport(config, urls, at, transport)
         if prepare is not None:
@@ -257,7 +257,7 @@ def _ready(websocket: str) -> bool:
 @contextlib.contextmanager
 def process(argv: Iterable[str], addresses: dict[str, str]) -> Iterator[Server]:
     """Run an arbitrary server program in a temporary directory."""
-    with folder() as at, Server(list(argv), addresses, at) as server:
+    with temp_directory() as at, Server(list(argv), addresses, at) as server:
         yield server
 
 

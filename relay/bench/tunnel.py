@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import Server, cores, cpu_s, folder, node
+from relay.bench.server import Server, cores, cpu_s, node, temp_directory
 from relay.bench.wrk import LARGE_BYTES, backend, counted, start_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
@@ -57,7 +57,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
     ports, measurements = (free_port(), free_port()), []
-    with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
+    with temp_directory() as at, backend(at, ports), contextlib.ExitStack() as stack:
         setups = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
         if find_executable("frps") and find_executable("frpc"):
             setups["frp"] = stack.enter_context(_frp(ports[0]))
@@ -90,7 +90,7 @@ def _turn(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[
 @contextlib.contextmanager
 def _client(argv: list[str], port: int) -> Iterator[Server]:
     """Run a tunnel client on the core for load generators, and wait until the tunnel is open."""
-    with folder() as at, Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, at, pinned=False) as client:
+    with temp_directory() as at, Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, at, pinned=False) as client:
         if cores()[1]:
             for thread in os.listdir(f"/proc/{client.pid}/task"):
                 os.sched_setaffinity(int(thread), cores()[1])
@@ -111,7 +111,7 @@ def _frp(service: int) -> Iterator[TunnelSetup]:
     """Run an frp tunnel with its defaults: TLS and one multiplexed connection."""
     control, port = free_port(), free_port()
     tunnel = {"name": "bench", "type": "tcp", "localPort": service, "remotePort": port}
-    with folder() as at:
+    with temp_directory() as at:
         argv = _with_file(at, "frps", {"bindAddr": "127.0.0.1", "bindPort": control})
         with Server(argv, {"control": f"tcp://127.0.0.1:{control}"}, at) as server:
             argv = _with_file(at, "frpc", {"serverAddr": "127.0.0.1", "serverPort": control, "proxies": [tunnel]})

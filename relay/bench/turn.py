@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import Server, cores, cpu_s, folder, pin, resident_bytes
+from relay.bench.server import Server, cores, cpu_s, pin, resident_bytes, temp_directory
 from relay.errors import Unavailable
 from relay.nat.ice import stun
 from relay.nat.ice.stun import HostPort, StunMessage
@@ -97,7 +97,7 @@ class TurnClient:
 @contextmanager
 def _server(name: str, reactor: str) -> Iterator[tuple[Server, HostPort]]:
     port = free_port()
-    with folder() as at:
+    with temp_directory() as at:
         if name == "relay":
             turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET, "bytes_per_s_per_user_max": 0}
             listeners = [

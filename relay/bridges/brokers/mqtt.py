@@ -60,25 +60,25 @@ _SHARED_PREFIX: Final = re.compile(r"^\$(share/[^/]+|queue)/")
 
 
 class _Client(Client):
-    """A paho client whose callbacks run in the reactor thread. ``callback`` is the reactor's ``callFromThread``."""
+    """A paho client whose callbacks run in the reactor thread."""
 
     def __init__(
-        self, name: str, callback: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
-        ended: Callable[..., None], on_message: Callable[..., None],
+        self, name: str, call_from_thread: Callable[..., None], connected: Callable[..., None],
+        answered: Callable[..., None], ended: Callable[..., None], on_message: Callable[..., None],
     ) -> None:  # fmt: skip
         super().__init__(
             CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
         )
-        self.on_connect = lambda _, __, flags, code, properties: callback(
+        self.on_connect = lambda _, __, flags, code, properties: call_from_thread(
             connected, code, properties, flags.session_present
         )
-        self.on_disconnect = lambda _, __, flags, code, properties: callback(
+        self.on_disconnect = lambda _, __, flags, code, properties: call_from_thread(
             ended, f"connection lost ({code})", code.value
         )
-        self.on_publish = lambda _, __, number, code, properties: callback(answered, number, code)
-        self.on_subscribe = lambda _, __, number, codes, properties: callback(answered, number, codes[0])
-        self.on_unsubscribe = lambda _, __, number, codes, properties: callback(answered, number, codes[0])
-        self.on_message = lambda _, __, message: callback(on_message, message)
+        self.on_publish = lambda _, __, number, code, properties: call_from_thread(answered, number, code)
+        self.on_subscribe = lambda _, __, number, codes, properties: call_from_thread(answered, number, codes[0])
+        self.on_unsubscribe = lambda _, __, number, codes, properties: call_from_thread(answered, number, codes[0])
+        self.on_message = lambda _, __, message: call_from_thread(on_message, message)
 
 
 class _Connection:

@@ -98,8 +98,8 @@ class Reader:
         if self.at != self.end:
             raise MqttProtocolError(MALFORMED, f"a packet has {self.end - self.at} bytes after its last field")
 
-    def properties(self, packet_name: str) -> Properties:
-        """Read a property list. ``packet_name`` is the packet's letter in ``PROPERTIES``."""
+    def properties(self, packet_letter: str) -> Properties:
+        """Read a property list. ``packet_letter`` is the packet's letter in ``PROPERTIES``."""
         size = self.length()
         if not size:
             return NONE
@@ -112,7 +112,7 @@ class Reader:
             if known is None:
                 raise MqttProtocolError(MALFORMED, f"property {number} is unknown")
             read, allowed = known
-            if packet_name not in allowed:
+            if packet_letter not in allowed:
                 raise MqttProtocolError(PROTOCOL, f"property {number} is not allowed in this packet")
             value = read(inner)
             if number == PAIR:

@@ -278,10 +278,10 @@ def _auth(first: int, body: Reader, level: int) -> Auth:
     return Auth(*_coded(body, "X"))
 
 
-def _coded(body: Reader, packet_name: str) -> tuple[int, Properties]:
+def _coded(body: Reader, packet_letter: str) -> tuple[int, Properties]:
     """Read an optional reason code, followed by optional properties."""
     code = body.number(1) if body.at < body.end else 0
-    return code, body.properties(packet_name) if body.at < body.end else NONE
+    return code, body.properties(packet_letter) if body.at < body.end else NONE
 
 
 _READERS: Final[dict[int, Callable[[int, Reader, int], Packet]]] = {
