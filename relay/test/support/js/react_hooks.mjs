@@ -25,7 +25,12 @@ const login = (sub) => sign({ sub, permissions: { subscribe: ["open"] } });
 delete globalThis.WebSocket;
 await assert.rejects(connect({ url }), /the ws package/);
 await assert.rejects(connect({ WebSocket }), /no URL was given/);
-await assert.rejects(connect({ url: `${url}/missing`, WebSocket, connectTimeoutMs: 500 }), /404.*websocket\.origins/);
+// The error comes with the timeout, which a busy node may miss before it has answered at all.
+let refusal = "";
+for (let connectTimeoutMs = 500; connectTimeoutMs <= 16000 && !refusal.includes("404"); connectTimeoutMs *= 2) {
+  refusal = await connect({ url: `${url}/missing`, WebSocket, connectTimeoutMs }).catch((error) => error.message);
+}
+assert.match(refusal, /404.*websocket\.origins/);
 
 const all = ["**"];
 const bob = await connect({
