@@ -317,7 +317,7 @@ class ApiKeyAuthenticator:
         Raises:
             HttpError: If authentication fails. For an invalid key, the error is delayed.
         """
-        before = request.known.who
+        before = request.known.authenticated
         if before is not None and before[0] is self._callers_by_source:
             assert isinstance(before[1], Caller)
             return before[1]
@@ -407,7 +407,7 @@ class ApiKeyAuthenticator:
         The cached value is discarded when the configured keys change.
         """
         found = attrs.evolve(known, address=request.caller.address)
-        request.known.who = self._callers_by_source, found
+        request.known.authenticated = self._callers_by_source, found
         return found
 
     async def _refuse(self, address: str, reason: str = UNKNOWN) -> Caller:

@@ -193,7 +193,7 @@ class AdminDispatcher:
         others = 0
         if operation.permission == "publish":
             # There can be thousands of these per second, so the log is rate-limited.
-            due = self._throttle.due(f"{caller.name} {operation.name} {outcome}")
+            due = self._throttle.check(f"{caller.name} {operation.name} {outcome}")
             if due is None:
                 return
             others = due

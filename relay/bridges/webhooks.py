@@ -223,7 +223,7 @@ class WebhookSender:
             self._pause_for(max(self.outbox.wait_s(self._pauses), retry_after_s))
         elif retry_after_s:
             self._pause_for(retry_after_s)
-        others = self._log_throttle.due("failed")
+        others = self._log_throttle.check("failed")
         if others is not None:
             log.warn(
                 "webhook {name}: {count} events were not accepted: {why} ({others} more since the last report)",

@@ -117,9 +117,9 @@ def password(from_stdin: bool) -> None:
 @click.option("--stdin", "from_stdin", is_flag=True, help="Read the password from standard input, one line.")
 def wamp_password(from_stdin: bool) -> None:
     """Prompt for a password and print the auth.wamp credentials for the wampcra and scram methods."""
-    from relay.core.auth.wamp import hidden
+    from relay.core.auth.wamp import derive_credentials
 
-    click.echo("\n".join(f"{name}: {text}" for name, text in hidden(_read_password(from_stdin)).items()))
+    click.echo("\n".join(f"{name}: {text}" for name, text in derive_credentials(_read_password(from_stdin)).items()))
 
 
 def _read_password(from_stdin: bool) -> str:

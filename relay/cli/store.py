@@ -20,7 +20,7 @@ from relay.store.sqlite.tools.backup import backup as backup_file
 from relay.store.sqlite.tools.backup import restore as restore_file
 from relay.store.sqlite.tools.check import LOG_BYTES_MAX, CheckReport, examine, opened
 from relay.store.sqlite.tools.dump import messages, publications
-from relay.store.sqlite.tools.export import leave
+from relay.store.sqlite.tools.export import stage_for_import
 from relay.store.sqlite.tools.repair import compact as compact_file
 from relay.store.sqlite.tools.repair import repair as repair_file
 
@@ -194,7 +194,7 @@ def import_(data: str) -> int:
     A node does this by itself when it starts as part of a cluster, so this command is optional. DATA is the node's data
     directory, and the node must be stopped. The cluster imports the data when the node next starts.
     """
-    channels, queues = leave(_path(data), str(slots_directory(data)))
+    channels, queues = stage_for_import(_path(data), str(slots_directory(data)))
     if channels or queues:
         click.echo(f"{channels} histories and {queues} queues wait to be handed over; start the node")
     else:

@@ -46,7 +46,7 @@ LAST_VALUES: Final = "last values"
 
 A write to this store delays later frames only if the publisher has asked for a confirmation.
 """
-NOTHING: Final = Message(0)
+PLACEHOLDER: Final = Message(0)
 """A placeholder for backlog entries that are callbacks rather than frames."""
 
 
@@ -55,41 +55,41 @@ class SessionBacklog:
 
     Attributes:
         in_flight: The number of writes in flight.
-        where: The store that those writes go to, or "" if they go to more than one store.
+        store_name: The store that those writes go to, or "" if they go to more than one store.
         waiting: The waiting frames, each with its handler.
     """
 
-    __slots__ = ("in_flight", "paused", "waiting", "where")
+    __slots__ = ("in_flight", "paused", "store_name", "waiting")
 
     def __init__(self) -> None:
         self.in_flight = 0
         self.waiting: deque[tuple[Message, Routed]] = deque()
         self.paused = False
-        self.where = ""
+        self.store_name = ""
 
 
 class FrameSequencer:
     """Delays each session's frames until its earlier writes have finished. There is one per node.
 
     Args:
-        goes_to: Returns the store that a frame is written to, or "" if there is none.
+        store_for: Returns the store that a frame is written to, or "" if there is none.
         held: The sessions that are waiting for a hook. Call ``drain`` when the hook finishes.
     """
 
-    def __init__(self, hub: Hub, goes_to: Callable[[Session, Message], str], held: Container[Session]) -> None:
+    def __init__(self, hub: Hub, store_for: Callable[[Session, Message], str], held: Container[Session]) -> None:
         self._hub = hub
-        self._store_for = goes_to
+        self._store_for = store_for
         self._held = held
         self.lines: dict[Session, SessionBacklog] = {}
 
-    def begin(self, session: Session, where: str, count: int = 1) -> None:
-        """Record ``count`` new writes to the store ``where``. Call ``end`` for them later, even if they fail."""
+    def begin(self, session: Session, store_name: str, count: int = 1) -> None:
+        """Record ``count`` new writes to the store ``store_name``. Call ``end`` for them later, even if they fail."""
         if session.ended:
             return
         backlog = self.lines.get(session)
         if backlog is None:
             backlog = self.lines[session] = SessionBacklog()
-        backlog.where = where if not backlog.in_flight or where == backlog.where else ""
+        backlog.store_name = store_name if not backlog.in_flight or store_name == backlog.store_name else ""
         backlog.in_flight += count
         if backlog.in_flight >= self._hub.config.history.under_way_max:
             self._update_pause(session, backlog)
@@ -110,13 +110,13 @@ class FrameSequencer:
         backlog = self.lines.get(session)
         return backlog is not None and (bool(backlog.waiting) or not self._can_start(backlog, session, message))
 
-    def order(self, session: Session, message: Message, then: Routed) -> None:
-        """Call ``then(session, message)`` once the frame no longer has to wait for earlier ones.
+    def order(self, session: Session, message: Message, handler: Routed) -> None:
+        """Call ``handler(session, message)`` once the frame no longer has to wait for earlier ones.
 
-        ``then`` must handle its own errors.
+        ``handler`` must handle its own errors.
         """
         if not self.waits(session, message):
-            then(session, message)
+            handler(session, message)
             return
         backlog = self.lines[session]
         if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
@@ -126,10 +126,10 @@ class FrameSequencer:
             )
             return
         self._hub.metrics.held += 1
-        backlog.waiting.append((message, then))
+        backlog.waiting.append((message, handler))
         self._update_pause(session, backlog)
 
-    def first(self, session: Session, message: Message, then: Routed) -> None:
+    def first(self, session: Session, message: Message, handler: Routed) -> None:
         """Like ``order``, but put the frame at the front of the backlog if it has to wait.
 
         Use this for a frame that a hook has rewritten. That frame arrived before all the frames in the backlog, so it
@@ -137,9 +137,9 @@ class FrameSequencer:
         """
         backlog = self.lines.get(session)
         if backlog is None or self._can_start(backlog, session, message):
-            then(session, message)
+            handler(session, message)
         else:
-            backlog.waiting.appendleft((message, then))
+            backlog.waiting.appendleft((message, handler))
             self._update_pause(session, backlog)
 
     def after(self, session: Session, function: Callable[[], None]) -> None:
@@ -148,7 +148,7 @@ class FrameSequencer:
         if backlog is None or not backlog.waiting:
             function()
         else:
-            backlog.waiting.append((NOTHING, lambda session, message: function()))
+            backlog.waiting.append((PLACEHOLDER, lambda session, message: function()))
 
     def drain(self, session: Session) -> None:
         """Handle waiting frames in order until one of them has to wait again."""
@@ -157,12 +157,12 @@ class FrameSequencer:
             return
         waiting = backlog.waiting
         while waiting and session not in self._held and not session.ended:
-            message, then = waiting[0]
+            message, handler = waiting[0]
             if not self._can_start(backlog, session, message):
                 break
             waiting.popleft()
             try:
-                then(session, message)
+                handler(session, message)
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
@@ -185,7 +185,9 @@ class FrameSequencer:
 
         A frame can be handled if no write is in flight, or if the frame goes to the same store as the writes in flight.
         """
-        return not backlog.in_flight or (backlog.where != "" and self._store_for(session, message) == backlog.where)
+        return not backlog.in_flight or (
+            backlog.store_name != "" and self._store_for(session, message) == backlog.store_name
+        )
 
     def _update_pause(self, session: Session, backlog: SessionBacklog) -> None:
         """Pause or resume reading from the session's connection.
@@ -195,8 +197,8 @@ class FrameSequencer:
         """
         limit = self._hub.config.history.under_way_max
         in_flight = backlog.in_flight
-        wanted = bool(backlog.waiting) or in_flight >= limit or (backlog.paused and in_flight * 2 > limit)
-        if wanted != backlog.paused:
-            backlog.paused = wanted
+        should_pause = bool(backlog.waiting) or in_flight >= limit or (backlog.paused and in_flight * 2 > limit)
+        if should_pause != backlog.paused:
+            backlog.paused = should_pause
             if session.peer is not None:
-                (session.peer.pause if wanted else session.peer.resume)(PAUSE)
+                (session.peer.pause if should_pause else session.peer.resume)(PAUSE)

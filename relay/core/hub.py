@@ -29,14 +29,14 @@ from relay.core.observers import MessageObserver, MessageObservers
 from relay.core.sessions.outbox import (
     DISCONNECT,
     DROPPABLE,
-    EACH,
-    LOOSE_SHIFT,
+    HAS_HISTORY,
+    LOSSY_SHIFT,
     POLICIES,
     POLICY_MASK,
     UNTIL_SHIFT,
     Flusher,
 )
-from relay.core.sessions.session import Session, kept_bytes
+from relay.core.sessions.session import Session, buffered_bytes
 from relay.interfaces import ILocalProvider
 from relay.util.clock_watch import ClockWatch
 from relay.util.timer_wheel import TimerWheel
@@ -71,7 +71,7 @@ FORWARDED_IN_EVENTS: Final = FORWARDED | {kinds.LEVEL}
 FORWARDED_IN_REPLIES: Final = FORWARDED - {kinds.AUDIENCE, kinds.FOLLOWED} | {
     kinds.ERROR_CODE, kinds.ERROR_NAME, kinds.TEMPORARY, kinds.OUTCOME,
 }  # fmt: skip
-APART: Final = kinds.UNRELIABLE | kinds.INDEPENDENT
+OUT_OF_BAND: Final = kinds.UNRELIABLE | kinds.INDEPENDENT
 """Flags that allow a transport to send a message out of band, outside the session's ordered stream."""
 FORWARDED_FLAGS: Final = kinds.UNORDERED | kinds.UNRELIABLE | kinds.LATEST | kinds.INDEPENDENT
 
@@ -94,47 +94,11 @@ class Hub:
     # This class uses slots for speed. Every message reads some of these attributes, and there are too many of them for
     # the optimized instance dictionaries of CPython.
     __slots__ = (
-        "__weakref__",
-        "_collaborators",
-        "_rules",
-        "apart",
-        "authorizer",
-        "calls",
-        "clock",
-        "clock_watch",
-        "config",
-        "directory",
-        "features",
-        "flusher",
-        "grouped",
-        "guards",
-        "hooks",
-        "local",
-        "local_unknown",
-        "metrics",
-        "migrations",
-        "observers",
-        "observing",
-        "on_accepted",
-        "on_delivered",
-        "on_lifecycle_event",
-        "on_refused",
-        "on_sent",
-        "on_stored",
-        "operators",
-        "push_handlers",
-        "realms",
-        "rechecks",
-        "remote_nodes",
-        "rooms",
-        "sample_gap",
-        "sessions",
-        "shared",
-        "topics",
-        "wall",
-        "wanted",
-        "watch",
-        "wheel",
+        "__weakref__", "_collaborators", "_rules", "authorizer", "calls", "clock", "clock_watch", "config", "directory",
+        "features", "flusher", "grouped", "guards", "has_out_of_band", "hooks", "is_observed", "local", "local_unknown",
+        "metrics", "migrations", "observers", "observing", "on_accepted", "on_delivered", "on_lifecycle_event",
+        "on_refused", "on_sent", "on_stored", "operators", "push_handlers", "realms", "rechecks", "remote_nodes",
+        "rooms", "sample_gap", "sessions", "shared", "topics", "wall", "watch", "wheel",
     )  # fmt: skip
 
     def __init__(
@@ -171,7 +135,7 @@ class Hub:
         """
         self.on_accepted: Accepted | None = None
         """Wraps the handling of each incoming message. It must call the handler that it is given."""
-        self.wanted: Callable[[Message], bool] | None = None
+        self.is_observed: Callable[[Message], bool] | None = None
         """Returns whether ``on_accepted`` must be called for a message. If None, it is called for all."""
         self.on_stored: Callable[[Message], None] | None = None
         """Called with each event after it is added to a history and before it is delivered."""
@@ -193,7 +157,7 @@ class Hub:
 
         A handler receives True to subscribe a session and False to unsubscribe it. It may raise ``Denied``.
         """
-        self.apart = False
+        self.has_out_of_band = False
         """Whether any connection so far has supported out-of-band delivery (``IPeer.apart``)."""
         self.grouped = False
         """Whether shared subscriptions may exist. If so, every publication is also offered to them."""
@@ -245,7 +209,7 @@ class Hub:
         return rule
 
     def forwarded(
-        self, fields: Fields | None, which: frozenset[int] = FORWARDED, by: Session | None = None
+        self, fields: Fields | None, field_numbers: frozenset[int] = FORWARDED, by: Session | None = None
     ) -> Fields | None:
         """Select the fields of a client's message that are forwarded to receivers.
 
@@ -259,7 +223,7 @@ class Hub:
             LimitExceeded: If the fields are too large.
         """
         # Fast path: nothing to forward. Usually the only field is the target of a push.
-        if fields is None or which.isdisjoint(fields):
+        if fields is None or field_numbers.isdisjoint(fields):
             return None
         # Fast path: only a deadline, as is usual for calls from other protocols.
         if len(fields) == 1 and kinds.DEADLINE_MS in fields:
@@ -270,7 +234,7 @@ class Hub:
         if by is not None and metadata is not None and DISCLOSE in metadata:
             # Modify the original, because it is also sent to other nodes and stored in histories.
             fields[kinds.METADATA] = metadata = {**metadata, DISCLOSE: by.identity.known_as}
-        selected = {number: value for number, value in fields.items() if number in which}
+        selected = {number: value for number, value in fields.items() if number in field_numbers}
         if sum(map(_field_bytes, selected.values())) > self.config.limits.metadata_bytes_max:
             raise errors.LimitExceeded(
                 f"metadata and fields have more than {self.config.limits.metadata_bytes_max} bytes "
@@ -292,15 +256,19 @@ class Hub:
         """
         out_of_band = reached = bytes_out = 0
         frames: dict[int, Frame] = {}
-        key, flags = None, DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOOSE_SHIFT
+        key, flags = None, DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOSSY_SHIFT
         fields: Any = message.fields
         # Fast path: no fields, or only a history position.
         special = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
-        if special and kinds.FILTERS in fields and (parts := self._forms(message, receivers := list(receivers))):
+        if (
+            special
+            and kinds.FILTERS in fields
+            and (parts := self._filter_variants(message, receivers := list(receivers)))
+        ):
             return sum(self.deliver(*each, skip, policy) for each in parts)
         if special or policy is not None or message.flags & kinds.LATEST:
             receivers, key, flags = self._delivery_options(message, receivers, policy)
-        if message.flags & APART and self.apart and not message.seq:
+        if message.flags & OUT_OF_BAND and self.has_out_of_band and not message.seq:
             out_of_band, receivers = self._deliver_out_of_band(message, receivers, skip)
         # Consecutive receivers usually share an encoding, so the dict is consulted only when it changes.
         encoding, size = -1, 0
@@ -309,7 +277,7 @@ class Hub:
         others = receivers
         if spread is not None and type(receivers) is dict and len(receivers) >= SPREAD_MIN:
             limit, others = self.config.timing.resume_bytes_max, []
-            reached, bytes_out = spread(message, receivers, skip, key, flags, kept_bytes, limit, frames, others)
+            reached, bytes_out = spread(message, receivers, skip, key, flags, buffered_bytes, limit, frames, others)
         for session in (left := iter(others)):
             if session is skip:
                 continue
@@ -389,7 +357,7 @@ class Hub:
         fields = message.fields or {}
         if kinds.AUDIENCE in fields:
             receivers = list(filter(fields[kinds.AUDIENCE], receivers))
-        flags = DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOOSE_SHIFT
+        flags = DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOSSY_SHIFT
         if policy is not None:
             flags |= POLICIES[policy]
         key = None
@@ -400,9 +368,9 @@ class Hub:
         if not message.seq and (kinds.CONFLATION_KEY in fields or message.flags & kinds.LATEST):
             key = place_of(message)
             if kinds.OFFSET in fields:
-                flags |= EACH
+                flags |= HAS_HISTORY
         if key is not None or kinds.TTL_MS in fields or flags & POLICY_MASK > DISCONNECT:
-            _freshen(receivers)
+            _buffer_in_outboxes(receivers)
         return receivers, key, flags
 
     def _deliver_out_of_band(
@@ -436,10 +404,10 @@ class Hub:
                 if peer.loose(frame, key) is False:
                     large.append(session)  # sent as a counted frame, so that the client can detect a gap
             metrics.bytes_out[message.kind] += len(frame) * len(sessions)
-        carried = len(lossy) - len(large)
-        metrics.delivered += carried
-        metrics.frames_out[message.kind] += carried
-        return carried, left + large
+        sent_count = len(lossy) - len(large)
+        metrics.delivered += sent_count
+        metrics.frames_out[message.kind] += sent_count
+        return sent_count, left + large
 
     def replay(self, session: Session, event: Message) -> None:
         """Send a stored event to a session that is catching up on a channel's history.
@@ -460,7 +428,7 @@ class Hub:
         if self.on_refused is not None:
             self.on_refused(receiver, message, error)
 
-    def _forms(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
+    def _filter_variants(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
         """Prepare a message for delivery if some receivers cannot undo its transfer filters, such as compression.
 
         Returns:
@@ -496,7 +464,7 @@ class Hub:
             return message
         return message if session.filters.issuperset(message.fields[kinds.FILTERS]) else self.plain(message)
 
-    def check_made(self, message: Message) -> Message:
+    def check_size(self, message: Message) -> Message:
         """Return a server-generated message, or raise ``LimitExceeded`` if it exceeds the frame size limit."""
         if len(message.body) > self.config.limits.frame_bytes_max:
             raise too_large(message.body, self.config.limits.frame_bytes_max)
@@ -538,7 +506,7 @@ def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
     return next((each for each in rules if names.matches(each.pattern, name)), NO_RULE)
 
 
-def _freshen(receivers: Iterable[Session]) -> None:
+def _buffer_in_outboxes(receivers: Iterable[Session]) -> None:
     """Make the receivers buffer unsent output in their outboxes, where stale messages can still be dropped.
 
     Data that has reached the kernel's send buffer can no longer be dropped or replaced.

@@ -38,7 +38,7 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     traceparent: str = ""
 
 
-def in_trace(occurrence: LifecycleEvent) -> LifecycleEvent:
+def in_trace(event: LifecycleEvent) -> LifecycleEvent:
     """Return the event with the current trace attached, if there is one."""
     trace = CURRENT.get()
-    return msgspec.structs.replace(occurrence, traceparent=trace) if trace else occurrence
+    return msgspec.structs.replace(event, traceparent=trace) if trace else event

@@ -65,7 +65,7 @@ class NodeApi:
         """Send a push to one session. Raises ``NoReceiver`` when it has ended."""
         if session.ended:
             raise errors.NoReceiver("the session has ended")
-        push = msgspec.structs.replace(self._hub.check_made(message), kind=kinds.PUSH, seq=0)
+        push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
         if push.flags or (push.fields is not None and not FRESH.isdisjoint(push.fields)):
             self._hub.deliver(push, (session,))
         else:
@@ -81,12 +81,12 @@ class NodeApi:
                 f"the session has {len(session.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
-        asked = self._hub.fit(self._hub.check_made(message), session)
+        request = self._hub.fit(self._hub.check_size(message), session)
         pending = NodeCall(self._hub, session)
         wait_s = limits.deadline_s_default if deadline_s is None else min(deadline_s, limits.deadline_s_max)
         self._hub.wheel.add(pending, wait_s)
         try:
-            session.send(msgspec.structs.replace(asked, kind=kinds.PULL, seq=pending.provider_seq))
+            session.send(msgspec.structs.replace(request, kind=kinds.PULL, seq=pending.provider_seq))
         except Exception:
             pending.finish()
             raise
@@ -100,7 +100,7 @@ class NodeApi:
         Returns:
             The number of sessions that were addressed, and the number that the push reached.
         """
-        push = msgspec.structs.replace(self._hub.check_made(message), kind=kinds.PUSH, seq=0)
+        push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
         addressed = self._sessions_of(realm, user, device)
         others = 0
         if self._hub.remote_nodes is not None:
@@ -123,7 +123,7 @@ class NodeApi:
         if not isinstance(message, Message):
             return self._publish_value(*given, **options)
         realm = given[0] if given else options["realm"]
-        return self._router.channels.send(realm, self._hub.check_made(message))
+        return self._router.channels.send(realm, self._hub.check_size(message))
 
     def _publish_value(
         self,
@@ -140,7 +140,7 @@ class NodeApi:
         message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
         if sender is not None:
             message.sender = sender.sender
-        reached = self._router.channels.send(realm, self._hub.check_made(message))
+        reached = self._router.channels.send(realm, self._hub.check_size(message))
         return reached if isinstance(reached, Deferred) else succeed(reached)
 
     def history(
@@ -164,15 +164,15 @@ class NodeApi:
         events: list[Event] = []
         while True:
             count = min(limit - len(events), limits.page_messages_max)
-            wanted = HistoryQuery(realm, channel, after, before, since_time, count, limits.page_bytes_max, backwards)
+            query = HistoryQuery(realm, channel, after, before, since_time, count, limits.page_bytes_max, backwards)
             read: Deferred[HistoryResult] = Deferred()
-            store.read(wanted, read.callback)
+            store.read(query, read.callback)
             page = await read
             if page.error is not None:
                 raise page.error
             now_ms = int(self._hub.wall() * 1000)
             events += [Event(event_of(each, page.epoch, now_ms)) for each in page.publications]
-            following = next_of(wanted, page)
+            following = next_of(query, page)
             if not following or len(events) >= limit:
                 return History(tuple(events), page.epoch, page.first, page.last, following, page.stale)
             if backwards:

@@ -102,7 +102,7 @@ class MessageObservers:
         hub, self._all = self._hub, observers
         self.changed()
         hub.on_accepted = _accept_callback(observers)
-        hub.wanted = observers[0].wants if len(observers) == 1 else None
+        hub.is_observed = observers[0].wants if len(observers) == 1 else None
         hub.on_stored = _all([each.stored for each in observers])
         hub.on_delivered = _all([each.delivered for each in observers])
         hub.hooks.follow(_all([each.hooked for each in observers]))
@@ -136,11 +136,11 @@ def _all(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
     if len(functions) < 2:
         return functions[0] if functions else None
 
-    def tell(*args: Any) -> None:
-        for each in functions:
-            each(*args)
+    def call_all(*args: Any) -> None:
+        for function in functions:
+            function(*args)
 
-    return tell
+    return call_all
 
 
 class ObservedRemoteNodes:

@@ -76,34 +76,34 @@ def covers(permission_pattern: str, wanted_pattern: str) -> bool:
     return _covers(tuple(permission_pattern.split(".")), wanted_pattern.split("."))
 
 
-def _covers(permission: tuple[str, ...], wanted: list[str], literal: bool = False) -> bool:
-    """Implement ``covers`` on segments. If ``literal`` is true, wildcards in ``wanted`` are treated as plain text."""
-    last = len(wanted) - 1
+def _covers(permission: tuple[str, ...], requested: list[str], literal: bool = False) -> bool:
+    """Implement ``covers`` on segments. If ``literal`` is true, wildcards in ``requested`` are plain text."""
+    last = len(requested) - 1
     for index, segment in enumerate(permission):
         if index > last:
             return False
         if segment == "**":
             return True
-        found = wanted[index]
+        found = requested[index]
         if found == "**" and not literal:
             return False  # only ``**`` covers an arbitrary number of segments
         if segment == "*":
             continue
         if segment != found or (found == "*" and not literal):
             return False
-    return len(permission) == len(wanted)
+    return len(permission) == len(requested)
 
 
 def intersect(one: str, other: str) -> str:
     """Return the pattern for the names that both patterns match, or "" if there are none."""
     ones, others = one.split("."), other.split(".")
     common: list[str] = []
-    for index, (mine, theirs) in enumerate(zip(ones, others, strict=False)):
-        if "**" in (mine, theirs):
-            return ".".join(common + (others if mine == "**" else ones)[index:])
-        if mine != theirs and "*" not in (mine, theirs):
+    for index, (left_segment, right_segment) in enumerate(zip(ones, others, strict=False)):
+        if "**" in (left_segment, right_segment):
+            return ".".join(common + (others if left_segment == "**" else ones)[index:])
+        if left_segment != right_segment and "*" not in (left_segment, right_segment):
             return ""
-        common.append(theirs if mine == "*" else mine)
+        common.append(right_segment if left_segment == "*" else left_segment)
     return ".".join(common) if len(ones) == len(others) else ""
 
 
@@ -138,8 +138,8 @@ class Rule:
             return True
         verdict = self._verdicts.get(name)
         if verdict is None:
-            wanted = name.split(".")
-            verdict = any(_covers(pattern, wanted) for pattern in self._patterns)
+            segments = name.split(".")
+            verdict = any(_covers(pattern, segments) for pattern in self._patterns)
             if len(self._verdicts) >= VERDICTS_MAX:
                 self._verdicts.clear()
             if len(name) <= NAME_BYTES_MAX:
@@ -168,8 +168,8 @@ class Rule:
         """Return whether ``user`` is an allowed target. Not cached, because users are checked less often than names."""
         if self.all or (self._own_user and user == self._own_user):
             return True
-        wanted = user.split(".")
-        return any(_covers(pattern, wanted, literal=True) for pattern in self._users)
+        segments = user.split(".")
+        return any(_covers(pattern, segments, literal=True) for pattern in self._users)
 
 
 def matches_user(patterns: tuple[str, ...], user: str) -> bool:

@@ -49,7 +49,7 @@ class RecoveryState(Protocol):
 class SubscriptionFilter(Protocol):
     """Selects the live events that a subscription receives. Implemented in ``relay.core.channels.event_filters``."""
 
-    def takes(self, event: Message, policy: str | None) -> bool:
+    def accepts(self, event: Message, policy: str | None) -> bool:
         """Return whether to deliver ``event`` now."""
 
     def flush(self) -> None:
@@ -67,13 +67,13 @@ class Subscription:
         since: When the subscription started, in Unix milliseconds.
         prefixes: For a pattern, the name prefixes that the client wants. The client does the filtering.
         recovery: The replay of missed events, while one is in progress.
-        behind: The history offset of the last event that the client already has. Live events up to this offset are not
-            sent again. It is reset to 0 when a later live event arrives.
-        epoch: The history epoch to which the offset in ``behind`` belongs.
+        seen_offset: The history offset of the last event that the client already has. Live events up to this offset are
+            not sent again. It is reset to 0 when a later live event arrives.
+        epoch: The history epoch to which the offset in ``seen_offset`` belongs.
         selector: The filter for live events, if any.
     """
 
-    __slots__ = ("behind", "channel", "epoch", "id", "options", "prefixes", "recovery", "selector", "since")
+    __slots__ = ("channel", "epoch", "id", "options", "prefixes", "recovery", "seen_offset", "selector", "since")
 
     def __init__(self, channel: Channel, options: SubscribeOptions, since: int, id_: str) -> None:
         self.channel = channel
@@ -82,7 +82,7 @@ class Subscription:
         self.since = since
         self.prefixes: tuple[str, ...] = ALL
         self.recovery: RecoveryState | None = None
-        self.behind = 0
+        self.seen_offset = 0
         self.epoch = ""
         self.selector: SubscriptionFilter | None = None
 
@@ -165,10 +165,10 @@ class Procedure:
 class IRealmObserver(Protocol):
     """Observes sessions, subscriptions and registrations. Implemented in ``relay.core.wamp.meta_events``."""
 
-    def session(self, session: Session, begins: bool) -> None:
+    def session(self, session: Session, started: bool) -> None:
         """Observe a session starting or ending."""
 
-    def interest(self, session: Session, what: Channel | Procedure, prefix: str, begins: bool) -> None:
+    def interest(self, session: Session, target: Channel | Procedure, prefix: str, started: bool) -> None:
         """Observe the start or end of a subscription or registration.
 
         If ``prefix`` is not empty, the subscription or registration covers only the names that start with it.
@@ -227,7 +227,7 @@ class Realm:
             sessions = self.users[user] = {}
             self.directory.user_interest(self.name, user, True)
         sessions[session] = None
-        return not session.asleep and (len(sessions) == 1 or self.awake(user) == 1)
+        return not session.asleep and (len(sessions) == 1 or self.count_online(user) == 1)
 
     def leave(self, session: Session) -> bool:
         """Remove a session that has ended or is being bound to another user.
@@ -244,9 +244,9 @@ class Realm:
                 self.directory.user_interest(self.name, user, False)
         if self.devices.get((user, session.device)) is session:
             del self.devices[user, session.device]
-        return user != "" and not session.asleep and (user not in self.users or not self.awake(user))
+        return user != "" and not session.asleep and (user not in self.users or not self.count_online(user))
 
-    def awake(self, user: str) -> int:
+    def count_online(self, user: str) -> int:
         """Count the user's sessions that appear online to others."""
         return sum(not each.asleep for each in self.users.get(user, ()))
 

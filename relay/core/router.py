@@ -33,7 +33,7 @@ from relay.core.channels.presence import Presence
 from relay.core.channels.recovery import RecoveryLimiter
 from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED, FORWARDED_FLAGS
-from relay.core.internode.outbound import NOBODY, NOBODY_THERE, answer_with, target_of, targets
+from relay.core.internode.outbound import EMPTY_TALLY, NOT_CONNECTED, answer_with, target_of, targets
 from relay.core.queues.queues import Queues
 from relay.core.rpc.procedures import ProcedureRouter
 from relay.wire import internode, kinds
@@ -91,26 +91,26 @@ class Router:
             kinds.SUBSCRIBE: self._subscribe,
             kinds.UNSUBSCRIBE: self.channels.unsubscribe,
             kinds.HISTORY: HistoryRequestHandler(hub, self.histories, read_slots).history,
-            kinds.LAST_VALUES: LastValueRequestHandler(hub, read_slots, self.last_values).ask,
-            kinds.PRESENCE: self.presence.ask,
+            kinds.LAST_VALUES: LastValueRequestHandler(hub, read_slots, self.last_values).handle,
+            kinds.PRESENCE: self.presence.handle_query,
             kinds.REGISTER: self.procedures.register,
             kinds.UNREGISTER: self.procedures.unregister,
             **dict.fromkeys(self.queues.table, self.queues.handle),
         }
 
-    def route(self, session: Session, message: Message, asked: bool = False) -> None:
+    def route(self, session: Session, message: Message, approved: bool = False) -> None:
         """Route one frame.
 
         Args:
-            asked: True if the frame has already been through the frame sequencer and the ``before_message`` hook.
+            approved: True if the frame has already been through the frame sequencer and the ``before_message`` hook.
         """
         hub = self._hub
         hooks = hub.hooks
         # Fast path: no frames are waiting and no hook inspects every message. This is inlined because each extra call
         # costs 60 ns.
-        if not asked and (
+        if not approved and (
             self.held or hooks.before_message is not None
-            or (hub.on_accepted is not None and (hub.wanted is None or hub.wanted(message)))
+            or (hub.on_accepted is not None and (hub.is_observed is None or hub.is_observed(message)))
             or (self._storing and self.behind.waits(session, message))
         ):
             self._queue(session, message)
@@ -157,8 +157,10 @@ class Router:
                 if plan is not None:
                     return HISTORY if plan.durable and message.get(kinds.AUDIENCE) is None else ""
                 waits = message.seq and self.last_values.store is not None
-                return LAST_VALUES if waits and self.last_values.wanted(self._hub.rule(message.name), message) else ""
-            if message.kind == kinds.PUSH and self.queues.puts.wanted(session, message) is not None:
+                return (
+                    LAST_VALUES if waits and self.last_values.applies_to(self._hub.rule(message.name), message) else ""
+                )
+            if message.kind == kinds.PUSH and self.queues.puts.queue_for(session, message) is not None:
                 return QUEUE
         except errors.RelayError:
             pass  # the error is reported when the frame is routed
@@ -166,11 +168,11 @@ class Router:
 
     def _accept(self, session: Session, message: Message) -> None:
         if self._hub.on_accepted is None:
-            self._begin(session, message)
+            self._run_hook_and_route(session, message)
         else:
-            self._hub.on_accepted(session, message, self._begin)
+            self._hub.on_accepted(session, message, self._run_hook_and_route)
 
-    def _begin(self, session: Session, message: Message) -> None:
+    def _run_hook_and_route(self, session: Session, message: Message) -> None:
         before = self._hub.hooks.before_message
         if before is None:
             self._route_approved(session, message)
@@ -193,7 +195,7 @@ class Router:
         If the hook rewrote the frame, it may now have to wait for a store even though the original frame did not.
         """
         try:
-            self._hub.check_made(message)
+            self._hub.check_size(message)
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
             return
@@ -210,8 +212,8 @@ class Router:
 
     # --- hooks that suspend ---------------------------------------------------------------------------------------
 
-    def suspend(self, session: Session, message: Message, result: Awaitable[Any], then: Routed) -> None:
-        """Hold the session's later frames until the hook's ``result`` is ready, then continue with ``then``.
+    def suspend(self, session: Session, message: Message, result: Awaitable[Any], handler: Routed) -> None:
+        """Hold the session's later frames until the hook's ``result`` is ready, then continue with ``handler``.
 
         ``result`` resolves to a replacement ``Message``, or to None to keep the original.
         """
@@ -225,10 +227,10 @@ class Router:
         # Resume in the message's context, not in the context of whatever the hook awaited.
         context = copy_context()
         Deferred.fromCoroutine(wait()).addBoth(
-            lambda result: context.run(self._resumed, result, session, message, then)
+            lambda result: context.run(self._resumed, result, session, message, handler)
         )
 
-    def _resumed(self, result: object, session: Session, message: Message, then: Routed) -> None:
+    def _resumed(self, result: object, session: Session, message: Message, handler: Routed) -> None:
         waiting = self.held.pop(session, deque())
         if isinstance(result, Failure):
             error = result.value
@@ -238,7 +240,7 @@ class Router:
             self._hub.refuse(session, message, error)
         elif not session.ended:
             try:
-                then(session, result if isinstance(result, Message) else message)
+                handler(session, result if isinstance(result, Message) else message)
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
@@ -265,11 +267,11 @@ class Router:
             else:
                 self.behind.first(session, result, publish)
         else:
-            self.suspend(session, message, result, partial(self.behind.first, then=publish))
+            self.suspend(session, message, result, partial(self.behind.first, handler=publish))
 
     def _publish_checked(self, session: Session, message: Message) -> None:
         """Publish a message that a hook has approved and possibly rewritten."""
-        self.channels.publish(session, self._hub.check_made(message))
+        self.channels.publish(session, self._hub.check_size(message))
 
     def _subscribe(self, session: Session, message: Message) -> None:
         before = self._hub.hooks.before_subscribe
@@ -332,11 +334,11 @@ class Router:
         skip = session if message.flags & kinds.NO_ECHO else None
         if fields is not None and (kinds.USER in fields or kinds.SESSION in fields):
             # Inlined because most pushes take this path and each extra call costs 60 ns.
-            if hub.remote_nodes is not None and self._push_elsewhere(session, message, outgoing, skip):
+            if hub.remote_nodes is not None and self._push_remote(session, message, outgoing, skip):
                 return
             addressed = targets(session, fields, "push", message.name)
             if not addressed:
-                raise errors.NoReceiver(NOBODY_THERE)
+                raise errors.NoReceiver(NOT_CONNECTED)
             reached = hub.deliver(outgoing, addressed, skip)
             if message.seq:
                 hub.answer(session, message.seq, {kinds.ADDRESSED: len(addressed), kinds.REACHED: reached})
@@ -348,7 +350,7 @@ class Router:
         else:
             self._push_procedure(session, message, outgoing)
 
-    def _push_elsewhere(self, session: Session, message: Message, outgoing: Message, skip: Session | None) -> bool:
+    def _push_remote(self, session: Session, message: Message, outgoing: Message, skip: Session | None) -> bool:
         """Push to a user or session on other nodes. Return False if only this node is involved."""
         hub = self._hub
         remote_nodes = hub.remote_nodes
@@ -380,27 +382,27 @@ class Router:
         if remote_nodes is None or not remote_nodes.tell(
             session.realm.name, target, outgoing, session, answer if message.seq else None
         ):
-            answer(NOBODY)
+            answer(EMPTY_TALLY)
 
     def _push_procedure(self, session: Session, message: Message, outgoing: Message) -> None:
-        wanted = message.get(kinds.PROCEDURE, message.name)
-        self._hub.rule(wanted)
-        authorize(session, "push", "procedure", wanted)
-        if wanted != message.name:
+        procedure_name = message.get(kinds.PROCEDURE, message.name)
+        self._hub.rule(procedure_name)
+        authorize(session, "push", "procedure", procedure_name)
+        if procedure_name != message.name:
             authorize(session, "push", "procedure", message.name)  # the provider chooses its handler by this name
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is not None and wanted not in self._hub.local:
-            own = self.procedures.offer(session.realm, wanted, message)
-            node = remote_nodes.choose(session.realm.name, wanted, own, message, 0)
+        if remote_nodes is not None and procedure_name not in self._hub.local:
+            own = self.procedures.offer(session.realm, procedure_name, message)
+            node = remote_nodes.choose(session.realm.name, procedure_name, own, message, 0)
             if node:
-                self._answer(session, message, outgoing, Target(internode.PROCEDURE, wanted, node=node), 0, 0)
+                self._answer(session, message, outgoing, Target(internode.PROCEDURE, procedure_name, node=node), 0, 0)
                 return
-        local, registration = self.procedures.find(session.realm, wanted, message)
+        local, registration = self.procedures.find(session.realm, procedure_name, message)
         reached = 1
         if local is not None:
             local.push(session, self._hub.for_handler(message))
         elif registration is not None:
             reached = self._hub.deliver(outgoing, (registration.session,))
         else:
-            raise errors.NoProvider(f"no provider is registered for procedure {wanted}")
+            raise errors.NoProvider(f"no provider is registered for procedure {procedure_name}")
         self._hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: reached})

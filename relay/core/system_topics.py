@@ -57,9 +57,9 @@ class SystemTopics:
         self._clients_max = 0
         hub.rechecks.append(self._recheck)
 
-    def subscribe(self, session: Session, wanted: bool) -> None:
-        """Subscribe ``session``, or unsubscribe it if ``wanted`` is false. Raises ``Denied`` if it lacks permission."""
-        if not wanted:
+    def subscribe(self, session: Session, enabled: bool) -> None:
+        """Subscribe ``session``, or unsubscribe it if ``enabled`` is false. Raises ``Denied`` if not permitted."""
+        if not enabled:
             self._sessions.pop(session, None)
             return
         _check(session)
@@ -99,16 +99,16 @@ class SystemTopics:
         sessions = self._hub.sessions.values()
         connected = sum(each.peer is not None for each in sessions)
         self._clients_max = max(self._clients_max, connected)
-        away = len(sessions) - connected
+        disconnected = len(sessions) - connected
         waiting = [each for each in sessions if each.peer is None and each.unacked is not None]
         messages = sum(len(each.unacked or ()) for each in waiting)
         return {
-            "clients/connected": connected, "clients/active": connected, "clients/disconnected": away,
-            "clients/inactive": away, "clients/total": len(sessions), "clients/maximum": self._clients_max,
+            "clients/connected": connected, "clients/active": connected, "clients/disconnected": disconnected,
+            "clients/inactive": disconnected, "clients/total": len(sessions), "clients/maximum": self._clients_max,
             "subscriptions/count": sum(len(each.subscriptions) for each in sessions),
             "messages/stored": messages, "store/messages/count": messages,
             "store/messages/bytes": sum(each.unacked_bytes for each in waiting),
-            **{name: figure() for name, figure in self._others.items()},
+            **{name: gauge() for name, gauge in self._others.items()},
         }  # fmt: skip
 
     def values(self) -> Iterator[tuple[str, str]]:

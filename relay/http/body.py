@@ -65,7 +65,7 @@ class RequestBody:
         Call ``wake`` afterwards to notify the handler.
         """
         try:
-            piece, rest = self._framing.take(data)
+            piece, rest = self._framing.split(data)
         except BadFraming as error:
             self.failure = HttpError(HTTPStatus.BAD_REQUEST, f"the body cannot be read: {error}")
             return b""
@@ -106,7 +106,7 @@ class RequestBody:
 
     # --- for the handler --------------------------------------------------------------------------------------------
 
-    def at_once(self) -> bytes | None:
+    def read_nowait(self) -> bytes | None:
         """Return the body if it has already arrived in one piece, or else None."""
         if not self.whole or len(self._pieces) != 1:
             return None
@@ -115,7 +115,7 @@ class RequestBody:
 
     async def read(self) -> bytes:
         """Read the entire body. Raises ``HttpError`` if it is too large, malformed or too slow."""
-        found = self.at_once()
+        found = self.read_nowait()
         if found is not None:
             return found
         return b"".join([piece async for piece in self.pieces()])

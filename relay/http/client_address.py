@@ -85,8 +85,8 @@ class ClientAddressResolver:
         """Return the client address that the trusted proxy reports. If it reports none, return the proxy's address."""
         combined = b",".join(value for name, value in headers if name == self._header)
         read = _forwarded if self._header == b"forwarded" else _address
-        for word in reversed(combined.split(b",")[-self._hops_max :]):
-            before = read(word.decode("latin-1"))
+        for entry in reversed(combined.split(b",")[-self._hops_max :]):
+            before = read(entry.decode("latin-1"))
             if before is None:
                 break
             address = before
@@ -137,12 +137,12 @@ def _is_own(origin: str, host: str, pages: Iterable[str]) -> bool:
     return names_this_machine(origin.partition("://")[2]) and allows(pages, origin, host)
 
 
-def _address(word: str) -> str | None:
+def _address(entry: str) -> str | None:
     """Extract the IP address from one entry of a forwarding header. Return None if it is invalid.
 
     The accepted forms are ``192.0.2.7``, ``192.0.2.7:4711``, ``2001:db8::1`` and ``[2001:db8::1]:4711``.
     """
-    text = word.strip(" \t")
+    text = entry.strip(" \t")
     if text.startswith("["):
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:

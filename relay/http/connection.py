@@ -38,7 +38,7 @@ log = Logger(namespace="relay.protocols.http")
 HEAD_END: Final = b"\r\n\r\n"
 AHEAD_BYTES_MAX: Final = 65_536
 """Reading pauses when more than this many bytes of pipelined requests are buffered."""
-TURN_REQUESTS_MAX: Final = 16
+REQUESTS_PER_ITERATION_MAX: Final = 16
 """The number of pipelined requests to serve before yielding to the reactor."""
 LINGER_BYTES_MAX: Final = 1_048_576
 """The amount of input to discard from a rejected client before aborting its connection."""
@@ -103,7 +103,7 @@ class HttpFactory:
         self.clock = clock
         self.wheel = wheel
         self.options = options or HttpOptions()
-        self.refused = refused or _nothing
+        self.refused = refused or _noop
         self.closing = False
         """Whether to close each connection after its next response."""
 
@@ -123,7 +123,7 @@ class HttpFactory:
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol:
         """Create the protocol for a connection from ``addr``."""
-        return self.connection(HttpPeer(addr, getattr(addr, "host", "")), _nothing)
+        return self.connection(HttpPeer(addr, getattr(addr, "host", "")), _noop)
 
     def doStart(self) -> None:
         """Do nothing when a port starts listening."""
@@ -165,7 +165,7 @@ class HttpConnection(TimerEntry):
         self.known: HeadCache | None = None
         """Values cached from the previous request's headers."""
         self.reading = True
-        self.write: Callable[[bytes], object] = _nowhere
+        self.write: Callable[[bytes], object] = _discard
         self.outlet = ResponseWriter(factory.later, self._on_blocked_changed)
         self._lost = lost
         self._transport: Any = None
@@ -178,23 +178,23 @@ class HttpConnection(TimerEntry):
     # --- for the exchange -------------------------------------------------------------------------------------------
 
     @property
-    def gone(self) -> bool:
+    def detached(self) -> bool:
         """Whether the connection has been lost, or handed over to another protocol."""
         return self._transport is None
 
-    def finished(self, keep: bool) -> None:
-        """Finish the current request, whose response has been written. If ``keep`` is true, wait for another one."""
+    def finished(self, keep_alive: bool) -> None:
+        """Finish a request whose response has been written. If ``keep_alive`` is true, wait for another one."""
         exchange, self.exchange = self.exchange, None
         if self._ending:
             return
         body = None if exchange is None else exchange.body
         if body is not None and not body.whole:
-            if not keep or body.failure is not None:
+            if not keep_alive or body.failure is not None:
                 self._end(True)
                 return
             self._skipped = body
             body.skip(b"")
-        elif not keep:
+        elif not keep_alive:
             self._end(False)
             return
         self.watch()
@@ -215,10 +215,10 @@ class HttpConnection(TimerEntry):
     def pace(self) -> None:
         """Pause or resume reading, depending on how much input is buffered."""
         body = None if self.exchange is None else self.exchange.body
-        wanted = len(self._data) <= AHEAD_BYTES_MAX and (body is None or body.held <= HELD_BYTES_MAX)
-        if wanted != self.reading and self._transport is not None:
-            self.reading = wanted
-            if wanted:
+        should_read = len(self._data) <= AHEAD_BYTES_MAX and (body is None or body.held <= HELD_BYTES_MAX)
+        if should_read != self.reading and self._transport is not None:
+            self.reading = should_read
+            if should_read:
                 self._transport.resumeProducing()
             else:
                 self._transport.pauseProducing()
@@ -248,20 +248,20 @@ class HttpConnection(TimerEntry):
         if self._running:
             return
         self._running = True
-        left = TURN_REQUESTS_MAX
+        left = REQUESTS_PER_ITERATION_MAX
         try:
             while self._data and self.exchange is None and not self._ending and not self.outlet.blocked:
                 if not left:
                     self.factory.later(self._next)
                     break
                 left -= 1
-                if not self._begin():
+                if not self._start_request():
                     break
         except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
             self._broken()
         self._running = False
 
-    def _begin(self) -> bool:
+    def _start_request(self) -> bool:
         """Start the next request. Return False if its headers are incomplete or invalid."""
         data = self._data.lstrip(b"\r\n")  # old clients end a body with an empty line (RFC 9112 section 2.2)
         end = data.find(HEAD_END)
@@ -400,19 +400,19 @@ class HttpConnection(TimerEntry):
         self._ending = True
         self._transport = None
         self._data = b""
-        self.write = _nowhere
+        self.write = _discard
         self.cancel()
         self.outlet.forget()
         exchange, self.exchange = self.exchange, None
         if exchange is not None:
             exchange.lost()
-        lost, self._lost = self._lost, _nothing
+        lost, self._lost = self._lost, _noop
         lost()
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing. This is the default callback."""
 
 
-def _nowhere(data: bytes) -> None:
+def _discard(data: bytes) -> None:
     """Discard a write while there is no transport."""

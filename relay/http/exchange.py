@@ -37,18 +37,18 @@ class HttpExchange:
 
     Attributes:
         body: The request body, or None if there is none.
-        answering: Whether the response headers have been written.
+        headers_sent: Whether the response headers have been written.
     """
 
-    __slots__ = ("_beat", "_connection", "_head", "_late", "_request", "_route", "_work", "answering", "body")
+    __slots__ = ("_connection", "_head", "_heartbeat", "_late", "_request", "_route", "_work", "body", "headers_sent")
 
     def __init__(self, connection: HttpConnection, head: ParsedHead) -> None:
         self._connection = connection
         self._head = head
         self._work: Deferred[Any] | None = None
-        self._beat: tuple[float, bytes] | None = None
+        self._heartbeat: tuple[float, bytes] | None = None
         self._late = False
-        self.answering = False
+        self.headers_sent = False
         known, options = connection.known, connection.factory.options
         if known is None or known.headers is not head.headers or known.options is not options:
             known = connection.known = HeadCache(head.headers, options)
@@ -88,8 +88,8 @@ class HttpExchange:
     def timeout_s(self) -> float | None:
         """Return the timeout for the current phase, or None for no timeout."""
         limits = self._route.limits
-        if self.answering:
-            return None if self._beat is None else self._beat[0]
+        if self.headers_sent:
+            return None if self._heartbeat is None else self._heartbeat[0]
         if self._late:
             return self._connection.factory.options.idle_s
         if self.body is None or self.body.whole or self.body.failure is not None:
@@ -99,9 +99,9 @@ class HttpExchange:
     def expire(self) -> bool:
         """Handle a timeout, or send a keep-alive. Return False to abort the connection."""
         body, work = self.body, self._work
-        if self.answering:
-            assert self._beat is not None
-            self._connection.write(self._beat[1])
+        if self.headers_sent:
+            assert self._heartbeat is not None
+            self._connection.write(self._heartbeat[1])
         elif self._late or work is None:
             return False
         elif body is None or body.whole or body.failure is not None:
@@ -125,7 +125,7 @@ class HttpExchange:
 
     def _failed(self, failure: Failure) -> None:
         """Send an error response for an exception from the handler."""
-        if self._connection.gone:
+        if self._connection.detached:
             return  # The handler was cancelled.
         error = failure.value
         if self._late:
@@ -141,7 +141,7 @@ class HttpExchange:
     def _answer(self, response: Response) -> None:
         """Write ``response``, or start streaming it."""
         connection = self._connection
-        if connection.gone:
+        if connection.detached:
             abandon(response)
             return
         if response.tunnel is not None:
@@ -152,41 +152,43 @@ class HttpExchange:
         length = len(content) if isinstance(content, bytes) and response.length is None else response.length
         chunked = length is None and not head.old
         # Without a length or chunked encoding, closing the connection marks the end of the body.
-        keep = head.keep and not self._late and not connection.factory.closing and (chunked or length is not None)
-        keep = keep and (body is None or body.whole or body.skippable())
+        keep_alive = (
+            head.keep_alive and not self._late and not connection.factory.closing and (chunked or length is not None)
+        )
+        keep_alive = keep_alive and (body is None or body.whole or body.skippable())
         framing = b"" if length is None or bodiless else b"Content-Length: %d\r\n" % length
         if chunked and not bodiless:
             framing = b"Transfer-Encoding: chunked\r\n"
-        words = b"close" if not keep else b"keep-alive" if head.old else b""
+        connection_header = b"close" if not keep_alive else b"keep-alive" if head.old else b""
         try:
-            start = head_of(response.status, response.headers, framing, words)
+            start = head_of(response.status, response.headers, framing, connection_header)
         except ValueError:
             abandon(response)
             self._failed(Failure())
             return
-        self.answering = True
+        self.headers_sent = True
         if body is not None:
             body.expected = False
         if head.method == "HEAD" or bodiless:
             abandon(response)
             connection.write(start)
-            connection.finished(keep)
+            connection.finished(keep_alive)
         elif isinstance(content, bytes) and len(content) <= PIECE_BYTES_MAX:
             # Fast path: one write.
             connection.write(start + content)
-            connection.finished(keep)
+            connection.finished(keep_alive)
         else:
             connection.write(start)
-            if response.beat is not None:
-                seconds, beat = response.beat
-                self._beat = seconds, chunk(beat) if chunked else beat
-            self._stream(in_pieces(content) if isinstance(content, bytes) else content, length, chunked, keep)
+            if response.heartbeat is not None:
+                seconds, heartbeat = response.heartbeat
+                self._heartbeat = seconds, chunk(heartbeat) if chunked else heartbeat
+            self._stream(in_pieces(content) if isinstance(content, bytes) else content, length, chunked, keep_alive)
 
-    def _stream(self, source: Any, length: int | None, chunked: bool, keep: bool) -> None:
+    def _stream(self, source: Any, length: int | None, chunked: bool, keep_alive: bool) -> None:
         connection = self._connection
 
         def broken(failure: Failure) -> None:
-            if connection.gone:
+            if connection.detached:
                 return
             if not failure.check(CancelledError):
                 log.failure("failed to stream the response to {path!r}", failure, path=self._head.path)
@@ -194,7 +196,7 @@ class HttpExchange:
 
         self._work = work = Deferred.fromCoroutine(connection.outlet.send(connection.write, source, length, chunked))
         connection.watch()
-        work.addCallbacks(lambda _: connection.finished(keep), broken)
+        work.addCallbacks(lambda _: connection.finished(keep_alive), broken)
 
     def _hand_over(self, response: Response) -> None:
         """Write the response headers, if any, and hand the connection over to ``response.tunnel``."""

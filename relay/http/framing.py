@@ -27,7 +27,7 @@ class Framing(Protocol):
 
     done: bool
 
-    def take(self, data: bytes) -> tuple[bytes, bytes]:
+    def split(self, data: bytes) -> tuple[bytes, bytes]:
         """Split ``data`` into body bytes and the bytes that follow the body. Raises ``BadFraming``."""
 
 
@@ -40,7 +40,7 @@ class ContentLengthFraming:
         self.left = left
         self.done = left == 0
 
-    def take(self, data: bytes) -> tuple[bytes, bytes]:
+    def split(self, data: bytes) -> tuple[bytes, bytes]:
         left = self.left
         size = len(data)
         if size < left:
@@ -63,7 +63,7 @@ class ChunkedFraming:
         self._left = 0
         self._other = 0
 
-    def take(self, data: bytes) -> tuple[bytes, bytes]:
+    def split(self, data: bytes) -> tuple[bytes, bytes]:
         if self._partial_line:
             data = self._partial_line + data
             self._partial_line = b""

@@ -47,7 +47,7 @@ class ParsedHead(msgspec.Struct):
     Attributes:
         length: The body length, or ``CHUNKED``.
         old: Whether the request is HTTP/1.0.
-        keep: Whether the connection may be reused.
+        keep_alive: Whether the connection may be reused.
         expects: Whether the client is waiting for "100 Continue".
     """
 
@@ -58,7 +58,7 @@ class ParsedHead(msgspec.Struct):
     headers: Headers
     length: int
     old: bool
-    keep: bool
+    keep_alive: bool
     expects: bool
 
 
@@ -105,7 +105,7 @@ def _read(data: bytes) -> ParsedHead:
         raise _bad("the request head cannot be read")
     old = version == "1.0"
     length = hosts = codings = 0
-    keep, expects = not old, False
+    keep_alive, expects = not old, False
     for name, value in found.headers:
         if name not in _SPECIAL:
             continue
@@ -123,7 +123,7 @@ def _read(data: bytes) -> ParsedHead:
                 raise HttpError(HTTPStatus.NOT_IMPLEMENTED, "this server supports no Transfer-Encoding but chunked")
         elif name == b"connection":
             options = [each.strip(b" \t") for each in value.lower().split(b",")]
-            keep = b"close" not in options and (keep or b"keep-alive" in options)
+            keep_alive = b"close" not in options and (keep_alive or b"keep-alive" in options)
         elif value.lower() != b"100-continue":
             raise HttpError(HTTPStatus.EXPECTATION_FAILED, "this server supports no Expect but 100-continue")
         else:
@@ -137,12 +137,12 @@ def _read(data: bytes) -> ParsedHead:
     method = parser.get_method().decode("ascii")
     target = found.target
     if target[:1] != b"/" or method == "CONNECT":
-        target = _other_form(method, target, found.headers)
+        target = _check_non_path_target(method, target, found.headers)
     if b"#" in target:
         raise _bad("the request's target has a fragment (#)")
     text = target.decode("latin-1")
     path, _, query = text.partition("?")
-    return ParsedHead(method, text, path, query, found.headers, length, old, keep, expects and length != 0)
+    return ParsedHead(method, text, path, query, found.headers, length, old, keep_alive, expects and length != 0)
 
 
 _remembered: Final = lru_cache(maxsize=256)(_read)
@@ -153,7 +153,7 @@ def _is_authority(text: bytes) -> bool:
     return _AUTHORITY.fullmatch(text) is not None
 
 
-def _other_form(method: str, target: bytes, headers: Headers) -> bytes:
+def _check_non_path_target(method: str, target: bytes, headers: Headers) -> bytes:
     """Validate a request target that is something other than a path (RFC 9112 section 3.2).
 
     An absolute URL is reduced to its path and query, and its host replaces the Host header.
@@ -171,5 +171,5 @@ def _other_form(method: str, target: bytes, headers: Headers) -> bytes:
     return match[2] if match[2].startswith(b"/") else b"/" + match[2]
 
 
-def _bad(sentence: str) -> HttpError:
-    return HttpError(HTTPStatus.BAD_REQUEST, sentence)
+def _bad(reason: str) -> HttpError:
+    return HttpError(HTTPStatus.BAD_REQUEST, reason)

@@ -89,7 +89,7 @@ class Response(msgspec.Struct):
         body: Either bytes or an async generator. A generator is advanced only as fast as the client reads, and is
             closed when the response ends.
         length: The length of a streamed body. If None, the body is sent with chunked encoding.
-        beat: An interval in seconds, and the keep-alive bytes to send at that interval while streaming.
+        heartbeat: An interval in seconds, and the keep-alive bytes to send at that interval while streaming.
         tunnel: Takes over the connection after a status of 101, 2xx or ``TAKEN_OVER``.
     """
 
@@ -97,7 +97,7 @@ class Response(msgspec.Struct):
     status: int = 200
     headers: Headers = []
     length: int | None = None
-    beat: tuple[float, bytes] | None = None
+    heartbeat: tuple[float, bytes] | None = None
     tunnel: Tunnel | None = None
 
 
@@ -108,11 +108,11 @@ class HeadCache:
     the same.
 
     Attributes:
-        who: A pair of the API key configuration and the caller that was authenticated with it. The cached caller is
-            valid only while that configuration is current.
+        authenticated: A pair of the API key configuration and the caller that was authenticated with it. The cached
+            caller is valid only while that configuration is current.
     """
 
-    __slots__ = ("caller", "coding", "headers", "media_type", "options", "rest", "route", "who")
+    __slots__ = ("authenticated", "caller", "coding", "headers", "media_type", "options", "rest", "route")
 
     def __init__(self, headers: Headers, options: object) -> None:
         self.headers = headers
@@ -122,7 +122,7 @@ class HeadCache:
         self.media_type: bytes | None = None
         self.route: Route | None = None
         self.rest = ""
-        self.who: tuple[object, object] | None = None
+        self.authenticated: tuple[object, object] | None = None
 
 
 class Request:
@@ -187,14 +187,14 @@ class Request:
 
     def __aiter__(self) -> AsyncGenerator[bytes, None]:
         if self.body is None:
-            return _nothing()
+            return _empty_body()
         if self.coding:
             raise _unsupported_coding(b"identity")
         return self.body.pieces()
 
-    def at_once(self) -> bytes | None:
+    def read_nowait(self) -> bytes | None:
         """Return the whole body if it is available without waiting. If this returns None, use ``read``."""
-        return b"" if self.body is None else None if self.coding else self.body.at_once()
+        return b"" if self.body is None else None if self.coding else self.body.read_nowait()
 
     async def read(self) -> bytes:
         """Read and decompress the whole body. Raises ``HttpError`` if it is too large, malformed or too slow."""
@@ -238,7 +238,7 @@ def _decompressed(data: bytes, bytes_max: int) -> bytes:
     return data
 
 
-async def _nothing() -> AsyncGenerator[bytes, None]:
+async def _empty_body() -> AsyncGenerator[bytes, None]:
     return
     yield b""
 

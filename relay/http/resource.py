@@ -118,7 +118,7 @@ class RouteResource(Resource):
                 stall = None
 
         writer = ResponseWriter(lambda function: self._clock.callLater(0, function), lambda: watch(writer.blocked))
-        interval_s, beat = response.beat or (0.0, b"")
+        interval_s, beat = response.heartbeat or (0.0, b"")
         heartbeat = LoopingCall(lambda: writer.blocked or web_request.write(beat))
         heartbeat.clock = self._clock
         web_request.registerProducer(writer, True)

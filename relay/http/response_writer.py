@@ -25,13 +25,13 @@ log = Logger(namespace="relay.protocols.http")
 
 PIECE_BYTES_MAX: Final = 65_536
 """Larger bodies are written in pieces of this size, so that a slow client's progress can be observed."""
-TURN_BYTES_MAX: Final = 1_048_576
+BYTES_PER_ITERATION_MAX: Final = 1_048_576
 """The number of bytes to write before yielding to the reactor, even if the client could accept more."""
 
 REASONS: Final = {int(each): each.phrase.encode() for each in HTTPStatus}
 LAST_CHUNK: Final = b"0\r\n\r\n"
 
-_OURS: Final = frozenset((b"content-length", b"transfer-encoding", b"connection", b"date", b"server"))
+_SERVER_HEADERS: Final = frozenset((b"content-length", b"transfer-encoding", b"connection", b"date", b"server"))
 """Headers that this module writes itself."""
 
 
@@ -70,7 +70,7 @@ def _lines(status: int, headers: tuple[tuple[bytes, bytes], ...], connection: by
     lines = []
     for name, value in headers:
         lower = name.lower()
-        if lower in _OURS:
+        if lower in _SERVER_HEADERS:
             raise ValueError(f"the header {name!r} is written by the server")
         if lower == b"upgrade":
             connection = b"upgrade, " + connection if connection else b"upgrade"  # RFC 9110 section 7.8
@@ -110,7 +110,7 @@ class ResponseWriter:
 
     def forget(self) -> None:
         """Stop calling ``on_change``, because the connection is closed."""
-        self._on_change = _nobody
+        self._on_change = _noop
 
     async def send(
         self, write: Callable[[bytes], object], source: AsyncGenerator[bytes, None], length: int | None, chunked: bool
@@ -120,7 +120,7 @@ class ResponseWriter:
         Exceptions from ``source`` propagate. Raises ``WrongLength`` if the total size differs from ``length``.
         """
         left = length
-        turn = TURN_BYTES_MAX
+        budget = BYTES_PER_ITERATION_MAX
         async with aclosing(source) as pieces:
             async for piece in pieces:
                 if not piece:
@@ -132,9 +132,9 @@ class ResponseWriter:
                 for at in range(0, len(piece), PIECE_BYTES_MAX):
                     part = piece[at : at + PIECE_BYTES_MAX] if len(piece) > PIECE_BYTES_MAX else piece
                     write(chunk(part) if chunked else part)
-                    turn -= len(part)
-                    if self.blocked or turn < 0:
-                        turn = TURN_BYTES_MAX
+                    budget -= len(part)
+                    if self.blocked or budget < 0:
+                        budget = BYTES_PER_ITERATION_MAX
                         await self._wait()
         if left:
             raise WrongLength(f"{left} bytes fewer than announced")
@@ -177,7 +177,7 @@ def chunk(data: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
-def _nobody() -> None:
+def _noop() -> None:
     """Do nothing. Replaces the callback once the connection is closed."""
 
 

@@ -71,7 +71,7 @@ class Site:
         """Return the matching route and set ``request.rest``. If none matches, return a route that rejects it."""
         methods = self._exact.get(request.path) or self._search(request)
         if methods is None:
-            return NOTHING
+            return NOT_FOUND_ROUTE
         route = methods.get(request.method) or methods.get("")
         if route is None and request.method == "HEAD":
             route = methods.get("GET")
@@ -93,15 +93,15 @@ class Site:
         return self._exact.get(unquote_to_bytes(path).decode("latin-1").rstrip("/") or "/")
 
 
-def refusing(status: int, sentence: str) -> Route:
+def refusing(status: int, reason: str) -> Route:
     """Build a route that rejects every request."""
     async def refuse(request: Request) -> Response:
-        raise HttpError(status, sentence)
+        raise HttpError(status, reason)
 
     return Route("", "", refuse)
 
 
-NOTHING = refusing(HTTPStatus.NOT_FOUND, "there is no page at this path")
+NOT_FOUND_ROUTE = refusing(HTTPStatus.NOT_FOUND, "there is no page at this path")
 BAD_PATH = {"": refusing(HTTPStatus.BAD_REQUEST, "the path is not UTF-8")}
 ANY: Methods = {}
 """The methods for ``OPTIONS *``, which refers to the server as a whole."""

@@ -14,7 +14,7 @@ import msgspec
 
 from relay.http.message import NO_STORE, Response
 
-BEAT: Final = b":\n\n"
+HEARTBEAT: Final = b":\n\n"
 _LINES: Final = re.compile(r"\r\n|\r|\n")
 
 
@@ -47,17 +47,17 @@ def encode(event: ServerSentEvent) -> bytes:
     return "\n".join([*lines, "", ""]).encode()
 
 
-def events(source: AsyncGenerator[ServerSentEvent, None], beat_s: float = 15.0) -> Response:
+def events(source: AsyncGenerator[ServerSentEvent, None], heartbeat_s: float = 15.0) -> Response:
     """Build a response that streams the events from ``source``.
 
     ``source`` is closed when it ends or the client disconnects.
     """
     headers = [(b"Content-Type", b"text/event-stream"), NO_STORE, (b"X-Accel-Buffering", b"no")]
-    return Response(_encoded(source), headers=headers, beat=(beat_s, BEAT))
+    return Response(_encoded(source), headers=headers, heartbeat=(heartbeat_s, HEARTBEAT))
 
 
 async def _encoded(source: AsyncGenerator[ServerSentEvent, None]) -> AsyncGenerator[bytes, None]:
     async with aclosing(source) as found:
-        yield BEAT  # Send something at once: browsers fire "open" only when the first bytes arrive.
+        yield HEARTBEAT  # Send something at once: browsers fire "open" only when the first bytes arrive.
         async for event in found:
             yield encode(event)

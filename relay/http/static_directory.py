@@ -16,7 +16,7 @@ from urllib.parse import quote
 from relay.http.message import Headers, HttpError, Request, Response
 from relay.http.response_writer import PIECE_BYTES_MAX
 from relay.http.site import Route
-from relay.http.static_memory import has
+from relay.http.static_memory import etag_matches
 
 INDEX: Final = "index.html"
 TYPES: Final = {".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm"}
@@ -26,26 +26,26 @@ Browsers require the exact type for these files, and the system's MIME table may
 """
 
 
-def routes(folder: str) -> list[Route]:
+def routes(directory: str) -> list[Route]:
     """Return a catch-all route for the directory, and a route for ``/`` if it has an index page."""
     async def serve(request: Request) -> Response:
-        return _answer(Path(folder), request)
+        return _answer(Path(directory), request)
 
-    paths = ("/*", "/") if Path(folder, INDEX).is_file() else ("/*",)
+    paths = ("/*", "/") if Path(directory, INDEX).is_file() else ("/*",)
     return [Route("GET", path, serve) for path in paths]
 
 
-def _answer(folder: Path, request: Request) -> Response:
-    words = [each for each in request.rest.split("/") if each]
+def _answer(directory: Path, request: Request) -> Response:
+    segments = [each for each in request.rest.split("/") if each]
     try:
-        root = folder.resolve(strict=True)
-        file = root.joinpath(*words)
-        if any(each.startswith(".") for each in words):
+        root = directory.resolve(strict=True)
+        file = root.joinpath(*segments)
+        if any(each.startswith(".") for each in segments):
             raise FileNotFoundError
         if (file / INDEX).is_file():
             if not request.path.endswith("/"):
-                place = f"./{quote(words[-1])}/{'?' if request.query else ''}{request.query}".encode("latin-1")
-                return Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", place)])
+                location = f"./{quote(segments[-1])}/{'?' if request.query else ''}{request.query}".encode("latin-1")
+                return Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
             file /= INDEX
         if not file.resolve(strict=True).is_relative_to(root) or not file.is_file():
             raise FileNotFoundError
@@ -55,7 +55,7 @@ def _answer(folder: Path, request: Request) -> Response:
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no page at this path") from None
     tag = b'"%x-%x"' % (status.st_mtime_ns, status.st_size)
     headers: Headers = [(b"ETag", tag), (b"Cache-Control", b"no-cache"), (b"X-Content-Type-Options", b"nosniff")]
-    if has(request, tag):
+    if etag_matches(request, tag):
         return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
     kind = TYPES.get(file.suffix) or mimetypes.types_map.get(file.suffix.lower(), "application/octet-stream")
     kind += "; charset=utf-8" if kind.startswith("text/") else ""

@@ -8,7 +8,7 @@ from http import HTTPStatus
 from relay.http.message import Handler, Headers, Request, Response
 
 
-def has(request: Request, tag: bytes) -> bool:
+def etag_matches(request: Request, tag: bytes) -> bool:
     """Return whether the request's If-None-Match header matches ``tag``, which is a quoted ETag.
 
     The comparison is weak: a ``W/`` prefix is ignored.
@@ -27,7 +27,7 @@ def file(content: bytes, content_type: str, headers: Headers) -> Handler:
     whole: Headers = [(b"Content-Type", content_type.encode()), *common]
 
     async def serve(request: Request) -> Response:
-        if has(request, tag):
+        if etag_matches(request, tag):
             return Response(status=HTTPStatus.NOT_MODIFIED, headers=common)
         return Response(content, headers=whole)
 

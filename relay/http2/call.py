@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 HEAD: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 BUFFER_BYTES: Final = 65_536
-WELL: Final = trailers(status.OK)
+OK_TRAILERS: Final = trailers(status.OK)
 _TIMEOUT: Final = re.compile(rb"(\d{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 LATE: Final = "no answer within the deadline of the call"
@@ -51,9 +51,9 @@ class GrpcCall(TimerEntry):
     """The transport of one gRPC call. Its timer enforces the client's deadline and the receiver's read timeout."""
 
     __slots__ = (
-        "_connection", "_held", "_paused", "_producer", "_producer_paused", "_started_at", "begun", "bufferSize",
-        "ended", "ending", "lasting", "moved", "number", "over", "receiver", "request", "timeout_s", "unread",
-        "waiting",
+        "_connection", "_held", "_paused", "_producer", "_producer_paused", "_started_at", "bufferSize", "closed",
+        "ended", "ending", "headers_sent", "long_lived", "moved", "number", "receiver", "request", "timeout_s",
+        "unread", "waiting",
     )  # fmt: skip
 
     def __init__(self, connection: Http2Connection, number: int, request: Request) -> None:
@@ -63,10 +63,10 @@ class GrpcCall(TimerEntry):
         self.request = request
         self.receiver: Any = None
         self.waiting = bytearray()
-        self.begun = False
+        self.headers_sent = False
         self.moved = True
         """Whether the client has accepted any data since the last periodic check."""
-        self.lasting = False
+        self.long_lived = False
         """Whether the call is a long-lived client session.
 
         Such a call is not cancelled when it stalls, and its request data does not count against the connection's limit.
@@ -75,7 +75,7 @@ class GrpcCall(TimerEntry):
         """
         self.ending: Trailers | None = None
         """The trailers to send, or None until they are known. An empty list ends the response without trailers."""
-        self.over = False
+        self.closed = False
         self.ended = False
         """Whether the client has finished sending."""
         self.unread = 0
@@ -93,35 +93,35 @@ class GrpcCall(TimerEntry):
 
     def write(self, data: bytes) -> None:
         """Send ``data`` as flow control allows."""
-        if not self.over and self.ending is None:
+        if not self.closed and self.ending is None:
             self.waiting += data
             self._connection.pump(self)
 
     def last(self, data: bytes) -> None:
         """Send ``data`` and end the call with OK. The receiver is not notified again."""
-        if not self.over and self.ending is None:
+        if not self.closed and self.ending is None:
             self.receiver = None
             self.waiting += data
-            self.ending = WELL
+            self.ending = OK_TRAILERS
             self._connection.pump(self)
 
-    def finish(self, code: int = status.OK, sentence: str = "", more: Trailers | None = None) -> None:
+    def finish(self, code: int = status.OK, reason: str = "", more: Trailers | None = None) -> None:
         """End the call with a status, after any buffered data. The receiver is not notified again."""
-        if self.over or self.ending is not None:
+        if self.closed or self.ending is not None:
             return
         self.receiver = None
-        self.ending = trailers(code, sentence, more)
+        self.ending = trailers(code, reason, more)
         self._connection.pump(self)
 
     def loseConnection(self) -> None:
         """End the call with OK. ``connectionLost`` follows once everything has been sent."""
-        if not self.over and self.ending is None:
-            self.ending = WELL
+        if not self.closed and self.ending is None:
+            self.ending = OK_TRAILERS
             self._connection.pump(self)
 
     def abortConnection(self) -> None:
         """Cancel the call immediately."""
-        if not self.over:
+        if not self.closed:
             self._connection.reset(self, ErrorCodes.CANCEL)
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
@@ -157,21 +157,21 @@ class GrpcCall(TimerEntry):
             if self._paused:
                 self._held = held[number:] + self._held
                 return
-            self._hand_on(data)
+            self._deliver(data)
         if self.ended and held and self.receiver is not None:
             self.receiver.readConnectionLost()
 
     # --- for the connection ---------------------------------------------------------------------------------------
 
-    def received(self, data: bytes, taken: int) -> None:
-        """Handle request data that used ``taken`` bytes of the flow-control window."""
-        self.unread += taken
+    def received(self, data: bytes, size: int) -> None:
+        """Handle request data that used ``size`` bytes of the flow-control window."""
+        self.unread += size
         if self._paused:
             self._held.append(data)
         else:
-            self._hand_on(data)
+            self._deliver(data)
 
-    def _hand_on(self, data: bytes) -> None:
+    def _deliver(self, data: bytes) -> None:
         if self.receiver is not None:
             self.receiver.dataReceived(data)
         if not self._paused and not self._held:
@@ -188,8 +188,8 @@ class GrpcCall(TimerEntry):
         producer = self._producer
         if producer is None:
             return
-        much = len(self.waiting) > self.bufferSize
-        if much and not self._producer_paused:
+        over_limit = len(self.waiting) > self.bufferSize
+        if over_limit and not self._producer_paused:
             self._producer_paused = True
             producer.pauseProducing()
         elif self._producer_paused and not self.waiting:
@@ -198,7 +198,7 @@ class GrpcCall(TimerEntry):
 
     def lost(self, clean: bool = False) -> None:
         """Release the call and notify the receiver. ``clean`` distinguishes a deliberate close from a failure."""
-        self.over = True
+        self.closed = True
         self.cancel()
         self.waiting.clear()
         self._held = []

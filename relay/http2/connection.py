@@ -51,7 +51,7 @@ Data that fits in a request's initial flow-control window does not count. Reques
 so without this limit a client could make the node hold a maximum-size request for every call.
 """
 
-Answering = Callable[[GrpcCall], Any]
+ReceiverFactory = Callable[[GrpcCall], Any]
 """A function that returns the ``IProtocol`` for a call, or raises ``status.GrpcError``.
 
 Its return type is ``Any`` because mypy does not understand zope interfaces.
@@ -63,20 +63,25 @@ class Http2Connection(TimerEntry):
     """Serves the gRPC calls on one HTTP/2 connection.
 
     Args:
-        answering: Returns the receiver for each new call.
+        receiver_factory: Returns the receiver for each new call.
         lost: Called when the connection closes.
     """
 
     __slots__ = (
-        "_answering", "_bodies", "_busy", "_calls", "_client", "_closing", "_flow", "_freed", "_h2", "_idle_checks",
-        "_known", "_leaving", "_lengths", "_lost", "_options", "_transport", "_unread", "wheel",
+        "_bodies", "_busy", "_calls", "_client", "_closing", "_flow", "_freed", "_h2", "_idle_checks", "_known",
+        "_leaving", "_lengths", "_lost", "_options", "_receiver_factory", "_transport", "_unread", "wheel",
     )  # fmt: skip
 
     def __init__(
-        self, answering: Answering, client: HttpPeer, options: Http2Options, wheel: TimerWheel, lost: Callable[[], None]
+        self,
+        receiver_factory: ReceiverFactory,
+        client: HttpPeer,
+        options: Http2Options,
+        wheel: TimerWheel,
+        lost: Callable[[], None],
     ) -> None:
         super().__init__()
-        self._answering = answering
+        self._receiver_factory = receiver_factory
         self._client = client
         self._options = options
         self._lost = lost
@@ -104,12 +109,12 @@ class Http2Connection(TimerEntry):
 
     def read(self, call: GrpcCall) -> None:
         """Let the client send more request data by reopening its window, unless too much is already buffered."""
-        taken = call.unread
-        if taken <= WINDOW_BYTES // 2 or call.ended or call.over or self._closing:
+        size = call.unread
+        if size <= WINDOW_BYTES // 2 or call.ended or call.closed or self._closing:
             return
-        if call.lasting or _has_room(self._bodies, call, taken):
+        if call.long_lived or _has_room(self._bodies, call, size):
             call.unread = 0
-            self._h2.increment_flow_control_window(taken, call.number)
+            self._h2.increment_flow_control_window(size, call.number)
             self._flush()
 
     def reset(self, call: GrpcCall, code: int) -> None:
@@ -120,7 +125,7 @@ class Http2Connection(TimerEntry):
         call.lost()
         self._flush()
 
-    def leave(self) -> None:
+    def close_gracefully(self) -> None:
         """Stop accepting calls, and close the connection after the last one ends."""
         if self._closing or self._leaving:
             return
@@ -170,21 +175,21 @@ class Http2Connection(TimerEntry):
         if data:
             self._transport.write(data)
 
-    def _close(self, code: int = ErrorCodes.NO_ERROR, sentence: str = "") -> None:
+    def _close(self, code: int = ErrorCodes.NO_ERROR, reason: str = "") -> None:
         """Send GOAWAY with a reason, and close the connection."""
         if self._transport is None or self._closing:
             return
         self._closing = True
         self._busy = False
         with suppress(ProtocolError):  # h2 may have sent GOAWAY already.
-            self._h2.close_connection(code, sentence.encode() or None)
+            self._h2.close_connection(code, reason.encode() or None)
         self._flush()
         self._transport.unregisterProducer()
         self._transport.loseConnection()
 
     # --- incoming events ------------------------------------------------------------------------------------------
 
-    def _take(self, found: list[events.Event]) -> None:
+    def _handle_events(self, found: list[events.Event]) -> None:
         """Handle a batch of h2 events, starting with the stream resets.
 
         h2 processes all the frames in a batch before it returns their events. As a result, h2 rejects any output on a
@@ -200,7 +205,7 @@ class Http2Connection(TimerEntry):
                 self._flow.idle_frames += 1
                 if (call := self._calls.get(event.stream_id)) is not None:
                     self._forget(call)
-                    call.over = True  # The end of one call may make the node write to another.
+                    call.closed = True  # The end of one call may make the node write to another.
                     reset.append(call)
             elif type(event) is events.ConnectionTerminated:
                 goaway = True
@@ -222,7 +227,7 @@ class Http2Connection(TimerEntry):
             if not self._calls:
                 self._close()
 
-    def _begin(self, event: events.RequestReceived) -> None:
+    def _start_call(self, event: events.RequestReceived) -> None:
         if self._leaving or len(self._calls) >= self._options.calls_max:
             self._flow.idle_frames += 1
             self._reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
@@ -239,7 +244,7 @@ class Http2Connection(TimerEntry):
             timeout = request.get(TIMEOUT)
             if timeout is not None:
                 call.timeout_s = timeout_s(timeout)
-            receiver = self._answering(call)
+            receiver = self._receiver_factory(call)
         except status.GrpcError as error:
             call.finish(error.code, error.message, error.trailers)
             return
@@ -247,8 +252,8 @@ class Http2Connection(TimerEntry):
         receiver.makeConnection(call)
 
     def _data(self, event: events.DataReceived) -> None:
-        taken = event.flow_controlled_length
-        self._unread += taken
+        size = event.flow_controlled_length
+        self._unread += size
         if self._unread > WINDOW_BYTES // 2:
             self._h2.increment_flow_control_window(self._unread)
             self._unread = 0
@@ -256,7 +261,7 @@ class Http2Connection(TimerEntry):
             self._flow.idle_frames += 1
         call = self._calls.get(event.stream_id)
         if call is not None:
-            call.received(event.data, taken)
+            call.received(event.data, size)
 
     def _opened(self, event: events.WindowUpdated | events.RemoteSettingsChanged) -> None:
         """Resume sending after the window of one call, or of the connection, has grown."""
@@ -267,11 +272,11 @@ class Http2Connection(TimerEntry):
         elif (call := self._calls.get(number)) is not None and call in self._flow.waiting:
             self._flow.send(call)
 
-    def _lives(self, event: events.PingAckReceived) -> None:
+    def _report_alive(self, event: events.PingAckReceived) -> None:
         """Tell the long-lived calls that the client has answered a ping, and is therefore alive."""
         self._flow.idle_frames += 1  # The acknowledgement may be unsolicited.
         for call in list(self._calls.values()):
-            if call.lasting:
+            if call.long_lived:
                 call.receiver.note_activity()
 
     def _complete(self, event: events.StreamEnded) -> None:
@@ -279,9 +284,9 @@ class Http2Connection(TimerEntry):
             call.complete()
 
     _HANDLERS: Final[dict[type, Callable[[Any, Any], None]]] = {
-        events.RequestReceived: _begin, events.DataReceived: _data, events.StreamEnded: _complete,
+        events.RequestReceived: _start_call, events.DataReceived: _data, events.StreamEnded: _complete,
         events.WindowUpdated: _opened, events.RemoteSettingsChanged: _opened,
-        events.PingAckReceived: _lives,
+        events.PingAckReceived: _report_alive,
     }  # fmt: skip
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
@@ -307,7 +312,9 @@ class Http2Connection(TimerEntry):
         try:
             self._lengths.check(data)
             for at in range(0, len(data), PIECE_BYTES):
-                self._take(self._h2.receive_data(data[at : at + PIECE_BYTES] if len(data) > PIECE_BYTES else data))
+                self._handle_events(
+                    self._h2.receive_data(data[at : at + PIECE_BYTES] if len(data) > PIECE_BYTES else data)
+                )
                 if self._flow.idle_frames > self._options.idle_frames_max:
                     self._close(ErrorCodes.ENHANCE_YOUR_CALM, "too many frames without a request or data")
                     return
@@ -335,7 +342,7 @@ class Http2Connection(TimerEntry):
         clean = reason.check(ConnectionDone) is not None
         for call in calls.values():
             call.lost(clean)
-        lost, self._lost = self._lost, _nothing
+        lost, self._lost = self._lost, _noop
         lost()
 
     # --- TimerEntry -----------------------------------------------------------------------------------------------
@@ -360,7 +367,7 @@ class Http2Connection(TimerEntry):
         else:
             self._idle_checks = 0
         for call in list(self._flow.waiting):
-            if call.moved or call.lasting:
+            if call.moved or call.long_lived:
                 call.moved = False
             else:
                 self.reset(call, ErrorCodes.CANCEL)
@@ -384,7 +391,7 @@ class _NotGrpc(Protocol):
         self._engine.send_headers(call.number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])
         if call.request.method != "HEAD":
             call.waiting += b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
-        call.receiver, call.begun, call.ending = None, True, []
+        call.receiver, call.headers_sent, call.ending = None, True, []
         self._connection.pump(call)
 
 
@@ -409,13 +416,13 @@ def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Req
         found = [(b"host", authority), *(each for each in found if each[0] != b"host")]
     text = path.decode("latin-1")
     # The timeout differs in every request and does not identify the client, so it is not part of the cache key.
-    lasting = [each for each in found if each[0] != TIMEOUT]
-    if known is None or known.headers != lasting:
-        known = HeadCache(lasting, None)
+    cacheable = [each for each in found if each[0] != TIMEOUT]
+    if known is None or known.headers != cacheable:
+        known = HeadCache(cacheable, None)
     return Request(ParsedHead(method.decode("latin-1"), text, text, "", found, 0, False, True, False), client, known)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing. Replaces the callback once it has been called."""
 
 

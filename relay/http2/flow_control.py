@@ -27,7 +27,7 @@ class SendScheduler:
     """Schedules the output of all calls on one connection.
 
     Args:
-        over: Called with each call whose response is complete.
+        on_complete: Called with each call whose response is complete.
         flush: Writes h2's pending output to the transport.
 
     Attributes:
@@ -37,9 +37,11 @@ class SendScheduler:
 
     __slots__ = ("_engine", "_flush", "_response_complete", "blocked", "idle_frames", "transport", "waiting")
 
-    def __init__(self, engine: H2Connection, over: Callable[[GrpcCall], None], flush: Callable[[], None]) -> None:
+    def __init__(
+        self, engine: H2Connection, on_complete: Callable[[GrpcCall], None], flush: Callable[[], None]
+    ) -> None:
         self._engine = engine
-        self._response_complete = over
+        self._response_complete = on_complete
         self._flush = flush
         self.transport: Any = None
         self.blocked = False
@@ -53,8 +55,8 @@ class SendScheduler:
             self.waiting[call] = None
             call.update_producer()
             return
-        if not call.begun and (waiting or ending is not None):
-            call.begun = True
+        if not call.headers_sent and (waiting or ending is not None):
+            call.headers_sent = True
             if not waiting and ending is not None:
                 engine.send_headers(number, HEAD + ending, end_stream=True)
                 self._ended(call)
@@ -69,7 +71,7 @@ class SendScheduler:
             engine.send_data(number, bytes(waiting[:size]))
             del waiting[:size]
             call.moved = True
-            self.useful()
+            self.note_progress()
         if ending is not None:
             if ending:
                 engine.send_headers(number, ending, end_stream=True)
@@ -81,10 +83,10 @@ class SendScheduler:
             call.update_producer()
 
     def _ended(self, call: GrpcCall) -> None:
-        self.useful()
+        self.note_progress()
         self._response_complete(call)
 
-    def useful(self) -> None:
+    def note_progress(self) -> None:
         """Reduce the count of overhead frames (``idle_frames``), after sending data or completing a response."""
         self.idle_frames = max(0, self.idle_frames - USEFUL)
 

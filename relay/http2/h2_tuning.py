@@ -15,7 +15,7 @@ from h2.settings import SettingCodes, Settings
 from hpack import Decoder, Encoder
 from hyperframe.frame import FRAMES, GoAwayFrame
 
-from relay.http2.call import HEAD, WELL
+from relay.http2.call import HEAD, OK_TRAILERS
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_BYTES_MAX: Final = 16_384
@@ -117,7 +117,7 @@ class StaticHeaderEncoder(Encoder):
 
 
 _KNOWN: Final = {
-    tuple(each): Encoder().encode([(name, value, True) for name, value in each]) for each in (HEAD, WELL)
+    tuple(each): Encoder().encode([(name, value, True) for name, value in each]) for each in (HEAD, OK_TRAILERS)
 }
 
 
@@ -146,8 +146,8 @@ def machine(options: Http2Options) -> H2Connection:
     config = H2Configuration(
         client_side=False, header_encoding=None, validate_outbound_headers=False, normalize_outbound_headers=False
     )
-    made = H2Connection(config)
-    made.local_settings = Settings(
+    connection = H2Connection(config)
+    connection.local_settings = Settings(
         client=False,
         initial_values={
             SettingCodes.MAX_CONCURRENT_STREAMS: options.calls_max,
@@ -157,9 +157,9 @@ def machine(options: Http2Options) -> H2Connection:
     )
     # hyperframe may parse frame types that h2 has no handler for, such as ORIGIN. RFC 9113 says to ignore those.
     for frame_type in FRAMES.values():
-        made._frame_dispatch_table.setdefault(frame_type, made._receive_unknown_frame)
-    made._frame_dispatch_table[GoAwayFrame] = _receive_goaway
-    made.encoder = StaticHeaderEncoder()
+        connection._frame_dispatch_table.setdefault(frame_type, connection._receive_unknown_frame)
+    connection._frame_dispatch_table[GoAwayFrame] = _receive_goaway
+    connection.encoder = StaticHeaderEncoder()
     # The setting only advertises the header size limit; the decoder enforces it.
-    made.decoder = CachingHeaderDecoder(config, options.headers_bytes_max)
-    return made
+    connection.decoder = CachingHeaderDecoder(config, options.headers_bytes_max)
+    return connection

@@ -58,7 +58,7 @@ class MessageReceiver:
         Any exception other than ``GrpcError`` or ``HttpError`` is logged as a bug.
         """
         error = failure.value
-        if self.call.over or self.call.ending is not None:
+        if self.call.closed or self.call.ending is not None:
             return  # The function was cancelled.
         if isinstance(error, HttpError):
             self.call.finish(status.OF_HTTP.get(error.status, status.UNKNOWN), error.message)
@@ -83,7 +83,7 @@ class MessageReceiver:
         try:
             for message in taken(self._held, self._bytes_max):
                 self.message(message)
-                if self.call.over:
+                if self.call.closed:
                     return
         except FrameTooLarge as error:
             self.call.finish(status.RESOURCE_EXHAUSTED, f"{error} (api.request_bytes_max)")
@@ -126,7 +126,7 @@ class UnaryMethod(MessageReceiver):
         """Buffer ``data``, and authenticate the caller if the request turns out to be large."""
         super().dataReceived(data)
         self._received += len(data)
-        if self._received > ANONYMOUS_BYTES_MAX and self._admit is not None and not self.call.over:
+        if self._received > ANONYMOUS_BYTES_MAX and self._admit is not None and not self.call.closed:
             admit, self._admit = self._admit, None
             self._check_caller(admit)
 
@@ -166,7 +166,7 @@ class UnaryMethod(MessageReceiver):
     def done(self, found: Any) -> None:
         """Send the response and end the call."""
         call = self.call
-        if not call.over:
+        if not call.closed:
             call.last(framed(found))
 
     def connectionLost(self, reason: Failure) -> None:
@@ -185,7 +185,7 @@ class ServerStreamingMethod(UnaryMethod):
     __slots__ = ("_answers", "_blocked", "_drained")
 
     def __init__(self, function: Answers, call: GrpcCall, bytes_max: int, admit: Admit | None = None) -> None:
-        super().__init__(_nothing, call, bytes_max, admit)
+        super().__init__(_empty_response, call, bytes_max, admit)
         self._answers = function
         self._blocked = False
         self._drained: Deferred[None] | None = None
@@ -243,5 +243,5 @@ class BidiStreamingMethod(MessageReceiver):
         self.call.finish()
 
 
-async def _nothing(request: Request, message: bytes) -> bytes:
+async def _empty_response(request: Request, message: bytes) -> bytes:
     return b""

@@ -27,7 +27,7 @@ UNAUTHENTICATED: Final = 16
 
 Trailers = list[tuple[bytes, bytes]]
 
-SENTENCE_BYTES_MAX: Final = 2048
+STATUS_MESSAGE_BYTES_MAX: Final = 2048
 """The maximum size of a status message. Clients accept only 8 KiB of headers."""
 
 OF_HTTP: Final[dict[int, int]] = {
@@ -63,11 +63,11 @@ def trailers(code: int, message: str = "", more: Trailers | None = None) -> Trai
 
 
 def escaped(message: str) -> bytes:
-    """Percent-encode a status message, and truncate it to ``SENTENCE_BYTES_MAX``."""
+    """Percent-encode a status message, and truncate it to ``STATUS_MESSAGE_BYTES_MAX``."""
     data = quote(message, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~", errors="replace").encode()
-    if len(data) <= SENTENCE_BYTES_MAX:
+    if len(data) <= STATUS_MESSAGE_BYTES_MAX:
         return data
     # Do not cut inside an escape sequence.
-    cut = data[:SENTENCE_BYTES_MAX]
-    at = cut.rfind(b"%", SENTENCE_BYTES_MAX - 2)
+    cut = data[:STATUS_MESSAGE_BYTES_MAX]
+    at = cut.rfind(b"%", STATUS_MESSAGE_BYTES_MAX - 2)
     return cut if at < 0 else cut[:at]

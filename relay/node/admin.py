@@ -32,7 +32,7 @@ from relay.admin.rest.api import RestApi
 from relay.admin.rpc import add_procedures
 from relay.admin.schema.catalog import PREFIX
 from relay.config import Config
-from relay.core.auth.chain import asks_anonymous, external_credential_setting
+from relay.core.auth.chain import allows_anonymous, external_credential_setting
 from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.admission import AdmissionService
@@ -110,7 +110,9 @@ class AdminService(NodeService):
             from relay.node.workers import metrics
 
             worker_metrics = metrics.MetricsAggregator(node, lambda: self.metrics.families()).collect_all
-        self.metrics = MetricsEndpoint(gate, self._listener_counts, node[StorageService].stores.figures, worker_metrics)
+        self.metrics = MetricsEndpoint(
+            gate, self._listener_counts, node[StorageService].stores.statistics, worker_metrics
+        )
         for collector in node.collectors():
             self.metrics.add(collector)
 
@@ -136,7 +138,7 @@ class AdminService(NodeService):
 
     def _install_guard(self, config: Config) -> None:
         self._core.hub.guards[PREFIX] = SystemProcedureGuard(
-            PREFIX, asks_anonymous(config.auth, not external_credential_setting(config))
+            PREFIX, allows_anonymous(config.auth, not external_credential_setting(config))
         )
 
     def _passes_level_filter(self, event: LogEvent) -> bool:

@@ -41,7 +41,7 @@ from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import at_turn_end
-from relay.util.monotonic_clock import awake_or_asleep
+from relay.util.monotonic_clock import monotonic_with_suspend
 from relay.util.version import release
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class CoreService(NodeService):
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
         self.flusher = Flusher(at_turn_end(reactor), reactor.seconds)
         section = config.cluster if node.owns_data else None
-        self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, awake_or_asleep)
+        self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, monotonic_with_suspend)
         wall = time.time if self.cluster_clock is None else self.cluster_clock.now
         hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
         worker = 0 if node.worker is None else node.worker.number

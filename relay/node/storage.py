@@ -15,7 +15,7 @@ from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
 from relay.node.service import NodeService, NodeServices
 from relay.store.factory import StoreFactory
-from relay.util.monotonic_clock import awake_or_asleep
+from relay.util.monotonic_clock import monotonic_with_suspend
 
 FREE_BYTES_MIN: Final = 1 << 20
 """A disk with less free space counts as full."""
@@ -33,7 +33,7 @@ class StorageService(NodeService):
         store = config.store
         if not node.owns_data:
             store = msgspec.structs.replace(store, kind="memory")  # a placeholder: secondary workers do not use it
-        self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=awake_or_asleep)
+        self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=monotonic_with_suspend)
         if any(each.history is not None and each.history.kind == "durable" for each in config.channels):
             _ = self.stores.history_durable
         self._data = config.data
@@ -57,7 +57,7 @@ class StorageService(NodeService):
 
     def tick(self, now_s: float) -> None:
         """Check whether the disk is full."""
-        statistics = self.stores.figures()
+        statistics = self.stores.statistics()
         self._store_full = bool(statistics.get("full"))
         if self._in_cluster or "full" in statistics:  # Otherwise this process stores nothing on disk.
             self._disk_space = disk_space(self._data)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.core.sessions.outbox import AHEAD, CONTROL, LOOSE
+from relay.core.sessions.outbox import AHEAD, CONTROL, LOSSY
 from relay.wire.kinds import GOODBYE, INTERNAL
 from relay.wire.websocket import PING, server_frame, server_head
 
@@ -46,7 +46,7 @@ class StreamOutput:
         self.machine = adapter
         self._ready = adapter.ready
         self.outbox = outbox
-        self._write_direct = outbox.straight
+        self._write_direct = outbox.direct_write
         self.gate: WriteBarrier | None = None
         """The write barrier, if any. It holds back output until a pending write to the store has completed."""
         self.session: Session | None = None
@@ -83,7 +83,7 @@ class StreamOutput:
         if frame is not None:
             outbox = self.outbox
             if self._write_direct is None or outbox.paused:
-                outbox.send(frame, key, flags | LOOSE)
+                outbox.send(frame, key, flags | LOSSY)
             else:
                 self._write_direct(frame)
             return
@@ -96,7 +96,7 @@ class StreamOutput:
                 self.machine.send(shared, key, flags)
             else:
                 frame = shared.frames[number] = self.framed(shared.frame(number))
-                self.outbox.send(frame, key, flags | LOOSE)
+                self.outbox.send(frame, key, flags | LOSSY)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure("the dialect {dialect} cannot write {message}",
                         dialect=self.machine.name, message=shared.message.describe())  # fmt: skip

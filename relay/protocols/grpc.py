@@ -121,7 +121,7 @@ class GrpcServer:
     def stop(self) -> None:
         """Reject new calls, and close each connection when its current calls have finished."""
         for connection in list(self._open):
-            connection.leave()
+            connection.close_gracefully()
 
     def _serve(self, arrival: PendingConnection, answers: GrpcMethods) -> Http2Connection:
         """Create the HTTP/2 protocol for a connection."""
@@ -175,7 +175,7 @@ class GrpcServer:
         )
         arrival.local = request.caller.local
         listener_context.arrive(host)
-        call.lasting = True
+        call.long_lived = True
         call.within(None)
         dialect = GrpcFrames()
         scheme, _, token = (request.get(b"authorization") or b"").decode("latin-1").partition(" ")

@@ -240,7 +240,7 @@ class ListenerContext:
 
     def report(self, cause: str, host: str, text: str) -> None:
         """Log why ``host`` was rejected, at most once a second for each ``cause``."""
-        others = self._log_throttle.due(cause)
+        others = self._log_throttle.check(cause)
         if others is not None:
             log.warn(
                 "refused a connection from {host} on {listener}: {sentence}{others}",
@@ -251,7 +251,7 @@ class ListenerContext:
         """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""
         if self.on_dropped is not None:
             self.on_dropped("protocol", sentence, self.name, logged=True)
-        others = self._warned.due(cause)
+        others = self._warned.check(cause)
         if others is not None:
             log.warn("{listener}: {sentence}{others}", listener=self.name, sentence=sentence, others=and_others(others))
 

@@ -163,7 +163,7 @@ class Peer(BufferedPeer):
         """Buffer unsent output in the outbox rather than the kernel, so that newer messages can replace older ones."""
         self.fresh = True
         # The outbox now pauses at the first congestion, such as a brief signal loss. Do not treat that as lagging.
-        self.outbox.patient_bytes = JOIN_BYTES_MAX
+        self.outbox.stall_bytes = JOIN_BYTES_MAX
         if self._io is not None:
             shrink_send_buffer(self._io, self._listener_context.limits.unsent_bytes_max)
 

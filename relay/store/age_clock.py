@@ -60,9 +60,9 @@ class AgeClock:
         if len(steps) == 1:
             return wall - length_ms
         since, least = now - length_ms, wall
-        for begin, ahead in reversed(steps):
-            least = min(least, max(begin, since) + ahead)
-            if begin <= since:
+        for start, ahead in reversed(steps):
+            least = min(least, max(start, since) + ahead)
+            if start <= since:
                 return least
         # Data from before the first reading was stamped by an earlier process or by another node. If this process
         # started with a clock that was ahead and has since been corrected, that data has the corrected time.

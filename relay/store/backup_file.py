@@ -165,8 +165,8 @@ class BackupReader:
         except msgspec.DecodeError as error:
             raise self._damaged(f"a record cannot be decoded: {error}") from None
 
-    def _damaged(self, why: str) -> BadBackup:
-        return BadBackup(f"{self._file.name} is damaged near byte {self.offset} ({why}); use another backup")
+    def _damaged(self, reason: str) -> BadBackup:
+        return BadBackup(f"{self._file.name} is damaged near byte {self.offset} ({reason}); use another backup")
 
 
 def verify(path: str, progress: Callable[[int], object] = int) -> tuple[Origin, Contents]:

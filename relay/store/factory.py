@@ -149,14 +149,14 @@ class StoreFactory:
         """An error that names the store's file if corrupt data has been found in it, otherwise ""."""
         return "" if self._sqlite is None else self._sqlite.damage
 
-    def figures(self) -> dict[str, int]:
+    def statistics(self) -> dict[str, int]:
         """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""
-        figures: dict[str, int] = {}
+        stats: dict[str, int] = {}
         if self._memory is not None:
-            figures["memory_bytes"] = self._memory.budget.bytes
+            stats["memory_bytes"] = self._memory.budget.bytes
         if self._sqlite is not None:
-            figures |= self._sqlite.figures()
-        return figures
+            stats |= self._sqlite.statistics()
+        return stats
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 

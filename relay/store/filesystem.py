@@ -97,13 +97,13 @@ class OsFile:
         if len(data) == length or not data:
             return data
         pieces = [data]  # pread returns at most 2 GiB, and less after a signal
-        have = len(data)
-        while have < length:
-            data = os.pread(self._fd, length - have, offset + have)
+        received = len(data)
+        while received < length:
+            data = os.pread(self._fd, length - received, offset + received)
             if not data:
                 break
             pieces.append(data)
-            have += len(data)
+            received += len(data)
         return b"".join(pieces)
 
     def write(self, offset: int, data: bytes) -> None:

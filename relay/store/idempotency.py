@@ -29,9 +29,9 @@ def is_known(item: HistoryAppend | QueuePut, found: tuple[int, int] | None) -> i
     """
     if found is None:
         return 0
-    place, digest = found
+    position, digest = found
     if digest and item.digest and digest != item.digest:
-        item.error = Conflict(f"the idempotency key was already used for a different message ({place})")
+        item.error = Conflict(f"the idempotency key was already used for a different message ({position})")
     else:
         item.repeated = True
-    return place
+    return position

@@ -42,25 +42,25 @@ It returns a file's inode generation, which distinguishes files that have used t
 
 @attrs.frozen(order=True)
 class FileGeneration:
-    """Identifies a version of a data file by its random ID (``lineage``) and an increasing counter (``moment``).
+    """Identifies a version of a data file by its random ID (``lineage``) and an increasing ``counter``.
 
     ``lineage`` is 0 for a backup. Both fields are 0 for a file that has never had markers.
     """
 
     lineage: int = 0
-    moment: int = 0
+    counter: int = 0
 
 
 @attrs.frozen
 class RollbackMarker:
     """The contents of a marker file.
 
-    ``place`` holds the data file's random ID (``lineage``) and change counter (``moment``). ``copied`` is also a value
-    of that counter. All changes up to ``copied`` are known to be in the main data file, and not only in its write-ahead
-    log.
+    ``generation`` holds the data file's random ID (``lineage``) and change ``counter``. ``copied`` is also a
+    value of that counter. All changes up to ``copied`` are known to be in the main data file, and not only in its
+    write-ahead log.
     """
 
-    place: FileGeneration
+    generation: FileGeneration
     copied: int
     own: bool  # whether this is the original marker file and not a copy
 
@@ -73,23 +73,23 @@ class RollbackMarkers:
         self._file: File | None = None
         self._inode = (0, 0)
         self.lineage = 0
-        self.moment = 0
+        self.counter = 0
         """The latest value of the data file's counter that is known to be on disk."""
 
-    def doubt(self, place: FileGeneration | None) -> str:
+    def rollback_reason(self, generation: FileGeneration | None) -> str:
         """Return the reason to suspect that the data file was replaced, or "" if there is none.
 
-        ``place`` holds the ID and counter that were found in the data file. The reason is a clause for use in a log
-        message, such as "it is a backup".
+        ``generation`` holds the ID and counter that were found in the data file. The reason is a clause for use in a
+        log message, such as "it is a backup".
         """
         marks = [mark for _, mark in self.read()]
-        if place is not None and not place.lineage:
+        if generation is not None and not generation.lineage:
             return "it is a backup"
         if not marks:
-            return "" if place is None else "it was copied here"
-        if place is None or any(mark.place.lineage != place.lineage for mark in marks):
+            return "" if generation is None else "it was copied here"
+        if generation is None or any(mark.generation.lineage != generation.lineage for mark in marks):
             return "another file was here"
-        if any(mark.place.moment > place.moment for mark in marks):
+        if any(mark.generation.counter > generation.counter for mark in marks):
             return "it is older than the file that was here"
         return "" if all(mark.own for mark in marks) else "it was copied here with its directory"
 
@@ -97,20 +97,20 @@ class RollbackMarkers:
         """Return whether any marker exists."""
         return bool(self.read())
 
-    def begin(self, place: FileGeneration) -> None:
+    def begin(self, generation: FileGeneration) -> None:
         """Create the marker for this run of the process, and delete the other markers.
 
-        The marker records ``place``, so the data file must already have reached that generation. If the disk is full,
-        the latest marker is reused instead. Raises ``OSError``.
+        The marker records ``generation``, so the data file must already have reached that generation. If the disk is
+        full, the latest marker is reused instead. Raises ``OSError``.
         """
         others = [path for path, _ in self.read()]
-        path = f"{self.path}{MARK_SUFFIX}{place.moment}"
+        path = f"{self.path}{MARK_SUFFIX}{generation.counter}"
         files = OsFileSystem()
-        self.lineage = place.lineage
+        self.lineage = generation.lineage
         try:
             self._file = files.create(path + ".new")
             self._inode = _inode(path + ".new")
-            self.write(place.moment, 0)
+            self.write(generation.counter, 0)
             self._file.sync()
             files.rename(path + ".new", path)
             files.sync_directory(os.path.dirname(path) or ".")
@@ -124,17 +124,17 @@ class RollbackMarkers:
             if other != path:
                 files.unlink(other)
 
-    def write(self, moment: int, copied: int) -> None:
+    def write(self, counter: int, copied: int) -> None:
         """Record the data file's progress in the marker.
 
-        ``moment`` is the latest counter value that is on disk. ``copied`` is the latest value that is in the main file
+        ``counter`` is the latest counter value that is on disk. ``copied`` is the latest value that is in the main file
         itself, and not only in its write-ahead log.
         """
-        self.moment = moment
+        self.counter = counter
         if self._file is None:
             return
         try:
-            self._file.write(0, _CONTENT.format(self.lineage, moment, copied, *self._inode).encode())
+            self._file.write(0, _CONTENT.format(self.lineage, counter, copied, *self._inode).encode())
         except OSError as error:
             if error.errno not in NO_ROOM:  # on a full disk the marker lags until there is space
                 raise
@@ -156,13 +156,13 @@ class RollbackMarkers:
         found = []
         for path in glob.glob(f"{glob.escape(self.path)}{MARK_SUFFIX}*"):
             with open(path, "rb") as file:
-                words = file.read(CONTENT_BYTES_MAX).split()
+                parts = file.read(CONTENT_BYTES_MAX).split()
             with contextlib.suppress(ValueError):  # incompletely written
-                lineage, moment, copied, *inode = map(int, words)
+                lineage, counter, copied, *inode = map(int, parts)
                 found.append(
-                    (path, RollbackMarker(FileGeneration(lineage, moment), copied, tuple(inode) == _inode(path)))
+                    (path, RollbackMarker(FileGeneration(lineage, counter), copied, tuple(inode) == _inode(path)))
                 )
-        found.sort(key=lambda each: -each[1].place.moment)
+        found.sort(key=lambda each: -each[1].generation.counter)
         return found
 
 

@@ -42,7 +42,7 @@ from relay.store.wal.raft_storage import decode_conf_state, encode_conf_state
 from relay.store.wal.segment import NO_ROOM, TEMPORARY_SUFFIX
 
 VERSION = 1
-KEPT = 2
+SNAPSHOTS_KEPT = 2
 CHUNK_BYTES_MAX = 1 << 20
 METADATA_BYTES_MAX = 64 << 10
 SUFFIX = ".snap"
@@ -193,22 +193,22 @@ class SnapshotReader:
         """Yield the chunks. Raises LogDamaged at the first sign of corruption."""
         chunks = total = 0
         while True:
-            length, second = _CHUNK.unpack(self._take(_CHUNK.size))
+            length, second = _CHUNK.unpack(self._read_exactly(_CHUNK.size))
             if not length:
                 break
             if length > CHUNK_BYTES_MAX:
                 raise self._damaged(f"invalid chunk size: {length} bytes")
-            chunk = self._take(length)
+            chunk = self._read_exactly(length)
             if crc32c(chunk) != second:
                 raise self._damaged("a chunk fails its checksum")
             chunks += 1
             total += length
             yield chunk
-        (stated_total,) = Struct("<Q").unpack(self._take(8))
+        (stated_total,) = Struct("<Q").unpack(self._read_exactly(8))
         if (second, stated_total) != (chunks, total):
             raise self._damaged(f"{chunks} chunks of {total} bytes, not {second} of {stated_total}")
         expected = self._digest.digest()
-        digest = self._take(_DIGEST_BYTES)
+        digest = self._read_exactly(_DIGEST_BYTES)
         if digest != expected:
             raise self._damaged("the digest does not match")
         if self._file.size() != self._offset:
@@ -220,11 +220,11 @@ class SnapshotReader:
         self._file.close()
 
     def _read_header(self) -> ConfState:
-        head = self._take(_HEADER_BYTES)
+        head = self._read_exactly(_HEADER_BYTES)
         magic, version, group, index, term, length = _HEADER.unpack_from(head)
         if magic != _MAGIC or version != VERSION or length > METADATA_BYTES_MAX:
             raise self._damaged("not a snapshot, or an unsupported version")
-        metadata = self._take(length)
+        metadata = self._read_exactly(length)
         if _CRC.unpack_from(head, _HEADER.size)[0] != crc32c(metadata, crc32c(head[: _HEADER.size])):
             raise self._damaged("the header fails its checksum")
         if (group, index, term) != self._id:
@@ -234,7 +234,7 @@ class SnapshotReader:
         except ValueError as error:
             raise self._damaged(str(error)) from None
 
-    def _take(self, length: int) -> bytes:
+    def _read_exactly(self, length: int) -> bytes:
         data = self._file.read(self._offset, length)
         if len(data) < length:
             raise self._damaged("the file ends too early")
@@ -309,17 +309,17 @@ class SnapshotStore:
                 return self.verify(identity), damaged
             except LogDamaged as error:
                 damaged.append(error)
-                self._set_aside(identity)
+                self._quarantine(identity)
         return None, damaged
 
     def oldest_kept(self, group: int) -> int:
         """Return the index up to which the group's log may be compacted, or 0 until it has two snapshots."""
-        kept = self.kept(group)
-        return kept[KEPT - 1].position if len(kept) >= KEPT else 0
+        snapshots = self.kept(group)
+        return snapshots[SNAPSHOTS_KEPT - 1].position if len(snapshots) >= SNAPSHOTS_KEPT else 0
 
     def prune(self, group: int) -> None:
         """Remove all but the newest two snapshots of ``group``."""
-        old = self.kept(group)[KEPT:]
+        old = self.kept(group)[SNAPSHOTS_KEPT:]
         with self.fatal():
             for identity in old:
                 self.files.unlink(os.path.join(self.directory, identity.file_name))
@@ -333,7 +333,7 @@ class SnapshotStore:
                 self.files.unlink(os.path.join(self.directory, identity.file_name))
             self.files.sync_directory(self.directory)
 
-    def _set_aside(self, identity: SnapshotId) -> None:
+    def _quarantine(self, identity: SnapshotId) -> None:
         path = os.path.join(self.directory, identity.file_name)
         with self.fatal():
             self.files.rename(path, path + DAMAGED_SUFFIX)

@@ -74,7 +74,7 @@ class CallTimer:
         operation = TimedCall(label, started_at, blocked_s)
         self._watched[operation] = None
         if self._timer is None:
-            self._timer = self._clock.callLater(self.slow_s, self._look)
+            self._timer = self._clock.callLater(self.slow_s, self._log_overdue)
         return operation
 
     def end(self, operation: TimedCall) -> None:
@@ -84,16 +84,16 @@ class CallTimer:
         if total_s >= self.slow_s:
             self._report(operation.label, total_s, operation.blocked_s)
 
-    def failed(self, label: str, what: str, failure: Failure | None = None) -> None:
+    def failed(self, label: str, description: str, failure: Failure | None = None) -> None:
         """Count an unexpected exception and log it, with rate limiting.
 
         If ``failure`` is omitted, the exception currently being handled is used.
         """
         self.errors[label] += 1
-        others = self._throttle.due(f"failed {label}")
+        others = self._throttle.check(f"failed {label}")
         if others is not None:
             text = "{what} {label} failed ({others} more suppressed)"
-            log.failure(text, failure, what=what, label=label, others=others)
+            log.failure(text, failure, what=description, label=label, others=others)
 
     def stop(self) -> None:
         """Stop watching all calls."""
@@ -104,7 +104,7 @@ class CallTimer:
 
     def _report(self, label: str, total_s: float, blocked_s: float) -> None:
         self.slow += 1
-        others = self._throttle.due(f"slow {label}")
+        others = self._throttle.check(f"slow {label}")
         if others is not None:
             log.warn(
                 "slow: {label} took {total_ms:.0f} ms, and blocked the node for {blocked_ms:.0f} ms"
@@ -115,17 +115,17 @@ class CallTimer:
                 others=others,
             )
 
-    def _look(self) -> None:
+    def _log_overdue(self) -> None:
         """Log the calls that have been running for too long. Each is logged only once."""
         self._timer = None
         now = self.now()
         for operation in list(self._watched):
             left_s = operation.started_at + self.slow_s - now
             if left_s > 0:
-                self._timer = self._clock.callLater(max(left_s, WATCH_S_MIN), self._look)
+                self._timer = self._clock.callLater(max(left_s, WATCH_S_MIN), self._log_overdue)
                 return
             del self._watched[operation]
-            others = self._throttle.due(f"lasting {operation.label}")
+            others = self._throttle.check(f"lasting {operation.label}")
             if others is not None:
                 log.warn(
                     "slow: {label} is still running after {ms:.0f} ms ({others} more suppressed)",

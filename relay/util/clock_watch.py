@@ -13,10 +13,10 @@ from typing import Final
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
-LOOK_S: Final = 0.25
+POLL_S: Final = 0.25
 """Seconds between comparisons of the system clock with the monotonic clock.
 
-A jump is detected within ``LOOK_S`` seconds, so it delays a wall-clock deadline by at most ``LOOK_S``.
+A jump is detected within ``POLL_S`` seconds, so it delays a wall-clock deadline by at most ``POLL_S``.
 """
 STEP_S: Final = 0.25
 """The smallest clock jump to report, in seconds. Smaller ones accumulate until they reach this size."""
@@ -29,16 +29,16 @@ class ClockWatch:
     """Provides wall-clock time, and reports jumps in it.
 
     Use ``now`` instead of the system clock for calculations. If the system clock jumps, ``now`` does not follow it
-    until the listeners are notified. When you receive a wall-clock time from outside, call ``look`` first to detect any
-    recent jump.
+    until the listeners are notified. When you receive a wall-clock time from outside, call ``check`` first to detect
+    any recent jump.
 
     Attributes:
-        tell: The listeners. Each is called with the size of a jump in seconds, which is negative if the clock went
+        listeners: The listeners. Each is called with the size of a jump in seconds, which is negative if the clock went
             back.
     """
 
     def __init__(self, clock: IReactorTime, wall: Callable[[], float]) -> None:
-        self.tell: list[Callable[[float], object]] = []
+        self.listeners: list[Callable[[float], object]] = []
         self._clock = clock
         self._wall = wall
         self._ahead_s = self._reported_ahead_s = wall() - clock.seconds()
@@ -50,7 +50,7 @@ class ClockWatch:
 
     def start(self) -> None:
         """Start comparing the clocks periodically."""
-        self._next = self._clock.callLater(LOOK_S, self._again)
+        self._next = self._clock.callLater(POLL_S, self._poll)
 
     def stop(self) -> None:
         """Stop comparing the clocks."""
@@ -58,24 +58,24 @@ class ClockWatch:
             self._next.cancel()
             self._next = None
 
-    def _again(self) -> None:
-        self._next = self._clock.callLater(LOOK_S, self._again)
-        self.look()
+    def _poll(self) -> None:
+        self._next = self._clock.callLater(POLL_S, self._poll)
+        self.check()
 
-    def look(self) -> float:
+    def check(self) -> float:
         """Compare the clocks now, report any jump, and return the Unix time in seconds."""
         self._ahead_s = self._wall() - self._clock.seconds()
         by_s = self._ahead_s - self._reported_ahead_s
         if abs(by_s) >= STEP_S:
             self._reported_ahead_s = self._ahead_s
-            self._tell(by_s)
+            self._report_jump(by_s)
         return self.now()
 
-    def _tell(self, by_s: float) -> None:
+    def _report_jump(self, by_s: float) -> None:
         if abs(by_s) >= STEP_LOGGED_S:
-            way = "forward" if by_s > 0 else "back"
-            log.warn("the machine's clock was set {way} by {by_s:.0f} s", way=way, by_s=abs(by_s))
-        for function in self.tell:
+            direction = "forward" if by_s > 0 else "back"
+            log.warn("the machine's clock was set {way} by {by_s:.0f} s", way=direction, by_s=abs(by_s))
+        for function in self.listeners:
             try:
                 function(by_s)
             except Exception:  # noqa: BLE001 - logged; one failing listener must not block the others

@@ -39,15 +39,15 @@ def run(
     except StopIteration as stop:
         result: T = stop.value
         return result
-    return Deferred.fromCoroutine(_rest(coroutine, awaited, operations, label))
+    return Deferred.fromCoroutine(_continue(coroutine, awaited, operations, label))
 
 
 @generator_coroutine
-def _rest(
+def _continue(
     coroutine: Coroutine[Any, Any, T], awaited: Any, operations: CallTimer | None, label: str
 ) -> Generator[Any, Any, T]:
     """Continue running a coroutine that has suspended once. ``awaited`` is the value that it yielded then."""
-    began: float | None = None
+    started: float | None = None
     while True:
         try:
             try:
@@ -56,15 +56,15 @@ def _rest(
                 coroutine.close()
                 raise
             except BaseException as error:  # noqa: BLE001 - every exception is thrown into the coroutine
-                began = None if operations is None else operations.now()
+                started = None if operations is None else operations.now()
                 awaited = coroutine.throw(error)
             else:
-                began = None if operations is None else operations.now()
+                started = None if operations is None else operations.now()
                 awaited = coroutine.send(value)
         except StopIteration as stop:
             result: T = stop.value
             return result
         finally:
-            if operations is not None and began is not None:
-                operations.spent(label, operations.now() - began)
-                began = None
+            if operations is not None and started is not None:
+                operations.spent(label, operations.now() - started)
+                started = None

@@ -35,11 +35,11 @@ class PersistentAgent:
     ) -> Deferred[IResponse]:
         """Send a request as ``IAgent.request`` does. ``bodyProducer`` must support being started twice."""
 
-        def again(failure: Failure) -> Deferred[IResponse]:
+        def retry(failure: Failure) -> Deferred[IResponse]:
             failure.trap(RequestTransmissionFailed, ResponseNeverReceived)
             reasons: list[Failure] = failure.value.reasons  # type: ignore[union-attr]  # both have them
             if any(each.check(CancelledError) for each in reasons):
                 failure.raiseException()
             return self._new.request(method, uri, headers, bodyProducer)
 
-        return self._pooled.request(method, uri, headers, bodyProducer).addErrback(again)
+        return self._pooled.request(method, uri, headers, bodyProducer).addErrback(retry)

@@ -6,9 +6,9 @@ the clock is set forward, all timers fire at once. ``make_steady`` gives a react
 The monotonic clock starts at the current Unix time, because programs log ``reactor.seconds()`` as a timestamp. It does
 not follow later changes to the system clock.
 
-``steady_clock`` stops while the host is suspended, so that timeouts do not expire during a suspend. ``awake_or_asleep``
-keeps counting during a suspend. Use that clock for leases, because other nodes may revoke a lease while this host is
-suspended.
+``steady_clock`` stops while the host is suspended, so that timeouts do not expire during a suspend.
+``monotonic_with_suspend`` keeps counting during a suspend. Use that clock for leases, because other nodes may revoke a
+lease while this host is suspended.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ def make_steady(reactor: Any) -> None:
         reactor.seconds = steady_clock(reactor.seconds())
 
 
-def awake_or_asleep() -> float:
+def monotonic_with_suspend() -> float:
     """Return monotonic time in seconds, including time for which the host was suspended."""
-    return time.monotonic() + asleep()
+    return time.monotonic() + suspended_s()
 
 
-def asleep() -> float:
+def suspended_s() -> float:
     """Return the seconds for which the host has been suspended since boot, or 0.0 if the system cannot tell."""
     return 0.0 if _BOOTTIME is None else time.clock_gettime(_BOOTTIME) - time.monotonic()

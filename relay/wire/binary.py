@@ -38,14 +38,14 @@ FIELD_SECTION_BYTES_MAX: Final = 0xFFFF
 # The limit until the welcome frame sets another (docs/reference/protocol.md section 1).
 FRAME_BYTES_MAX_AT_FIRST: Final = 65_536
 
-_WRONG: Final = (struct_error, ValueError, TypeError, AttributeError, OverflowError)
+_ENCODE_ERRORS: Final = (struct_error, ValueError, TypeError, AttributeError, OverflowError)
 """The exceptions that a field writer raises for a value of the wrong type or range."""
 
 _FRAME: Final = Struct(">BBHIBBH")
 _STREAM: Final = Struct(">IBBHIBBH")
 _FIELD: Final = Struct(">BH")
 _FIELD_BYTES: Final = 3
-_LOOSE: Final = Struct(">BxHI")
+_KIND_FLAGS_SEQ: Final = Struct(">BxHI")
 _STREAM_BYTES: Final = LENGTH_BYTES + HEADER_BYTES
 _FROM: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
@@ -243,7 +243,7 @@ def write_fields(fields: Fields, stamped: bool = False) -> bytes:
             parts.append(_WRITERS[number](value))
     except KeyError:
         raise BadBody(f"there is no field {number}") from None
-    except _WRONG as error:
+    except _ENCODE_ERRORS as error:
         raise BadBody(f"field {FIELDS[number][0]}: {error}") from None
     return b"".join(parts)
 
@@ -268,7 +268,7 @@ def _section(fields: Fields | None, sender: Sender | None) -> bytes:
             if kinds.REACHED in fields:
                 section += _WRITERS[kinds.REACHED](fields[kinds.REACHED])
             return section + _offset(fields[kinds.OFFSET]) + _epoch(fields[kinds.EPOCH])
-        except _WRONG:
+        except _ENCODE_ERRORS:
             pass  # write_fields reports which field is invalid
     return section + write_fields(fields, sender is not None)
 
@@ -396,7 +396,7 @@ def is_loose_frame(frame: bytes) -> bool:
     """
     if len(frame) < HEADER_BYTES:
         return False
-    kind, flags, seq = _LOOSE.unpack_from(frame)
+    kind, flags, seq = _KIND_FLAGS_SEQ.unpack_from(frame)
     return bool(flags & kinds.UNRELIABLE) and not seq and kind >= kinds.SESSION_KIND_MIN
 
 

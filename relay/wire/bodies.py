@@ -81,5 +81,5 @@ def shallow(value: T) -> T:
         inner = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
         if not inner:
             return value
-        level = [each for some in inner for each in some]
+        level = [each for group in inner for each in group]
     raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")

@@ -135,18 +135,18 @@ def check_file_name(name: str) -> None:
     A safe name is valid on every platform, and has no characters that could make it look like a different name.
     """
     if "/" in name or "\\" in name or ":" in name or name in ("", ".."):
-        why = "it must not contain a directory, a drive or `..`"
+        reason = "it must not contain a directory, a drive or `..`"
     elif name.startswith((".", "-", " ")) or name.endswith((".", " ")):
-        why = "it may not begin with `.`, `-` or a space, nor end with `.` or a space"
+        reason = "it may not begin with `.`, `-` or a space, nor end with `.` or a space"
     elif any(map(_is_control, name)):
-        why = "it has control characters"
+        reason = "it has control characters"
     elif len(name.encode()) > NAME_BYTES_MAX:
-        why = f"it is longer than {NAME_BYTES_MAX} bytes"
+        reason = f"it is longer than {NAME_BYTES_MAX} bytes"
     elif _RESERVED.fullmatch(name):
-        why = "it is a reserved device name on Windows"
+        reason = "it is a reserved device name on Windows"
     else:
         return
-    raise BadName(f"the file's name {name[:NAME_BYTES_MAX]!r} is refused: {why}; send it under another name")
+    raise BadName(f"the file's name {name[:NAME_BYTES_MAX]!r} is refused: {reason}; send it under another name")
 
 
 def safe_file_name(name: str) -> str:

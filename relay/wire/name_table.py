@@ -84,9 +84,11 @@ class NameTable(Generic[T]):
         nodes = [("", self._root)]
         for segment in _index_segments(pattern):
             if segment == "*":
-                nodes = [(f"{begin}{key}.", each) for begin, node in nodes for key, each in node.below.items()]
+                nodes = [(f"{prefix}{key}.", each) for prefix, node in nodes for key, each in node.below.items()]
             else:
-                nodes = [(f"{begin}{segment}.", node.below[segment]) for begin, node in nodes if segment in node.below]
+                nodes = [
+                    (f"{prefix}{segment}.", node.below[segment]) for prefix, node in nodes if segment in node.below
+                ]
         segments = pattern.split(".")
         last = segments[-1]
         if len(segments) > DEPTH + (last == "**"):
@@ -96,7 +98,7 @@ class NameTable(Generic[T]):
             for _, node in nodes:
                 found += [value for name, value in node.values.items() if fits(name)]
         elif last not in _WILD:
-            found += [node.values[begin + last] for begin, node in nodes if begin + last in node.values]
+            found += [node.values[prefix + last] for prefix, node in nodes if prefix + last in node.values]
         else:
             left = [node for _, node in nodes]
             while left:

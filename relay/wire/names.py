@@ -46,7 +46,7 @@ _PLAIN_CHARACTERS: Final = NAME_BYTES_MAX // 4
 _plain = re.compile(f"[^\x00-\x1f\x7f-\x9f*\ud800-\udfff]{{1,{_PLAIN_CHARACTERS}}}").fullmatch
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 _WILD: Final = re.compile(r"(?:^|\.)\*\*?(?:\.|\Z)")
-_DEEP_INSIDE: Final = re.compile(r"(?:^|\.)\*\*\.")
+_INNER_DOUBLE_STAR: Final = re.compile(r"(?:^|\.)\*\*\.")
 
 
 def _check(text: str, name_bytes_max: int) -> None:
@@ -74,7 +74,7 @@ def check_name(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
 def check_pattern(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
     """Raise ``BadName`` unless ``text`` is a valid name or pattern."""
     _check(text, name_bytes_max)
-    if "*" in text and _DEEP_INSIDE.search(text):
+    if "*" in text and _INNER_DOUBLE_STAR.search(text):
         raise BadName(f"in {text!r} the segment ** is not the last")
 
 
@@ -101,13 +101,15 @@ def is_pattern(text: str) -> bool:
 
 def matches(pattern: str, name: str) -> bool:
     """Return whether ``name`` matches ``pattern``. A pattern without wildcards matches only itself."""
-    wanted, given = pattern.split("."), name.split(".")
-    if wanted[-1] == "**":
-        del wanted[-1]
-        if len(given) <= len(wanted):
+    pattern_segments, name_segments = pattern.split("."), name.split(".")
+    if pattern_segments[-1] == "**":
+        del pattern_segments[-1]
+        if len(name_segments) <= len(pattern_segments):
             return False
-        del given[len(wanted) :]
-    return len(wanted) == len(given) and all(w in ("*", g) for w, g in zip(wanted, given, strict=True))
+        del name_segments[len(pattern_segments) :]
+    return len(pattern_segments) == len(name_segments) and all(
+        w in ("*", g) for w, g in zip(pattern_segments, name_segments, strict=True)
+    )
 
 
 _ESCAPED: Final = re.compile("[%.*\x00-\x1f\x7f-\x9f]")
@@ -198,9 +200,9 @@ class _Node(Generic[T]):
         self.following: dict[str, _Node[T]] = {}
         self.ending: dict[T, None] = {}
         self.deep: dict[T, None] = {}
-        self.led_by(segments)
+        self.set_edge(segments)
 
-    def led_by(self, segments: list[str]) -> None:
+    def set_edge(self, segments: list[str]) -> None:
         """Set the edge from the parent to ``segments``."""
         self.segments = segments
         self.pick: Callable[[list[str]], object] | None = None
@@ -298,7 +300,7 @@ class PatternTable(Generic[T]):
             node = path.pop()
         if path and len(node.following) == 1 and not (node.ending or node.deep):
             (only,) = node.following.values()
-            only.led_by(node.segments + only.segments)
+            only.set_edge(node.segments + only.segments)
             path[-1].following[node.segments[0]] = only
 
     def match(self, name: str) -> list[T]:
@@ -357,6 +359,6 @@ def _common(edge: list[str], segments: list[str], start: int) -> int:
 def _split(node: _Node[T], length: int) -> _Node[T]:
     """Split the edge to ``node`` after ``length`` segments, and return the new parent."""
     upper: _Node[T] = _Node(node.segments[:length], node.depth - len(node.segments) + length)
-    node.led_by(node.segments[length:])
+    node.set_edge(node.segments[length:])
     upper.following[node.segments[0]] = node
     return upper

@@ -126,9 +126,9 @@ def _service(service: Service, package: str) -> Iterator[str]:
     for method in service.methods:
         yield from _comment(method.about, "  ")
         # Qualify the types, because a method may have the same name as a message.
-        asked, answered = (f".{package}.{each}" for each in (method.request, method.reply))
+        request_type, reply_type = (f".{package}.{each}" for each in (method.request, method.reply))
         stream = ("stream " * method.asks, "stream " * method.answers)
-        yield f"  rpc {method.name}({stream[0]}{asked}) returns ({stream[1]}{answered});"
+        yield f"  rpc {method.name}({stream[0]}{request_type}) returns ({stream[1]}{reply_type});"
     yield "}"
 
 
@@ -138,8 +138,8 @@ def declaration(field: Field) -> str:
     return f"{kind} {field.name} = {field.number}"
 
 
-def _comment(about: str, indent: str) -> Iterator[str]:
-    for line in wrap(about, COMMENT_LETTERS_MAX - len(indent), break_long_words=False, break_on_hyphens=False):
+def _comment(description: str, indent: str) -> Iterator[str]:
+    for line in wrap(description, COMMENT_LETTERS_MAX - len(indent), break_long_words=False, break_on_hyphens=False):
         yield f"{indent}// {line}"
 
 
@@ -179,10 +179,10 @@ def descriptor(file: File) -> Any:
     """Build the ``FileDescriptorProto`` that ``protoc`` would produce for ``file``, without comments."""
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-    made = FileDescriptorProto(name=file.name, package=file.package, syntax="proto3")
+    proto = FileDescriptorProto(name=file.name, package=file.package, syntax="proto3")
     enumerations = {each.name for shape in file.shapes for each in shape.enumerations}
     for shape in file.shapes:
-        into = made.message_type.add(name=shape.name)
+        into = proto.message_type.add(name=shape.name)
         for enumeration in shape.enumerations:
             values = into.enum_type.add(name=enumeration.name)
             for name, number in enumeration.values.items():
@@ -196,17 +196,17 @@ def descriptor(file: File) -> Any:
                 into.field[shape.fields.index(field)].oneof_index = len(into.oneof_decl)
                 into.oneof_decl.add(name=f"_{field.name}")
     if file.service is None:
-        return made
-    service = made.service.add(name=file.service.name)
+        return proto
+    service = proto.service.add(name=file.service.name)
     for method in file.service.methods:
         service.method.add(
             name=method.name,
             input_type=f".{file.package}.{method.request}",
             output_type=f".{file.package}.{method.reply}",
-            **{name: True for name, given in (("client_streaming", method.asks), ("server_streaming", method.answers))
-               if given},
+            **{name: True for name, enabled in (("client_streaming", method.asks), ("server_streaming", method.answers))
+               if enabled},
         )  # fmt: skip
-    return made
+    return proto
 
 
 def _add(into: Any, field: Field, package: str, scope: str, named: bool) -> None:

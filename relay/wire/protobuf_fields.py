@@ -24,10 +24,10 @@ class Malformed(RemoteProtocolError):
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
     """Return the varint at offset ``at`` and the offset after it. Raises ``Malformed``."""
     value = 0
-    for place, byte in enumerate(data[at : at + VARINT_BYTES_MAX]):
-        value |= (byte & 0x7F) << 7 * place
+    for index, byte in enumerate(data[at : at + VARINT_BYTES_MAX]):
+        value |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
-            return value & ALL_BITS, at + place + 1
+            return value & ALL_BITS, at + index + 1
     raise Malformed("an unterminated varint")
 
 

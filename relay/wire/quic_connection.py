@@ -171,8 +171,8 @@ class BoundedConnection(QuicConnection):
     @property
     def datagram_bytes_max(self) -> int:
         """The largest DATAGRAM payload that the peer accepts and that fits in a packet, or 0 if unsupported."""
-        taken = self._remote_max_datagram_frame_size or 0
-        return max(0, min(taken, self._max_datagram_size) - DATAGRAM_OVERHEAD_BYTES)
+        remote_max = self._remote_max_datagram_frame_size or 0
+        return max(0, min(remote_max, self._max_datagram_size) - DATAGRAM_OVERHEAD_BYTES)
 
     @property
     def waiting_datagrams(self) -> deque[bytes]:
@@ -221,9 +221,9 @@ class BoundedConnection(QuicConnection):
     def _write_stream_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace, stream: QuicStream) -> None:
         if stream.stream_id != SESSION_STREAM or self.paused or stream.receiver.is_finished:
             return
-        wanted = stream.receiver.starting_offset() + WINDOW_BYTES
-        if wanted - stream.max_stream_data_local >= WINDOW_BYTES // 2:
-            stream.max_stream_data_local = wanted
+        new_limit = stream.receiver.starting_offset() + WINDOW_BYTES
+        if new_limit - stream.max_stream_data_local >= WINDOW_BYTES // 2:
+            stream.max_stream_data_local = new_limit
         if stream.max_stream_data_local_sent != stream.max_stream_data_local:
             frame = builder.start_frame(
                 QuicFrameType.MAX_STREAM_DATA,
@@ -238,9 +238,9 @@ class BoundedConnection(QuicConnection):
     def _write_connection_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace) -> None:
         # The connection window need never be the limit: streams have their own, and their number is bounded.
         data, uni = self._local_max_data, self._local_max_streams_uni
-        wanted = data.used + 2 * WINDOW_BYTES
-        if wanted - data.value >= WINDOW_BYTES:
-            data.value = wanted
+        new_limit = data.used + 2 * WINDOW_BYTES
+        if new_limit - data.value >= WINDOW_BYTES:
+            data.value = new_limit
         if data.value != data.sent:
             self._write_limit(builder, data)
         if uni.value - uni.sent >= self._half_streams:

@@ -110,7 +110,7 @@ class QuicLink:
         if not event.end_stream:
             self._early[stream] = frame  # bounded by the stream's window
         elif frame:
-            self._apart(frame)
+            self._receive_out_of_band(frame)
 
     def _datagram(self, data: bytes) -> None:
         if len(data) < DATAGRAM_HEAD.size:
@@ -119,7 +119,7 @@ class QuicLink:
         number, key = DATAGRAM_HEAD.unpack_from(data)
         if key and not self._is_latest(number, key):
             return
-        self._apart(data[DATAGRAM_HEAD.size :])
+        self._receive_out_of_band(data[DATAGRAM_HEAD.size :])
 
     def _is_latest(self, number: int, key: int) -> bool:
         keys = self._keys
@@ -131,7 +131,7 @@ class QuicLink:
         keys[key] = number
         return True
 
-    def _apart(self, frame: bytes) -> None:
+    def _receive_out_of_band(self, frame: bytes) -> None:
         try:
             message = decode_frame(frame)
         except RemoteProtocolError as error:

@@ -191,13 +191,13 @@ class Reassembler:
     """
 
     def __init__(self) -> None:
-        self._pictures: dict[tuple[int, int], dict[int, bytes]] = {}
+        self._snapshots: dict[tuple[int, int], dict[int, bytes]] = {}
         self._events: dict[tuple[int, int], dict[int, bytes]] = {}
 
     def add(self, piece: bytes) -> tuple[str, bytes] | None:
         """Add a piece. Return the name and body of the push if it is now complete, and otherwise None."""
-        checksum, picture, index, count = PIECE_HEAD.unpack_from(piece)
-        unfinished = self._pictures if picture else self._events
+        checksum, is_snapshot, index, count = PIECE_HEAD.unpack_from(piece)
+        unfinished = self._snapshots if is_snapshot else self._events
         found = unfinished.setdefault((checksum, count), {})
         found[index] = piece[PIECE_HEAD.size :]
         if len(found) < count:
@@ -206,7 +206,7 @@ class Reassembler:
             return None
         del unfinished[checksum, count]
         body = b"".join(part for _, part in sorted(found.items()))
-        return (STATE if picture else EVENT, body) if zlib.crc32(body) == checksum else None
+        return (STATE if is_snapshot else EVENT, body) if zlib.crc32(body) == checksum else None
 
 
 # Former names, kept for compatibility.

@@ -57,7 +57,7 @@ TAG_BYTES: Final = 16
 SIGNATURE_BYTES: Final = 64
 PROOF_BYTES: Final = KEY_BYTES + SIGNATURE_BYTES
 SERVER_HELLO_BYTES: Final = 2 + KEY_BYTES + PROOF_BYTES + TAG_BYTES
-_ONCE: Final = bytes(IV_BYTES)
+_ZERO_NONCE: Final = bytes(IV_BYTES)
 """The nonce for keys that encrypt only one message."""
 _SERVER_PROOF: Final = b"relay secure channel 1: server\0"
 _CLIENT_PROOF: Final = b"relay secure channel 1: client\0"
@@ -129,14 +129,14 @@ class _Schedule:
 
     def seal(self, label: bytes, plain: bytes) -> bytes:
         """Encrypt ``plain`` with a single-use key bound to the transcript, and add the result to the transcript."""
-        sealed = self._cipher(label).encrypt(_ONCE, plain, self.transcript)
+        sealed = self._cipher(label).encrypt(_ZERO_NONCE, plain, self.transcript)
         self._absorb(sealed)
         return sealed
 
     def open(self, label: bytes, sealed: bytes) -> bytes:
         """Decrypt a handshake message and add it to the transcript. Raises ``RemoteProtocolError``."""
         try:
-            plain = self._cipher(label).decrypt(_ONCE, sealed, self.transcript)
+            plain = self._cipher(label).decrypt(_ZERO_NONCE, sealed, self.transcript)
         except InvalidTag:
             raise RemoteProtocolError("secure channel: the handshake was modified in transit") from None
         self._absorb(sealed)

@@ -151,11 +151,11 @@ class StreamOpener:
                 yield plain
         self._held = held[at:]
 
-    def _control(self, what: bytes) -> None:
-        if what == _REKEY:
+    def _control(self, content: bytes) -> None:
+        if content == _REKEY:
             self._keys = self._keys.next()
             self._number = 0
-        elif what == _END:
+        elif content == _END:
             self.ended = True
         else:
             raise RemoteProtocolError("secure channel: an unknown control record")
@@ -200,8 +200,8 @@ class _Window:
 
     def fresh(self, number: int) -> bool:
         """Return whether ``number`` is neither a duplicate nor older than the window."""
-        behind = self.newest - number
-        return behind < 0 or (behind < REPLAY_WINDOW and not self.seen >> behind & 1)
+        distance = self.newest - number
+        return distance < 0 or (distance < REPLAY_WINDOW and not self.seen >> distance & 1)
 
     def mark(self, number: int) -> None:
         """Record ``number`` as received."""

@@ -11,5 +11,5 @@ from relay.wire.message import Sender
 
 def sender_of(realm: str, user: str, session: str, device: str) -> Sender:
     """Return the ``Sender`` that all messages of a session share."""
-    bare = Sender(realm, user, session, device)
-    return Sender(realm, user, session, device, binary.stamp(bare), text.stamp_json(bare))
+    base = Sender(realm, user, session, device)
+    return Sender(realm, user, session, device, binary.stamp(base), text.stamp_json(base))

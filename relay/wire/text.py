@@ -43,7 +43,7 @@ _to_json = msgspec.json.Encoder().encode
 _text = msgspec.json.Decoder(str).decode
 _integer = msgspec.json.Decoder(int).decode
 _bytes = msgspec.json.Decoder(bytes).decode
-_words = msgspec.json.Decoder(list[int | str]).decode
+_decode_names = msgspec.json.Decoder(list[int | str]).decode
 _strings = msgspec.json.Decoder(dict[str, str]).decode
 _pairs = msgspec.json.Decoder(dict[str, Raw]).decode
 _anything = msgspec.json.Decoder(Raw).decode
@@ -125,7 +125,7 @@ def _write_map(value: dict[str, str]) -> bytes:
 
 def _read_filters(raw: Raw) -> Any:
     numbers = []
-    for each in _words(raw):
+    for each in _decode_names(raw):
         number = kinds.FILTER_NUMBERS.get(each) if isinstance(each, str) else each
         if number is None:
             return f"filter {each} is not known here"
@@ -360,9 +360,9 @@ def _decode_pairs(data: bytes, head: _Head) -> Message:
         _check_section(fields)
     kind = _number(head.kind, kinds.KIND_NUMBERS, 0xFF, "kind", fields)
     flags = 0
-    for word in head.flags:
-        flag = _number(word, kinds.FLAG_NUMBERS, 0xFFFF, "flag", fields)
-        if flag == word and flag.bit_count() != 1:
+    for token in head.flags:
+        flag = _number(token, kinds.FLAG_NUMBERS, 0xFFFF, "flag", fields)
+        if flag == token and flag.bit_count() != 1:
             raise RemoteProtocolError(f"{flag} is not the value of one flag")
         flags |= flag
     if flags & kinds.CRITICAL_FLAGS:
@@ -399,19 +399,19 @@ def _body(pairs: dict[str, Raw], head: _Head, fields: Fields) -> tuple[bytes, in
     return body, codec
 
 
-def _number(word: int | str, names: dict[str, int], largest: int, what: str, fields: Fields) -> int:
+def _number(token: int | str, names: dict[str, int], largest: int, label: str, fields: Fields) -> int:
     """Resolve a name or number to a number. An unknown name sets the ``REFUSE`` field and returns 0."""
-    if isinstance(word, str):
-        number = names.get(word)
+    if isinstance(token, str):
+        number = names.get(token)
         if number is None:
-            close = get_close_matches(word.lower(), names, 1)
+            close = get_close_matches(token.lower(), names, 1)
             hint = f"; did you mean {close[0]}?" if close else ""
-            fields.setdefault(REFUSE, f"{what} {word!r} is not known here{hint}")
+            fields.setdefault(REFUSE, f"{label} {token!r} is not known here{hint}")
             return 0
         return number
-    if not 0 <= word <= largest:
-        raise RemoteProtocolError(f"a number of a {what} is out of range")
-    return word
+    if not 0 <= token <= largest:
+        raise RemoteProtocolError(f"a number of a {label} is out of range")
+    return token
 
 
 def _check_once(data: bytes) -> None:

@@ -157,24 +157,24 @@ class ReceiveState:
 
         Return None if the frame arrived out of order and there is no space to buffer it.
         """
-        wanted = self.next_place
+        expected = self.next_place
         # Fast path: the next frame in order, with nothing buffered.
-        if place == wanted and not self.early:
+        if place == expected and not self.early:
             self.next_place = place + 1
             return [frame]
-        if place >= wanted + WINDOW_MAX:
+        if place >= expected + WINDOW_MAX:
             return None
-        if place >= wanted and place not in self.early:
-            if place > wanted and self.early_bytes + len(frame) > EARLY_BYTES_MAX:
+        if place >= expected and place not in self.early:
+            if place > expected and self.early_bytes + len(frame) > EARLY_BYTES_MAX:
                 return None
             self.early[place] = frame
             self.early_bytes += len(frame)
         ready = []
-        while wanted in self.early:
-            ready.append(self.early.pop(wanted))
+        while expected in self.early:
+            ready.append(self.early.pop(expected))
             self.early_bytes -= len(ready[-1])
-            wanted += 1
-        self.next_place = wanted
+            expected += 1
+        self.next_place = expected
         return ready
 
     def is_latest(self, place: int) -> bool:
@@ -198,10 +198,10 @@ class UdpLink:
     """
 
     __slots__ = (
-        "_earlier", "_halved_at", "_highest_acked", "_late_at", "_latest_sent", "_number", "_owed", "_owed_at",
-        "_place", "_prepared", "_unreliable_queue", "_urgent", "content_bytes_max", "ended", "heard_at", "in_flight",
-        "lost_packets", "proved", "received", "round_trip", "sent_again", "waiting", "waiting_bytes", "window",
-        "window_max",
+        "_ack_due_at", "_acks_owed", "_earlier", "_halved_at", "_highest_acked", "_last_position", "_late_at",
+        "_latest_sent", "_number", "_prepared", "_unreliable_queue", "_urgent", "content_bytes_max", "ended",
+        "heard_at", "in_flight", "lost_packets", "proved", "received", "round_trip", "sent_again", "waiting",
+        "waiting_bytes", "window", "window_max",
     )  # fmt: skip
 
     def __init__(self, content_bytes_max: int, window_max: int = WINDOW_MAX) -> None:
@@ -222,7 +222,7 @@ class UdpLink:
         self.waiting_bytes = 0
         self.in_flight: dict[int, InflightFrame] = {}
         self._number = 0
-        self._place = 0
+        self._last_position = 0
         self._unreliable_queue: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
         self._latest_sent = 0
         self._earlier = RetransmitHistory()
@@ -231,8 +231,8 @@ class UdpLink:
         self._late_at: float | None = None  # when the oldest earlier packet will count as lost
         # Receiving.
         self.received = ReceiveState()
-        self._owed = 0
-        self._owed_at = 0.0
+        self._acks_owed = 0
+        self._ack_due_at = 0.0
         self._urgent = False
         self._prepared: list[bytes] = []  # acknowledgements that could not wait for ``transmit``
 
@@ -246,8 +246,8 @@ class UdpLink:
     def send(self, frame: bytes) -> None:
         """Queue a frame for reliable delivery. Raises ``FrameTooLarge``."""
         self._check(frame)
-        self._place += 1
-        self.waiting.append(InflightFrame(self._place, frame))
+        self._last_position += 1
+        self.waiting.append(InflightFrame(self._last_position, frame))
         self.waiting_bytes += len(frame)
 
     def send_once(self, frame: bytes) -> None:
@@ -296,18 +296,21 @@ class UdpLink:
             sent.first_at = sent.first_at or now
             sent.tries += 1
             in_flight[sent.number] = sent
-        if self._owed and (self._urgent or self._owed >= ACK_EVERY or now >= self._owed_at - TIMER_SLACK_S):
+        if self._acks_owed and (
+            self._urgent or self._acks_owed >= ACK_EVERY or now >= self._ack_due_at - TIMER_SLACK_S
+        ):
             out.append(self._content(NOTHING, 0, b""))
         return out
 
-    def _content(self, kind: int, place: int, frame: bytes) -> bytes:
+    def _content(self, kind: int, position: int, frame: bytes) -> bytes:
         if self._number >= NUMBER_MAX:
             self.ended = True
         self._number += 1
-        self._owed = 0
+        self._acks_owed = 0
         self._urgent = False
         return (
-            CONTENT.pack(self._number & NUMBER_MAX, self.received.newest, self.received.acks >> 1, kind, place) + frame
+            CONTENT.pack(self._number & NUMBER_MAX, self.received.newest, self.received.acks >> 1, kind, position)
+            + frame
         )
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -317,7 +320,7 @@ class UdpLink:
 
         Raises ``RemoteProtocolError``, without changing any state, if the payload is invalid.
         """
-        number, kind, place = self.acknowledged(content, now)
+        number, kind, position = self.acknowledged(content, now)
         received = self.received
         if not received.fresh(number):
             # Acknowledge again, in case the first acknowledgement was lost.
@@ -325,14 +328,14 @@ class UdpLink:
             return []
         frame = content[CONTENT_BYTES:]
         if kind == RELIABLE:
-            in_order = received.in_order(place, frame)
+            in_order = received.in_order(position, frame)
             if in_order is None:
                 return []  # not acknowledged, so the peer will resend it
             received.mark(number)
             self._schedule_ack(now, not in_order or len(in_order) > 1)
             return [(each, True) for each in in_order]
         received.mark(number)
-        if kind == UNRELIABLE or (kind == LATEST and received.is_latest(place)):
+        if kind == UNRELIABLE or (kind == LATEST and received.is_latest(position)):
             return [(frame, False)]
         if kind == CHALLENGE:
             self.challenge(frame[:TOKEN_BYTES], True)
@@ -345,25 +348,25 @@ class UdpLink:
     def acknowledged(self, content: bytes, now: float) -> tuple[int, int, int]:
         """Process only the acknowledgements in a packet's payload, ``content``.
 
-        Return the ``number``, ``kind`` and ``place`` fields of its header. Raises ``RemoteProtocolError`` if the
+        Return the ``number``, ``kind`` and ``position`` fields of its header. Raises ``RemoteProtocolError`` if the
         payload is invalid.
         """
         if len(content) < CONTENT_BYTES:
             raise RemoteProtocolError("a packet that is cut off")
-        number, ack, acks, kind, place = CONTENT.unpack_from(content)
+        number, ack, acks, kind, position = CONTENT.unpack_from(content)
         if kind > END or not number or ack > self._number:
             raise RemoteProtocolError("a packet has an unknown kind or acknowledges a packet that was never sent")
         self.heard_at = now
         if self.in_flight or self._earlier.by_number:
             self._acknowledged(ack, acks, now)
-        return number, kind, place
+        return number, kind, position
 
     def _schedule_ack(self, now: float, urgent: bool) -> None:
-        if not self._owed:
-            self._owed_at = now + ACK_DELAY_S
-        self._owed += 1
+        if not self._acks_owed:
+            self._ack_due_at = now + ACK_DELAY_S
+        self._acks_owed += 1
         self._urgent = self._urgent or urgent
-        if self._owed >= ACK_BITS_USED:
+        if self._acks_owed >= ACK_BITS_USED:
             self._prepared.append(self._content(NOTHING, 0, b""))
 
     def _acknowledged(self, ack: int, acks: int, now: float) -> None:
@@ -374,9 +377,9 @@ class UdpLink:
             self._earlier.was_lost(newest)
         if acks:
             # The low bits are the newest packets. Stop at the oldest packet in flight.
-            for behind in range(min(acks.bit_length(), ack - next(iter(in_flight), ack))):
-                if acks >> behind & 1:
-                    sent = in_flight.pop(ack - 1 - behind, None)
+            for distance in range(min(acks.bit_length(), ack - next(iter(in_flight), ack))):
+                if acks >> distance & 1:
+                    sent = in_flight.pop(ack - 1 - distance, None)
                     if sent is not None:
                         count += 1
                         newest = newest or sent
@@ -402,13 +405,13 @@ class UdpLink:
             self._find_lost(now)
 
     def _find_lost(self, now: float) -> None:
-        heard, late_s = self._highest_acked, self.round_trip.late_s
+        highest_acked, late_s = self._highest_acked, self.round_trip.late_s
         self._late_at = None
         lost = []
         # Packet number order is also send time order.
         for number, sent in self.in_flight.items():
-            if number > heard - REORDER and (number > heard or sent.at + late_s > now + TIMER_SLACK_S):
-                if number < heard:
+            if number > highest_acked - REORDER and (number > highest_acked or sent.at + late_s > now + TIMER_SLACK_S):
+                if number < highest_acked:
                     self._late_at = sent.at + late_s
                 break
             lost.append(number)
@@ -438,8 +441,8 @@ class UdpLink:
             at = next(iter(self.in_flight.values())).at + self.round_trip.rto_s
             if self._late_at is not None and self._late_at < at:
                 at = self._late_at
-        if self._owed and (at is None or self._owed_at < at):
-            at = self._owed_at
+        if self._acks_owed and (at is None or self._ack_due_at < at):
+            at = self._ack_due_at
         return at
 
     def timer(self, now: float) -> None:
@@ -476,9 +479,9 @@ def is_lost(link: UdpLink, now: float, silence_s: float) -> bool:
 def _oldest(link: UdpLink) -> InflightFrame | None:
     """Return the unacknowledged frame that was sent first."""
     # Frames awaiting retransmission are at the front of the queue.
-    again = link.waiting[0] if link.waiting and link.waiting[0].tries else None
+    retransmit = link.waiting[0] if link.waiting and link.waiting[0].tries else None
     sent = min(link.in_flight.values(), key=_first_at, default=None)
-    return min(again, sent, key=_first_at) if again is not None and sent is not None else again or sent
+    return min(retransmit, sent, key=_first_at) if retransmit is not None and sent is not None else retransmit or sent
 
 
 def _first_at(sent: InflightFrame) -> float:

@@ -81,11 +81,11 @@ class RetransmitHistory:
         """
         found = []
         while acks:
-            behind = acks.bit_length() - 1
-            acks ^= 1 << behind
-            sent = self.by_number.get(ack - behind)
+            distance = acks.bit_length() - 1
+            acks ^= 1 << distance
+            sent = self.by_number.get(ack - distance)
             if sent is not None and sent.earlier is not None:
-                found.append((sent, sent.earlier[ack - behind]))
+                found.append((sent, sent.earlier[ack - distance]))
                 self.forget(sent)
         return found
 

@@ -113,10 +113,10 @@ def without_library_origin(head: bytes, origin: str) -> bytes:
 def response(request: Request, protocol: str) -> bytes:
     """Build the 101 response, with the subprotocol ``protocol`` ('' for none) and no extensions."""
     accept = b64encode(sha1(request.key.encode() + KEY_SUFFIX, usedforsecurity=False).digest())
-    spoken = b"Sec-WebSocket-Protocol: %s\r\n" % protocol.encode() if protocol else b""
+    protocol_header = b"Sec-WebSocket-Protocol: %s\r\n" % protocol.encode() if protocol else b""
     return (
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: WebSocket\r\nConnection: Upgrade\r\n"
-        b"%sSec-WebSocket-Accept: %s\r\n\r\n" % (spoken, accept)
+        b"%sSec-WebSocket-Accept: %s\r\n\r\n" % (protocol_header, accept)
     )
 
 

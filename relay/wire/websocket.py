@@ -93,8 +93,8 @@ def apply_mask(payload: bytes, mask: bytes) -> bytes:
         return (int.from_bytes(payload) ^ key).to_bytes(size)
     # Every fourth byte uses the same mask byte, so four calls to translate() do the work in C.
     plain = bytearray(size)
-    for place in range(4):
-        plain[place::4] = payload[place::4].translate(_XOR_TABLES[mask[place]])
+    for index in range(4):
+        plain[index::4] = payload[index::4].translate(_XOR_TABLES[mask[index]])
     return bytes(plain)
 
 
@@ -269,10 +269,10 @@ class WebSocketMachine:
         elif (opcode == CONTINUATION) is not (self._type != 0):
             raise RemoteProtocolError("unexpected continuation frame, or a new message before the previous one ended")
 
-    def _long_length(self, data: bytes, at: int, form: int) -> int:
-        """Read an extended payload length. It has two bytes if ``form`` is 126, and eight if ``form`` is 127."""
+    def _long_length(self, data: bytes, at: int, length_code: int) -> int:
+        """Read an extended payload length. It has two bytes if ``length_code`` is 126, and eight if it is 127."""
         length: int
-        if form == 126:
+        if length_code == 126:
             (length,) = _U16.unpack_from(data, at)
             shorter = length < 126
         else:
@@ -297,9 +297,9 @@ class WebSocketMachine:
         mask = self._mask
         if mask:
             piece = apply_mask(piece, mask)
-            turn = size & 3
-            if turn:
-                self._mask = mask[turn:] + mask[:turn]
+            rotation = size & 3
+            if rotation:
+                self._mask = mask[rotation:] + mask[:rotation]
         self._left -= size
         whole = self._fin and not self._left
         if self._type == TEXT:

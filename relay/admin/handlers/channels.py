@@ -152,7 +152,7 @@ class ChannelOperations:
     async def _presence(self, request: AskPresence, caller: Caller) -> MembersShown:
         frame = write(kinds.PRESENCE, PresenceOptions(request.count_only), SEQ)
         frame.name = request.channel
-        answer = self._requester.request(caller, self._router.presence.ask, frame)
+        answer = self._requester.request(caller, self._router.presence.handle_query, frame)
         found = read(answer if isinstance(answer, Message) else await answer, Members)
         return msgspec.convert(found, MembersShown, from_attributes=True)
 
@@ -200,7 +200,7 @@ class ChannelOperations:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = caller.realm or "default"
-        before = self._memberships.kept(realm, request.user).get(request.channel)
+        before = self._memberships.channel_roles(realm, request.user).get(request.channel)
         self._memberships.join(realm, request.user, request.channel, request.role)
         return MembershipChanged(changed=before != request.role)
 

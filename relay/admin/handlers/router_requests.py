@@ -39,7 +39,7 @@ class RouterRequester:
         message: Message,
         parts: list[Message] | None = None,
     ) -> Message | Awaitable[Message]:
-        """Pass ``message`` to ``handle`` as ``caller`` and return the reply. See ``InternalSession.ask``."""
+        """Pass ``message`` to ``handle`` as ``caller`` and return the reply. See ``InternalSession.request``."""
         if caller.trace:
             message.fields = {**(message.fields or {}), **caller.trace}
         realm = caller.realm or "default"
@@ -52,7 +52,7 @@ class RouterRequester:
                 agent = InternalSession(self._hub, identity)
             else:
                 agent.act_for(identity)
-        found = agent.ask(handle, message, parts)
+        found = agent.request(handle, message, parts)
         if agent.free and len(self._idle_sessions) < SPARE_MAX:
             self._idle_sessions[realm] = agent
         return found

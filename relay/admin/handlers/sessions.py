@@ -105,7 +105,7 @@ class SessionOperations:
         changed = 0
         for number, session in enumerate(sessions, 1):
             if not session.ended:
-                self._sessions.proofs.expire(session, request.within_s)
+                self._sessions.tokens.expire(session, request.within_s)
                 changed += 1
             if number % CHANGED_MAX == 0:
                 await self._cooperate()
@@ -122,12 +122,12 @@ class SessionOperations:
         count_max = self._hub.config.auth.revocations_max
         subscriptions = {}
         if request.token:
-            sessions = self._sessions.proofs.of_token(realm, request.token)
+            sessions = self._sessions.tokens.of_token(realm, request.token)
             subscriptions = self._sessions.token_subscriptions(realm, request.token)
             tokens = [*(each.identity for each in sessions), *subscriptions.values()]
             revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
         else:
-            sessions = self._sessions.proofs.of_user(realm, request.user)
+            sessions = self._sessions.tokens.of_user(realm, request.user)
             revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.wall()))
         try:
             if caller.forwarded and self._hub.shared is not None:
@@ -200,7 +200,7 @@ class SessionOperations:
                 if request.user and realm is not None:
                     found += realm.users.get(request.user, ())
                 elif not request.user:
-                    found += self._sessions.proofs.of_token(name, request.token)
+                    found += self._sessions.tokens.of_token(name, request.token)
             return found[::-1]
         return list(hub.sessions.values())[::-1]
 

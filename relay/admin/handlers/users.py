@@ -61,7 +61,7 @@ class UserOperations:
         if isinstance(found, RelayError):
             raise found
         inbox = self._queues.find(realm, inbox_of(request.user))
-        memberships = self._memberships.kept(realm, request.user)
+        memberships = self._memberships.channel_roles(realm, request.user)
         return UserSeen(
             online=found.online, sessions=found.sessions, last_seen_at_ms=found.last_seen,
             memberships=tuple(MembershipShown(channel=channel, role=role) for channel, role in memberships.items()),

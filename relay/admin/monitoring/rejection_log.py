@@ -149,7 +149,7 @@ class RejectionLog:
         text, now_ms = redact(text[: 2 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX], int(self._wall() * 1000)
         # A rejected client chose these, and their length may be the very reason for the rejection.
         name, user, realm = name[:NAME_BYTES_MAX], user[:NAME_BYTES_MAX], realm[:NAME_BYTES_MAX]
-        others = None if logged or self._log_throttle is None else self._log_throttle.due((what, label, kind))
+        others = None if logged or self._log_throttle is None else self._log_throttle.check((what, label, kind))
         if others is not None:
             log.info(
                 "{subject} rejected ({label}): {text!r}; name {name!r}, user {user!r}, address {address}{others}",

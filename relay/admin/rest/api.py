@@ -141,7 +141,7 @@ class RestApi:
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
         caller = with_trace_context(caller, request)
-        data = request.at_once()  # Most bodies have already arrived, which saves a coroutine.
+        data = request.read_nowait()  # Most bodies have already arrived, which saves a coroutine.
         if data is None:
             data = await request.read()
         try:

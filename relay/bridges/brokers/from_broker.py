@@ -87,7 +87,7 @@ class RecordImporter:
             else:
                 stored.errback(put.error)
 
-        self._queues.put(self._config.realm, queue, self._hub.check_made(message), done, key)
+        self._queues.put(self._config.realm, queue, self._hub.check_size(message), done, key)
         return stored
 
     def _fields(self, record: BrokerRecord) -> Fields:

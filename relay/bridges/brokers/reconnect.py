@@ -137,7 +137,7 @@ class ReconnectingService(Service):
 
     def report(self, key: str, text: str) -> None:
         """Log a warning, rate-limited separately for each value of ``key``."""
-        others = self._log_throttle.due(key)
+        others = self._log_throttle.check(key)
         if others is not None:
             log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(others))
 

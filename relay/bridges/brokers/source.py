@@ -149,7 +149,7 @@ class Source(ReconnectingService):
         except errors.RelayError as error:
             stored = fail(error)
         except Exception as error:  # noqa: BLE001 - it would recur on every redelivery, and stop the source for good
-            if self._log_throttle.due("bug") is not None:
+            if self._log_throttle.check("bug") is not None:
                 log.failure("{label} cannot convert a message from {topic!r}", label=self.label, topic=record.topic)
             stored = fail(errors.InternalError(f"internal error: {error!r}", outcome="not_done"))
 

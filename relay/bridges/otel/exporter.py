@@ -171,6 +171,6 @@ class OtlpPipeline:
         self._log("full", "too many spans are waiting for the collector (tracing.spans_max); dropping new ones")
 
     def _log(self, name: str, text: str) -> None:
-        others = self._log_throttle.due(name)
+        others = self._log_throttle.check(name)
         if others is not None:
             log.warn("traces: {text}{others}", text=text, others=and_others(others))

@@ -232,7 +232,7 @@ class RedisTransport:
             return
         if self._publisher.cluster:
             self._publisher.drop(failure.getErrorMessage())  # the slot has moved, and no frame may follow a lost one
-        elif self._log_throttle.due("refused") is not None:
+        elif self._log_throttle.check("refused") is not None:
             log.error("cannot publish to redis: {why}", why=failure.getErrorMessage())
 
     # --- the publisher connection -----------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ class RedisTransport:
         try:
             self._receiver.received(node, content[_HEAD.size :])
         except RemoteProtocolError as error:
-            if self._log_throttle.due("frame") is not None:
+            if self._log_throttle.check("frame") is not None:
                 log.error("a node that shares the redis sent an unreadable message: {error}", error=error)
             self._subscription.connection.abort()  # a new inbox resets all links
 
@@ -292,7 +292,7 @@ class RedisTransport:
         try:
             announcement = msgspec.msgpack.decode(content, type=NodeAnnouncement)
         except msgspec.DecodeError as error:
-            if self._log_throttle.due("here") is not None:
+            if self._log_throttle.check("here") is not None:
                 name = f"{self._names}:nodes"
                 log.error("{name} in redis has a message not sent by a node: {error}", name=name, error=error)
             return
@@ -316,7 +316,7 @@ class RedisTransport:
         peer = self._peers.get(node)
         if peer is None:
             if len(self._peers) >= self._nodes_max:
-                if self._log_throttle.due("many") is not None:
+                if self._log_throttle.check("many") is not None:
                     log.error(
                         "more than {most} other nodes share the redis (redis.nodes_max); this node ignores the others",
                         most=self._nodes_max,

@@ -220,12 +220,12 @@ class RedisUserDirectory:
                     self._log_invalid(user, error)
 
     def _log_invalid(self, user: str, error: object) -> None:
-        if self._log_throttle.due("wrong") is not None:
+        if self._log_throttle.check("wrong") is not None:
             key = f"{self._config.join_prefix}:{user}"
             log.error("redis, {key}: {error}", key=key, error=error)
 
     def _log_unavailable(self, failure: Failure) -> None:
-        if self._log_throttle.due("away") is not None:
+        if self._log_throttle.check("away") is not None:
             log.warn("cannot refresh users' channels from redis: {error}", error=failure.getErrorMessage())
 
 

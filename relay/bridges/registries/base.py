@@ -208,7 +208,7 @@ class Poller:
             try:
                 await self._step()
             except Unavailable as error:
-                if not self._stopped and self._log_throttle.due("") is not None:
+                if not self._stopped and self._log_throttle.check("") is not None:
                     logged = True
                     log.warn("{what} failed and will be retried: {error}", what=self._description, error=str(error))
             except CancelledError:

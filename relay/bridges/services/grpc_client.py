@@ -220,7 +220,9 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
     if not grpc_status.isdigit() or len(grpc_status) > 2:
         raise errors.ProviderLost("the service's response has no gRPC status")
     if code := int(grpc_status):
-        text = unquote(call.response_headers.get(b"grpc-message", b"")[: status.SENTENCE_BYTES_MAX].decode("latin-1"))
+        text = unquote(
+            call.response_headers.get(b"grpc-message", b"")[: status.STATUS_MESSAGE_BYTES_MAX].decode("latin-1")
+        )
         number = errors.APPLICATION_CODE_MIN + code
         raise errors.ApplicationError(text or f"status {code}", app_code=number, temporary=code in TEMPORARY)
     try:

@@ -32,7 +32,7 @@ from relay.cluster.kv.elections import PREFIX, candidate_key, check_election, el
 from relay.errors import BadName, Conflict, LimitExceeded, NotFound, RelayError
 from relay.interfaces import ICandidacy, IElections
 from relay.util.log_throttle import LogThrottle
-from relay.util.monotonic_clock import asleep
+from relay.util.monotonic_clock import suspended_s
 
 TTL_S: Final = 5.0
 """The TTL of the lease, roughly ten Raft election timeouts.
@@ -66,7 +66,7 @@ class RaftElections:
         candidate: str,
         ttl_s: float = TTL_S,
         candidacies_max: int = CANDIDACIES_MAX,
-        suspended_s: Callable[[], float] = asleep,
+        suspended_s: Callable[[], float] = suspended_s,
     ) -> None:
         self.candidate = candidate
         self._keys = keys
@@ -294,7 +294,7 @@ class RaftElections:
     # --- in the background ----------------------------------------------------------------------------------------
 
     async def _wait(self, what: str, error: RelayError) -> None:
-        others = self._log_throttle.due(what)
+        others = self._log_throttle.check(what)
         if others is not None:
             log.info("{what}: {error}; retrying ({others} more suppressed)", what=what, error=error, others=others)
         await deferLater(self._clock, RETRY_S)

@@ -153,7 +153,7 @@ class MulticastDiscovery(DatagramProtocol):
             self._next = self._reactor.callLater(self._interval_s, self.startProtocol)
 
     def _log_error(self, why: str) -> None:
-        if self._log_throttle.due("") is not None:
+        if self._log_throttle.check("") is not None:
             log.error(
                 "multicast discovery failed: {why}. Set {section}.interface to this machine's address in "
                 "their network, or name them in {section}.find",
@@ -203,7 +203,7 @@ class DnsDiscovery:
         self._resolving.discard(name)
         if self._on_found is None:
             return
-        if not hosts and self._log_throttle.due(name[0]) is not None:
+        if not hosts and self._log_throttle.check(name[0]) is not None:
             log.warn("{section}.find: {name} has no address", section=self._section, name=name[0])
         self._on_found([written(host, name[1]) for host in hosts])
 

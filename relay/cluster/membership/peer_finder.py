@@ -238,7 +238,7 @@ class PeerFinder:
             if node == self._node or node in dialers or address in self._probes:
                 continue
             if len(dialers) + len(self._probes) >= options.nodes_max:
-                if self._log_throttle.due("many") is not None:
+                if self._log_throttle.check("many") is not None:
                     log.error(
                         "more than {most} other nodes are in the mesh (mesh.nodes_max); this node skips {address}",
                         most=options.nodes_max, address=address,
@@ -281,7 +281,7 @@ class PeerFinder:
                 self._node_by_address[address] = node
                 if node != self._node and node not in self._links.dropped:
                     self._links.add(node, endpoint_of(address))
-            elif self._log_throttle.due(address) is not None:
+            elif self._log_throttle.check(address) is not None:
                 log.info("no node answers at {address}: {why}", address=address, why=why)
 
         probe = self._probes[address] = AddressProbe(

@@ -61,7 +61,7 @@ class MemoryNode:
         self._histories = histories
         self._clock = clock
         work = self._work = InternalRpc(exchange, int, int, (LED_WORK, LED_WORKED), early=False)
-        self._fanout = HistoryFanout(exchange, work, wheel, histories.told)
+        self._fanout = HistoryFanout(exchange, work, wheel, histories.deliver_locally)
         self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
@@ -105,7 +105,7 @@ class MemoryNode:
 
     def _stored(self, node: int, rows: list[StoredPublication], answer: Answer) -> None:
         for row in rows:
-            self._histories.told(*row)
+            self._histories.deliver_locally(*row)
 
     def _missed(self, node: int, groups: list[int], answer: Answer) -> None:
         self._histories.skipped(partial(_is_in_groups, self._leaders, groups), "memory")

@@ -62,10 +62,10 @@ class CallOutAuthenticator:
     """Authenticates clients through one webhook configured in ``auth.http``."""
 
     def __init__(self, config: CallOut, *, agent: IAgent, clock: IReactorTime, unix_time: Callable[[], float]) -> None:
-        where = f"auth.http {config.name!r}"
-        check_permit(config.permissions, where)
+        setting = f"auth.http {config.name!r}"
+        check_permit(config.permissions, setting)
         if not config.url.startswith(("http://", "https://")) or not config.url.isascii():
-            raise ConfigError(f"{where}: expected an http:// or https:// URL")
+            raise ConfigError(f"{setting}: expected an http:// or https:// URL")
         self.name = config.name
         self._config = config
         self._agent = agent
@@ -73,7 +73,7 @@ class CallOutAuthenticator:
         self._unix_time = unix_time
         self._headers = {b"Content-Type": b"application/json", b"Accept": b"application/json"}
         if config.secret is not None:
-            self._headers[b"Authorization"] = b"Bearer " + secret_text(config.secret, where).encode()
+            self._headers[b"Authorization"] = b"Bearer " + secret_text(config.secret, setting).encode()
         self._log_throttle = LogThrottle(clock)
         self.pending = 0
         self.failures = 0
@@ -82,7 +82,7 @@ class CallOutAuthenticator:
         """Send ``hello`` to the webhook. This authenticator handles every hello."""
         if self.pending >= self._config.pending_max:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
-        return self._ask(
+        return self._request_identity(
             CallOutRequest(
                 hello.version,
                 hello.realm,
@@ -100,7 +100,7 @@ class CallOutAuthenticator:
             )
         )
 
-    async def _ask(self, request: CallOutRequest) -> Identity:
+    async def _request_identity(self, request: CallOutRequest) -> Identity:
         self.pending += 1
         try:
             answer = await fetch(
@@ -131,14 +131,14 @@ class CallOutAuthenticator:
         identity = identity_of(grant, method=self.name, permit=self._config.permissions, expires_at=expires_at)
         return attrs.evolve(identity, expires_in=True)
 
-    def _unavailable(self, why: str) -> AuthUnavailable:
+    def _unavailable(self, reason: str) -> AuthUnavailable:
         self.failures += 1
-        others = self._log_throttle.due("unavailable")
+        others = self._log_throttle.check("unavailable")
         if others is not None:
             log.warn(
                 "{url} returned no usable response: {why} ({others} more since the last report)",
                 url=self._config.url,
-                why=why,
+                why=reason,
                 others=others,
             )
         return AuthUnavailable()

@@ -51,7 +51,7 @@ from relay.wire.handshake import Hello
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
 IF_ALONE: Final = "anonymous-if-alone"
 
-PROOFS: Final = {
+CREDENTIAL_KINDS: Final = {
     "keys": "secure-channel keys (auth.keys)",
     "static": "names with passwords (auth.static)",
     "wamp": "WAMP logins (auth.wamp)",
@@ -72,18 +72,21 @@ class Reactor(IReactorTime, IReactorFromThreads):
     """The reactor interfaces that authentication needs."""
 
 
-def asks_anonymous(config: Auth, alone: bool = True) -> bool:
+def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
     """Return whether listeners without an ``anonymous`` section accept anonymous sessions.
 
     Configuring any kind of credentials disables anonymous access, unless ``order`` or ``allow_anonymous`` explicitly
     enables it.
 
     Args:
-        alone: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures credentials.
+        sole_source: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures
+            credentials.
     """
     if not config.anonymous.enabled:
         return False
-    if_alone = IF_ALONE in config.order and (config.allow_anonymous or (alone and not credential_settings(config)))
+    if_alone = IF_ALONE in config.order and (
+        config.allow_anonymous or (sole_source and not credential_settings(config))
+    )
     return ANONYMOUS in config.order or if_alone
 
 
@@ -92,13 +95,15 @@ def anonymous_on(config: Config, listener: Listener) -> Anonymous:
     node = config.auth.anonymous
     if listener.anonymous is not None:
         return listener.anonymous.applied_to(node)
-    return structs.replace(node, enabled=asks_anonymous(config.auth, not external_credential_setting(config)))
+    return structs.replace(node, enabled=allows_anonymous(config.auth, not external_credential_setting(config)))
 
 
 def credential_settings(config: Auth) -> tuple[str, ...]:
     """Return the names of the ``auth`` settings that configure credentials."""
-    asks = config.procedures is not None and config.procedures.authenticator
-    return tuple(name for name in PROOFS if (asks if name == "procedures" else getattr(config, name)))
+    uses_procedure = config.procedures is not None and config.procedures.authenticator
+    return tuple(
+        name for name in CREDENTIAL_KINDS if (uses_procedure if name == "procedures" else getattr(config, name))
+    )
 
 
 def external_credential_setting(config: Config) -> str:
@@ -115,7 +120,8 @@ class AuthenticatorChain:
         plugins: The node's plugins. Those with an ``authenticate`` attribute are tried first.
         unix_time: Returns Unix time in seconds.
         check: Raises ``Unauthenticated`` if an identity has been revoked.
-        alone: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures credentials.
+        sole_source: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures
+            credentials.
         caller: Calls dynamic authenticator procedures.
         listeners: The node's listeners, which may have their own settings for anonymous clients.
         passwords: The pool that checks passwords. Pass the previous chain's pool when the configuration is reloaded, so
@@ -134,7 +140,7 @@ class AuthenticatorChain:
         plugins: Iterable[Any],
         unix_time: Callable[[], float],
         check: Callable[[Identity], None] = lambda identity: None,
-        alone: bool = True,
+        sole_source: bool = True,
         caller: ProcedureCaller | None = None,
         listeners: Sequence[Listener] = (),
         passwords: PasswordCheckPool | None = None,
@@ -145,7 +151,7 @@ class AuthenticatorChain:
         self.pending = 0
         self.failures = 0
         self._chain: list[IAuthenticator] = [each for each in plugins if getattr(each, "authenticate", None)]
-        has_credentials = bool(self._chain or credential_settings(config)) or not alone
+        has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
         procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
         wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
         if config.wamp:
@@ -156,7 +162,7 @@ class AuthenticatorChain:
             self._chain.append(JanusAuthenticator(config.janus, unix_time))
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
         known = _authenticators(config, reactor, agent, passwords, unix_time)
-        node_wide = asks_anonymous(config, alone)
+        node_wide = allows_anonymous(config, sole_source)
         anonymous = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=node_wide), config.allow_anonymous,
             wamp.names | {user.name for user in config.static} | {user.name for user in config.keys}, listeners,
@@ -174,7 +180,7 @@ class AuthenticatorChain:
         if not node_wide and any(each.anonymous is not None and each.anonymous.access != "off" for each in listeners):
             self._chain.append(anonymous)
         self._sources = CredentialSources(config, self._chain)
-        checks = " or ".join(PROOFS[each] for each in credential_settings(config))
+        checks = " or ".join(CREDENTIAL_KINDS[each] for each in credential_settings(config))
         self._no_credentials = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
 
     @property
@@ -196,18 +202,18 @@ class AuthenticatorChain:
     async def of_token(self, token: str) -> Identity:
         """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
         hello = Hello(token=token)
-        why: Declined | None = None
-        for each in self._chain:
-            if isinstance(each, JwtAuthenticator):
+        declined: Declined | None = None
+        for authenticator in self._chain:
+            if isinstance(authenticator, JwtAuthenticator):
                 try:
-                    found = each.identify(hello)
+                    found = authenticator.identify(hello)
                     identity = found if found is None or isinstance(found, Identity) else await found
                 except Declined as error:
-                    why = why or error
+                    declined = declined or error
                     continue
                 if identity is not None:
-                    return self._finalize(each, identity, hello, None, "default")
-        raise Unauthenticated("no token issuer is configured (auth.jwt)" if why is None else str(why))
+                    return self._finalize(authenticator, identity, hello, None, "default")
+        raise Unauthenticated("no token issuer is configured (auth.jwt)" if declined is None else str(declined))
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Renew ``identity`` with a token for the same user and realm. Raises the same errors as ``identify``."""
@@ -228,25 +234,25 @@ class AuthenticatorChain:
 
     def stop(self) -> None:
         """Cancel any downloads of JSON Web Key Sets that are in progress."""
-        for each in self._chain:
-            if isinstance(each, JwtAuthenticator):
-                each.stop()
+        for authenticator in self._chain:
+            if isinstance(authenticator, JwtAuthenticator):
+                authenticator.stop()
 
     async def _refreshed(self, found: Awaitable[Identity], identity: Identity) -> Identity:
         return _check_same_user(await found, identity)
 
     def _try_from(
-        self, hello: Hello, peer: IPeer, realm: str, first: int, why: Declined | None
+        self, hello: Hello, peer: IPeer, realm: str, first: int, declined: Declined | None
     ) -> Identity | Awaitable[Identity]:
         """Try the authenticators from index ``first`` onwards.
 
-        ``why`` is the first ``Declined`` error so far, which is reported if no authenticator accepts the client.
+        ``declined`` is the first ``Declined`` error so far, which is reported if no authenticator accepts the client.
         """
         for index in range(first, len(self._chain)):
             try:
                 found = self._chain[index].authenticate(hello, peer)
             except Declined as error:
-                why = why or error
+                declined = declined or error
                 continue
             except RelayError:
                 raise
@@ -255,11 +261,17 @@ class AuthenticatorChain:
             if isinstance(found, Identity):
                 return self._finalize(self._chain[index], found, hello, peer, realm)
             if found is not None:
-                return self._start_waiting(found, hello, peer, realm, index, why)
-        raise Unauthenticated(str(why) if why is not None else self._no_credentials)
+                return self._start_waiting(found, hello, peer, realm, index, declined)
+        raise Unauthenticated(str(declined) if declined is not None else self._no_credentials)
 
     def _start_waiting(
-        self, found: Awaitable[Identity | None], hello: Hello, peer: IPeer, realm: str, index: int, why: Declined | None
+        self,
+        found: Awaitable[Identity | None],
+        hello: Hello,
+        peer: IPeer,
+        realm: str,
+        index: int,
+        declined: Declined | None,
     ) -> Awaitable[Identity]:
         if self.pending >= self._pending_max:
             for method in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
@@ -267,17 +279,23 @@ class AuthenticatorChain:
                     getattr(found, method)()
                     break
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
-        return self._wait(found, hello, peer, realm, index, why)
+        return self._wait(found, hello, peer, realm, index, declined)
 
     async def _wait(
-        self, found: Awaitable[Identity | None], hello: Hello, peer: IPeer, realm: str, index: int, why: Declined | None
+        self,
+        found: Awaitable[Identity | None],
+        hello: Hello,
+        peer: IPeer,
+        realm: str,
+        index: int,
+        declined: Declined | None,
     ) -> Identity:
         identity: Identity | None = None
         self.pending += 1
         try:
             identity = await found
         except Declined as error:
-            why = why or error
+            declined = declined or error
         except (RelayError, CancelledError):
             raise
         except APPLICATION_EXCEPTIONS as error:
@@ -286,8 +304,8 @@ class AuthenticatorChain:
             self.pending -= 1
         if identity is not None:
             return self._finalize(self._chain[index], identity, hello, peer, realm)
-        rest = self._try_from(hello, peer, realm, index + 1, why)
-        return rest if isinstance(rest, Identity) else await rest
+        remaining = self._try_from(hello, peer, realm, index + 1, declined)
+        return remaining if isinstance(remaining, Identity) else await remaining
 
     def _finalize(
         self, authenticator: IAuthenticator, identity: Identity, hello: Hello, peer: IPeer | None, realm: str
@@ -307,7 +325,7 @@ class AuthenticatorChain:
         """Log an authenticator's unexpected exception. Must be called while that exception is being handled."""
         self.failures += 1
         name = self._chain[index].name
-        others = self._log_throttle.due(name)
+        others = self._log_throttle.check(name)
         if others is not None:
             log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=others)
         return AuthUnavailable()

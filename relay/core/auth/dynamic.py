@@ -21,7 +21,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.config.auth import EVERYTHING, Auth, Procedures
 from relay.core.auth.grant import Grant, check_permit, identity_of
-from relay.core.auth.wamp import WampAuthenticator, WampCredentials, key_of, signing
+from relay.core.auth.wamp import WampAuthenticator, WampCredentials, challenge_request, key_of
 from relay.core.authorization import USER_KINDS, AccessRequest, requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -77,7 +77,7 @@ class ProcedureCaller:
         self._hub = hub
         self._router = router
 
-    async def ask(self, settings: Procedures, procedure: str, args: list[Any], type_: Any) -> Any:
+    async def call(self, settings: Procedures, procedure: str, args: list[Any], type_: Any) -> Any:
         """Call ``procedure`` with JSON arguments and convert its result to ``type_``.
 
         Raises:
@@ -85,13 +85,13 @@ class ProcedureCaller:
             AuthUnavailable: If the call failed for another reason or the result is invalid.
         """
         body = b'{"args":%b,"kwargs":{}}' % msgspec.json.encode(args)
-        asked = Message(
+        request = Message(
             kinds.PULL, name_of(procedure), body, kinds.WAMP, 0, SEQ,
             {kinds.DEADLINE_MS: int(settings.timeout_s * 1000)},
         )  # fmt: skip
         agent = InternalSession(self._hub, Identity("", settings.realm, permissions_for(EVERYTHING, ""), NAME))
         try:
-            found = agent.ask(self._router.procedures.pull, asked)
+            found = agent.request(self._router.procedures.pull, request)
             answer = found if isinstance(found, Message) else await found
             values = msgspec.json.decode(payload.unpack(self._hub.for_handler(answer))[0] or b"[null]")
             return msgspec.convert(values[0], type_)
@@ -120,7 +120,7 @@ class ProcedureAuthenticator:
 
         Return None unless the hello requests a challenge-response method, or contains a user name and a ticket.
         """
-        signed = signing(hello)
+        signed = challenge_request(hello)
         if signed is not None:
             return self._signed(hello, peer, *signed)
         ticket = hello.password or hello.token
@@ -153,7 +153,7 @@ class ProcedureAuthenticator:
         settings = self._settings
         args = [hello.realm or settings.realm, hello.user, details]
         try:
-            found = await self._caller.ask(settings, settings.authenticator, args, str | Principal)
+            found = await self._caller.call(settings, settings.authenticator, args, str | Principal)
         except errors.ApplicationError as error:
             raise errors.Unauthenticated(str(error)) from None
         principal = Principal(found) if isinstance(found, str) else found
@@ -213,7 +213,7 @@ class ProcedureAuthorizer:
             return None
         cached = self._cached(session)
         if not all(each in cached for each in queries):
-            return self._ask_all(settings, session, message, queries)
+            return self._authorize_all(settings, session, message, queries)
         for query in queries:
             _apply_result(cached[query], query, session, message)
         return message
@@ -226,7 +226,7 @@ class ProcedureAuthorizer:
         settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
         if settings is not None:
             query = _query(request, None)
-            _check_result(await self._ask(settings, session, query), query)
+            _check_result(await self._call_authorizer(settings, session, query), query)
 
     def _cached(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
         """Return the session's cached results. They are discarded when its identity changes."""
@@ -235,21 +235,23 @@ class ProcedureAuthorizer:
             entry = self._cache[session] = (session.identity, {})
         return entry[1]
 
-    async def _ask_all(
+    async def _authorize_all(
         self, settings: Procedures, session: Session, message: Message, queries: list[AuthorizerQuery]
     ) -> Message:
         for query in queries:
-            _apply_result(await self._ask(settings, session, query), query, session, message)
+            _apply_result(await self._call_authorizer(settings, session, query), query, session, message)
         return message
 
-    async def _ask(self, settings: Procedures, session: Session, query: AuthorizerQuery) -> AuthorizerResult:
+    async def _call_authorizer(
+        self, settings: Procedures, session: Session, query: AuthorizerQuery
+    ) -> AuthorizerResult:
         cached = self._cached(session)
         if query in cached:
             return cached[query]
         details = session_details(session) | {"realm": session.realm.name}
         args = [details, query.uri, query.action, dict(query.options)]
         try:
-            found = await self._caller.ask(settings, settings.authorizer, args, bool | AuthorizerResult)
+            found = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
             raise errors.Denied(str(error)) from None
         result = AuthorizerResult(found) if isinstance(found, bool) else found
@@ -273,10 +275,10 @@ def _query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
             return AuthorizerQuery(name, wamp_action, options)
         name = message.name  # the receiver chooses its handler by this name
     # Only subscriptions and registrations are narrowed by a prefix. The field is True for a Centrifuge token.
-    beyond = None
+    pattern_info = None
     if message is not None and message.kind in (kinds.SUBSCRIBE, kinds.REGISTER):
-        beyond = message.get(kinds.BEYOND)
-    match, uri = uri_and_match(name.removeprefix("$"), beyond if isinstance(beyond, str) else "")
+        pattern_info = message.get(kinds.BEYOND)
+    match, uri = uri_and_match(name.removeprefix("$"), pattern_info if isinstance(pattern_info, str) else "")
     return AuthorizerQuery(uri, wamp_action, options if match == EXACT else (*options, ("match", match)))
 
 

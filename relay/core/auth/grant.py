@@ -57,14 +57,14 @@ class Grant(msgspec.Struct, frozen=True):
     token_id: str = ""
 
 
-def check_user(text: str, what: str = "user") -> None:
+def check_user(text: str, label: str = "user") -> None:
     """Raise ``BadName`` unless ``text`` is 1-255 bytes of UTF-8 without control characters."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise BadName(f"the {what} is not UTF-8") from None
+        raise BadName(f"the {label} is not UTF-8") from None
     if not 1 <= size <= NAME_BYTES_MAX or _CONTROL.search(text):
-        raise BadName(f"the {what} must have 1 to {NAME_BYTES_MAX} bytes, without control characters")
+        raise BadName(f"the {label} must have 1 to {NAME_BYTES_MAX} bytes, without control characters")
 
 
 def check_login(identity: Identity) -> None:
@@ -96,9 +96,9 @@ def identity_of(
         BadName, BadBody: If the grant is invalid.
     """
     user = str(grant.user)
-    for text, what in ((user, "user"), (grant.realm, "realm"), (grant.device, "device")):
+    for text, label in ((user, "user"), (grant.realm, "realm"), (grant.device, "device")):
         if text:
-            check_user(text, what)
+            check_user(text, label)
     if grant.permissions is not None:
         permit = grant.permissions
         for action in ACTIONS:
@@ -127,36 +127,36 @@ def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:
         check_pattern(pattern)
 
 
-def converted(value: Any, type_: Any, what: str) -> Any:
-    """Convert ``value`` to ``type_``, or raise a ``BadBody`` error that mentions ``what``."""
+def converted(value: Any, type_: Any, label: str) -> Any:
+    """Convert ``value`` to ``type_``, or raise a ``BadBody`` error that mentions ``label``."""
     try:
         return msgspec.convert(value, type_)
     except msgspec.ValidationError as error:
-        raise BadBody(f"{what}: {error}") from None
+        raise BadBody(f"{label}: {error}") from None
 
 
-def refused(error: RelayError, what: str) -> Unauthenticated:
+def refused(error: RelayError, label: str) -> Unauthenticated:
     """Convert an error from :func:`identity_of` into an authentication failure."""
-    return Unauthenticated(f"{what}: {error}")
+    return Unauthenticated(f"{label}: {error}")
 
 
-def secret_text(secret: Secret | None, what: str) -> str:
+def secret_text(secret: Secret | None, label: str) -> str:
     """Return a secret's text. Raises ``ConfigError`` if it is empty or its reference was never resolved."""
     if not isinstance(secret, str) or not secret:
-        raise ConfigError(f"{what}: the secret is missing or was not read from its file or variable")
+        raise ConfigError(f"{label}: the secret is missing or was not read from its file or variable")
     return secret
 
 
-def check_permit(permit: Permit, what: str) -> None:
+def check_permit(permit: Permit, label: str) -> None:
     """Raise ``ConfigError`` if any permission pattern is malformed."""
     for action in ACTIONS:
-        check_configured(getattr(permit, action), f"{what}.{action}")
+        check_configured(getattr(permit, action), f"{label}.{action}")
 
 
-def check_configured(patterns: Iterable[str], what: str) -> None:
+def check_configured(patterns: Iterable[str], label: str) -> None:
     """Raise ``ConfigError`` if any of the configured patterns is malformed."""
     for pattern in patterns:
         try:
             check_pattern(pattern)
         except BadName as error:
-            raise ConfigError(f"{what}: {error}") from None
+            raise ConfigError(f"{label}: {error}") from None

@@ -15,18 +15,18 @@ from typing import Final
 MAC_LETTERS: Final = 43
 """The length of a SHA-256 digest in unpadded base64."""
 
-_FORM: Final = re.compile(r"([\w-]+)\.([\w-]+)\.[\w-]{43}", re.ASCII)
+_TOKEN_PATTERN: Final = re.compile(r"([\w-]+)\.([\w-]+)\.[\w-]{43}", re.ASCII)
 
 
 def header_of(token: str) -> str | None:
     """Return the token's header, still encoded, or None if the token is not in the usual HS256 form."""
-    match = _FORM.fullmatch(token)
+    match = _TOKEN_PATTERN.fullmatch(token)
     return None if match is None else match[1]
 
 
 def payload_of(token: str, secret: bytes) -> bytes | None:
     """Return the verified payload, or None if the token is not in the usual form or the signature is wrong."""
-    match = _FORM.fullmatch(token)
+    match = _TOKEN_PATTERN.fullmatch(token)
     if match is None:
         return None
     data = token.encode()

@@ -105,12 +105,12 @@ class JwtAuthenticator:
         """Authenticate the hello's token, if it has one. The result is an awaitable only if keys must be fetched."""
         return self.identify(hello, peer.machine is not None and peer.machine.uses_expire_at)
 
-    def identify(self, hello: Hello, apart: bool = False) -> _Found:
+    def identify(self, hello: Hello, honor_expire_at: bool = False) -> _Found:
         """Authenticate the hello's token without needing a peer.
 
         Args:
-            apart: Whether to honour the ``expire_at`` claim, which lets a connection or subscription expire at a
-                different time from the token. A claim of 0 means never.
+            honor_expire_at: Whether to honour the ``expire_at`` claim, which lets a connection or subscription expire
+                at a different time from the token. A claim of 0 means never.
         """
         token = hello.token
         if not token:
@@ -118,13 +118,13 @@ class JwtAuthenticator:
         algorithm, kid = self._header(token)
         keys = self._keys.find(kid, algorithm)
         if isinstance(keys, Sequence):
-            return self._identify(token, keys, hello, apart)
-        return self._identify_when_fetched(token, keys, hello, apart)
+            return self._identify(token, keys, hello, honor_expire_at)
+        return self._identify_when_fetched(token, keys, hello, honor_expire_at)
 
     async def _identify_when_fetched(
-        self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, apart: bool
+        self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, honor_expire_at: bool
     ) -> Identity:
-        return self._identify(token, await keys, hello, apart)
+        return self._identify(token, await keys, hello, honor_expire_at)
 
     def _header(self, token: str) -> tuple[str, str]:
         """Return the algorithm and key ID from the token's header."""
@@ -157,13 +157,13 @@ class JwtAuthenticator:
             self._headers[header_text] = found
         return found
 
-    def _identify(self, token: str, keys: Sequence[VerifyKey], hello: Hello, apart: bool) -> Identity:
+    def _identify(self, token: str, keys: Sequence[VerifyKey], hello: Hello, honor_expire_at: bool) -> Identity:
         claims = self._verified(token, keys)
         config = self.config
         if config.issuer and claims.get("iss") != config.issuer:
             raise Declined("the token has another issuer (issuer of auth.jwt)")
         try:
-            expires_at, issued_at = self._check_times(claims, apart)
+            expires_at, issued_at = self._check_times(claims, honor_expire_at)
             self._check_audience(claims)
             identity = self._identity(claims, expires_at, issued_at)
         except (BadBody, BadName) as error:
@@ -191,7 +191,7 @@ class JwtAuthenticator:
                 raise Unauthenticated("the token's claims are not a JSON object") from None
         raise Declined("the token's signature is wrong" if keys else "the token was signed with an unknown key")
 
-    def _check_times(self, claims: Claims, apart: bool) -> tuple[float | None, float]:
+    def _check_times(self, claims: Claims, honor_expire_at: bool) -> tuple[float | None, float]:
         """Validate the time claims, and return the expiry time and the issue time.
 
         ``leeway_s`` is added to both times, because the issuer's clock may be behind this node's clock.
@@ -209,7 +209,7 @@ class JwtAuthenticator:
             expires = issued + age_s_max if expires is None else min(expires, issued + age_s_max)
         if expires is not None and now >= expires + leeway_s:
             raise Expired("the token has expired")
-        until = _time(claims, EXPIRE_AT) if apart else None
+        until = _time(claims, EXPIRE_AT) if honor_expire_at else None
         if until is not None:
             latest = issued + age_s_max if issued is not None and age_s_max else math.inf
             expires = min(until or math.inf, latest)
@@ -221,16 +221,16 @@ class JwtAuthenticator:
     def _check_audience(self, claims: Claims) -> None:
         """Reject a token whose audience does not include this server (RFC 7519 section 4.1.3)."""
         audience = claims.get("aud")
-        wanted = self.config.audience
-        given = audience if isinstance(audience, list) else [audience] if audience else []
-        if wanted and wanted not in given:
+        expected = self.config.audience
+        audiences = audience if isinstance(audience, list) else [audience] if audience else []
+        if expected and expected not in audiences:
             raise Unauthenticated("the token is for another audience")
-        if given and not wanted:
+        if audiences and not expected:
             if not self._warned:
                 self._warned = True
                 log.warn(
                     "tokens for the audience {audience!r} are refused: to accept them, set it as the audience of "
-                    "auth.jwt {name!r}", audience=given[0], name=self.name,
+                    "auth.jwt {name!r}", audience=audiences[0], name=self.name,
                 )  # fmt: skip
             raise Unauthenticated("the token is for an audience, and the server has none (audience of auth.jwt)")
 
@@ -287,24 +287,24 @@ def jwt_authenticator(
     config: Jwt, *, agent: IAgent | None, clock: IReactorTime, unix_time: Callable[[], float]
 ) -> JwtAuthenticator:
     """Create the authenticator for one ``auth.jwt`` entry, reading its key file if any. Raises ``ConfigError``."""
-    where = f"auth.jwt {config.name!r}"
+    setting = f"auth.jwt {config.name!r}"
     if sum((config.secret is not None, bool(config.public_key_file), bool(config.jwks_url))) != 1:
-        raise ConfigError(f"{where}: exactly one of secret, public_key_file and jwks_url is needed")
+        raise ConfigError(f"{setting}: exactly one of secret, public_key_file and jwks_url is needed")
     shared = "HS256" in config.algorithms
     keys: KeySource
     if config.secret is not None:
         if set(config.algorithms) != {"HS256"}:
-            raise ConfigError(f"{where}: a secret is for HS256 only")
-        material = secret_text(config.secret, where).encode()
-        keys = FixedKeys([secret_key(material.decode(), where)])
+            raise ConfigError(f"{setting}: a secret is for HS256 only")
+        material = secret_text(config.secret, setting).encode()
+        keys = FixedKeys([secret_key(material.decode(), setting)])
     elif shared:
-        raise ConfigError(f"{where}: HS256 needs a secret; a public key must not be used as one")
+        raise ConfigError(f"{setting}: HS256 needs a secret; a public key must not be used as one")
     elif config.public_key_file:
-        key, material = _file_key(config, where)
+        key, material = _file_key(config, setting)
         keys = FixedKeys([key])
     else:
         if agent is None:
-            raise ConfigError(f"{where}: jwks_url needs an HTTP client")
+            raise ConfigError(f"{setting}: jwks_url needs an HTTP client")
         material = config.jwks_url.encode()
         keys = RemoteKeys(
             config.jwks_url, agent=agent, clock=clock, cache_s=config.jwks_cache_s, timeout_s=config.jwks_timeout_s,
@@ -313,13 +313,13 @@ def jwt_authenticator(
     return JwtAuthenticator(config, keys, unix_time, sha256(material.strip()).hexdigest())
 
 
-def _file_key(config: Jwt, where: str) -> tuple[VerifyKey, bytes]:
+def _file_key(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
     """Return the key in ``public_key_file`` and the file's contents."""
     try:
         pem = Path(config.public_key_file).read_bytes()
     except OSError as error:
-        raise ConfigError(f"{where}: {config.public_key_file}: {error.strerror}") from None
-    key = pem_key(pem, where)
+        raise ConfigError(f"{setting}: {config.public_key_file}: {error.strerror}") from None
+    key = pem_key(pem, setting)
     if key.algorithm not in accepted(config):
-        raise ConfigError(f"{where}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
+        raise ConfigError(f"{setting}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
     return key, pem

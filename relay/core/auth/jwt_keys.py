@@ -89,30 +89,30 @@ class FixedKeys:
         """Do nothing, since this source makes no requests."""
 
 
-def secret_key(secret: str, where: str) -> VerifyKey:
+def secret_key(secret: str, setting: str) -> VerifyKey:
     """Create an HS256 key. Raises ``ConfigError`` if the secret is too short or looks like a public key."""
     key = secret.encode()
     if len(key) < SECRET_BYTES_MIN:
-        raise ConfigError(f"{where}: the secret has {len(key)} bytes, at least {SECRET_BYTES_MIN} are needed")
+        raise ConfigError(f"{setting}: the secret has {len(key)} bytes, at least {SECRET_BYTES_MIN} are needed")
     if b"-----BEGIN" in key or key.startswith((b"ssh-", b"ecdsa-")):
-        raise ConfigError(f"{where}: the secret is a key or certificate; use public_key_file")
+        raise ConfigError(f"{setting}: the secret is a key or certificate; use public_key_file")
     return VerifyKey("HS256", key)
 
 
-def pem_key(pem: bytes, where: str) -> VerifyKey:
+def pem_key(pem: bytes, setting: str) -> VerifyKey:
     """Load a PEM public key or certificate. Raises ``ConfigError`` if it is invalid or unsupported."""
     if b"PRIVATE KEY" in pem:
-        raise ConfigError(f"{where}: the file has a private key; relay needs only the public one")
+        raise ConfigError(f"{setting}: the file has a private key; relay needs only the public one")
     try:
         if b"BEGIN CERTIFICATE" in pem:
             key: object = x509.load_pem_x509_certificate(pem).public_key()
         else:
             key = load_pem_public_key(pem)
     except ValueError as error:
-        raise ConfigError(f"{where}: the file has no public key in PEM: {error}") from None
+        raise ConfigError(f"{setting}: the file has no public key in PEM: {error}") from None
     algorithm = algorithm_of(key)
     if algorithm is None:
-        raise ConfigError(f"{where}: expected an RSA key of at least 2048 bits, a P-256 or an Ed25519 key")
+        raise ConfigError(f"{setting}: expected an RSA key of at least 2048 bits, a P-256 or an Ed25519 key")
     return VerifyKey(algorithm, key)
 
 
@@ -238,16 +238,16 @@ class RemoteKeys:
         self._request.addCallback(self._notify_waiters)
         return waiter
 
-    def _remove_waiter(self, who: Deferred[None]) -> None:
+    def _remove_waiter(self, waiter: Deferred[None]) -> None:
         """Remove a cancelled waiter. The request continues for the others."""
         if self._waiting is not None:
-            self._waiting.remove(who)
+            self._waiting.remove(waiter)
 
     def _notify_waiters(self, _: object) -> None:
         waiting, self._waiting = self._waiting or [], None
         self._request = None
-        for each in waiting:
-            each.callback(None)
+        for waiter in waiting:
+            waiter.callback(None)
 
     async def _fetch(self) -> None:
         self.fetches += 1
@@ -264,8 +264,8 @@ class RemoteKeys:
                 bytes_max=SET_BYTES_MAX,
             )
             if answer.status != 200 or answer.problem:
-                asked_s = min(answer.retry_after_s(self._unix_time()), RETRY_AFTER_S_MAX)
-                self._pause_s = max(REFETCH_S_MIN, asked_s)
+                retry_after_s = min(answer.retry_after_s(self._unix_time()), RETRY_AFTER_S_MAX)
+                self._pause_s = max(REFETCH_S_MIN, retry_after_s)
                 raise FetchFailed(answer.problem or f"status {answer.status}")
             keys = parse_set(answer.body)
             if not keys:

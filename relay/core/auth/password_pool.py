@@ -76,7 +76,7 @@ class PasswordCheckPool:
         self._checks: dict[bytes, _Check] = {}
         self._by_network: OrderedDict[str, set[_Check]] = OrderedDict()
         self._verified: OrderedDict[StoredHash, _Verified] = OrderedDict()
-        self._wrong: OrderedDict[bytes, None] = OrderedDict()
+        self._known_wrong: OrderedDict[bytes, None] = OrderedDict()
         self._positions: OrderedDict[bytes, int] = OrderedDict()
 
     def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
@@ -94,7 +94,7 @@ class PasswordCheckPool:
         fingerprint = self._fingerprint(stored, password)
         if hmac.compare_digest(known.fingerprint, fingerprint):
             return True
-        if fingerprint not in self._wrong:  # repeating an outdated password is not a new guess
+        if fingerprint not in self._known_wrong:  # repeating an outdated password is not a new guess
             known.guessers += (network,)
             if len(known.guessers) >= GUESSERS_MAX:
                 del self._verified[stored]
@@ -103,7 +103,7 @@ class PasswordCheckPool:
     def __call__(self, stored: StoredHash, password: str, address: str) -> Deferred[bool]:
         """Check ``password`` against the stored hash. The result can be cancelled."""
         fingerprint = self._fingerprint(stored, password)
-        if fingerprint in self._wrong:
+        if fingerprint in self._known_wrong:
             return succeed(False)
         check = self._checks.get(fingerprint)
         if check is None:
@@ -134,12 +134,12 @@ class PasswordCheckPool:
         while self._idle_threads and self._by_network:
             check = min(next(iter(self._by_network.values())), key=lambda each: each.position)
             self._dequeue(check)
-            self._end_turn(check.network)
+            self._move_to_back(check.network)
             self._idle_threads -= 1
             hashed = deferToThreadPool(self._reactor, self._threads, check.stored.verify, check.password)
             hashed.addBoth(self._finish, check)
 
-    def _end_turn(self, network: str) -> None:
+    def _move_to_back(self, network: str) -> None:
         if network in self._by_network:
             self._by_network.move_to_end(network)
 
@@ -151,8 +151,8 @@ class PasswordCheckPool:
             guessers = () if known is None else tuple(each for each in known.guessers if each != check.network)
             _remember(self._verified, check.stored, _Verified(check.fingerprint, guessers), VERIFIED_MAX)
         elif result is False:
-            _remember(self._wrong, check.fingerprint, None, ATTEMPTS_MAX)
-        self._end_turn(check.network)
+            _remember(self._known_wrong, check.fingerprint, None, ATTEMPTS_MAX)
+        self._move_to_back(check.network)
         self._start_checks()
         while check.waiters:  # one waiter's callback may cancel another waiter
             waiter = check.waiters.pop(0)

@@ -28,15 +28,15 @@ class KeyAuthenticator:
     def __init__(self, users: tuple[KeyUser, ...]) -> None:
         self._users: dict[str, Identity] = {}
         for user in users:
-            where = f"auth.keys, user {user.name!r}"
+            setting = f"auth.keys, user {user.name!r}"
             if user.key in self._users:
-                raise ConfigError(f"{where}: the key is given twice")
-            check_permit(user.permissions, where)
-            check_configured(user.subscriptions, where)
+                raise ConfigError(f"{setting}: the key is given twice")
+            check_permit(user.permissions, setting)
+            check_configured(user.subscriptions, setting)
             try:
                 check_user(user.name)
             except BadName as error:
-                raise ConfigError(f"{where}: {error}") from None
+                raise ConfigError(f"{setting}: {error}") from None
             grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
             self._users[user.key] = identity_of(grant, method=NAME, permit=user.permissions)
 

@@ -70,12 +70,12 @@ class Revocations:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         unix_time: Callable[[], float],
         in_thread: Callable[..., Awaitable[Any]],
         writes: bool = True,
     ) -> None:
-        self._file = folder / FILE
+        self._file = directory / FILE
         self._unix_time = unix_time
         self._in_thread = in_thread
         self._writes = writes
@@ -104,14 +104,14 @@ class Revocations:
         if issued_at is not None and issued_at < self._users.get((identity.realm, identity.owner), 0):
             raise Unauthenticated("the user's tokens were revoked; a new one is needed")
 
-    def has(self, line: Revocation) -> bool:
+    def has(self, revocation: Revocation) -> bool:
         """Return whether this revocation is already recorded."""
-        if line.token:
-            known = self._tokens.get((line.realm, line.token))
-            return known is not None and _later(known, line.until) == known
-        return self._users.get((line.realm, line.user), 0) >= line.issued_before
+        if revocation.token:
+            known = self._tokens.get((revocation.realm, revocation.token))
+            return known is not None and _later(known, revocation.until) == known
+        return self._users.get((revocation.realm, revocation.user), 0) >= revocation.issued_before
 
-    async def add(self, wanted: Revocation, count_max: int) -> None:
+    async def add(self, requested: Revocation, count_max: int) -> None:
         """Apply a revocation and write it to disk.
 
         Raises:
@@ -122,22 +122,22 @@ class Revocations:
             self._remove_expired()
         if len(self) >= count_max:
             raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
-        self._apply(wanted)
+        self._apply(requested)
         if not self._writes:
             return
         try:
-            await self._in_thread(_append, self._file, msgspec.json.encode(wanted))
+            await self._in_thread(_append, self._file, msgspec.json.encode(requested))
         except OSError as error:
             text = f"revoked until the node stops, but {self._file} cannot be written: {error.strerror}"
             raise Unavailable(text, outcome="unknown") from None
 
-    def _apply(self, line: Revocation) -> None:
-        if line.token:
-            key = (line.realm, line.token)
-            self._tokens[key] = _later(self._tokens.get(key, line.until), line.until)
+    def _apply(self, revocation: Revocation) -> None:
+        if revocation.token:
+            key = (revocation.realm, revocation.token)
+            self._tokens[key] = _later(self._tokens.get(key, revocation.until), revocation.until)
         else:
-            key = (line.realm, line.user)
-            self._users[key] = max(self._users.get(key, 0), line.issued_before)
+            key = (revocation.realm, revocation.user)
+            self._users[key] = max(self._users.get(key, 0), revocation.issued_before)
 
     def _remove_expired(self) -> None:
         now = self._unix_time()

@@ -22,7 +22,7 @@ from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
 
 NAME: Final = "static"
-WRONG: Final = "wrong user or password"
+LOGIN_FAILED: Final = "wrong user or password"
 
 
 @attrs.frozen
@@ -62,7 +62,7 @@ class StaticAuthenticator:
                 raise Unauthenticated(f"user {hello.user} needs a password")
             return None
         if len(hello.password.encode("utf-8", "surrogatepass")) > PASSWORD_BYTES_MAX:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         known = self._find(hello)
         if known is not None and self._pool.is_verified(known.password, hello.password, peer.address):
             return known.identity
@@ -72,9 +72,9 @@ class StaticAuthenticator:
         stored = known.password if known else self._hashes[hash(hello.user) % len(self._hashes)].decoy(hello.user)
         right = await self._pool(stored, hello.password, address)
         if known is None:
-            raise Declined(WRONG)  # another authenticator may know the user
+            raise Declined(LOGIN_FAILED)  # another authenticator may know the user
         if not right:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         return known.identity
 
     def _find(self, hello: Hello) -> _Known | None:
@@ -85,13 +85,13 @@ class StaticAuthenticator:
 
 
 def _known(user: StaticUser) -> _Known:
-    where = f"auth.static, user {user.name!r}"
-    check_permit(user.permissions, where)
-    check_configured(user.subscriptions, where)
+    setting = f"auth.static, user {user.name!r}"
+    check_permit(user.permissions, setting)
+    check_configured(user.subscriptions, setting)
     try:
         check_user(user.name)
-        password = parse(secret_text(user.password_scrypt, where))
+        password = parse(secret_text(user.password_scrypt, setting))
     except (ValueError, BadName) as error:
-        raise ConfigError(f"{where}: {error}") from None
+        raise ConfigError(f"{setting}: {error}") from None
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
     return _Known(identity_of(grant, method=NAME, permit=user.permissions), password)

@@ -20,11 +20,11 @@ def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
 
     ``name`` may be "" if only one entry has a secret.
     """
-    able = [each for each in entries if each.secret is not None]
-    found = [each for each in able if name in ("", each.name)]
+    with_secret = [each for each in entries if each.secret is not None]
+    found = [each for each in with_secret if name in ("", each.name)]
     if len(found) == 1:
         return found[0]
-    names = ", ".join(each.name for each in able)
+    names = ", ".join(each.name for each in with_secret)
     if not names:
         raise ConfigError("auth.jwt: no entry has a secret; relay cannot create tokens with only a public key")
     raise ConfigError(f"issuer: one of {names} is needed" + (f", not {name!r}" if name else ""))

@@ -33,7 +33,7 @@ NAME: Final = "wamp"
 PBKDF2_ITERATIONS: Final = 100_000
 ARGON2_ITERATIONS: Final = 3
 ARGON2_KIB: Final = 65_536
-WRONG: Final = "wrong user or signature"
+LOGIN_FAILED: Final = "wrong user or signature"
 
 Extra = dict[str, Any]
 """The method-specific authentication details in a client's hello."""
@@ -55,28 +55,28 @@ class WampAuthenticator:
     """Authenticates users with WAMP-CRA, cryptosign or SCRAM.
 
     Args:
-        alone: Whether this is the only challenge-response authenticator. If not, unknown users are left to the next
+        exclusive: Whether this is the only challenge-response authenticator. If not, unknown users are left to the next
             authenticator.
     """
 
     name = NAME
 
-    def __init__(self, users: tuple[WampUser, ...], unix_time: Callable[[], float], alone: bool = True) -> None:
+    def __init__(self, users: tuple[WampUser, ...], unix_time: Callable[[], float], exclusive: bool = True) -> None:
         self._unix_time = unix_time
-        self._alone = alone
+        self._exclusive = exclusive
         self._decoy = os.urandom(16)
         self._users: dict[str, WampCredentials] = {}
         for user in users:
-            where = f"auth.wamp, user {user.name!r}"
+            setting = f"auth.wamp, user {user.name!r}"
             if user.name in self._users:
-                raise ConfigError(f"{where}: the name is given twice")
-            check_permit(user.permissions, where)
-            check_configured(user.subscriptions, where)
+                raise ConfigError(f"{setting}: the name is given twice")
+            check_permit(user.permissions, setting)
+            check_configured(user.subscriptions, setting)
             try:
                 check_user(user.name)
             except BadName as error:
-                raise ConfigError(f"{where}: {error}") from None
-            self._users[user.name] = _known(user, where)
+                raise ConfigError(f"{setting}: {error}") from None
+            self._users[user.name] = _known(user, setting)
 
     @property
     def names(self) -> frozenset[str]:
@@ -85,15 +85,15 @@ class WampAuthenticator:
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Any:
         """Challenge a client that requested a challenge-response method. Return None for other clients."""
-        wanted = signing(hello)
-        if wanted is None or not self._users:
+        requested = challenge_request(hello)
+        if requested is None or not self._users:
             return None
-        method, extra = wanted
+        method, extra = requested
         known = self._users.get(hello.user)
         if method == CRYPTOSIGN and not hello.user:
             key = key_of(extra)
             known = next((each for each in self._users.values() if key in each.keys), None)
-        if known is None and not self._alone:
+        if known is None and not self._exclusive:
             return None
         return self.prove(method, known, hello.user, extra, peer)
 
@@ -104,8 +104,10 @@ class WampAuthenticator:
 
         If ``known`` is None, the challenge is a decoy that always fails.
         """
-        ask = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[method]
-        return ask(known, user, extra, peer)
+        challenge = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[
+            method
+        ]
+        return challenge(known, user, extra, peer)
 
     def _salted(self, user: str) -> SaltedPassword | None:
         """Return made-up salt parameters for an unknown user. They are the same on every attempt.
@@ -119,12 +121,12 @@ class WampAuthenticator:
         return SaltedPassword(others[0].iterations, others[0].keylen, base64.b64encode(salt).decode(), "")
 
     async def _cra(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
-        about = {
+        details = {
             "authid": user, "authrole": "user", "authmethod": WAMPCRA, "authprovider": "relay",
             "session": int.from_bytes(os.urandom(6)), "nonce": base64.b64encode(os.urandom(16)).decode(),
             "timestamp": datetime.fromtimestamp(self._unix_time(), UTC).isoformat(),
         }  # fmt: skip
-        challenge = json.dumps(about)
+        challenge = json.dumps(details)
         prompt = AuthChallenge(WAMPCRA, {"challenge": challenge})
         salted = self._salted(user) if known is None else known.salted
         if salted is not None:
@@ -133,7 +135,7 @@ class WampAuthenticator:
         secret = "" if known is None else known.secret
         right = hmac.compare_digest(challenge_auth.cra_signature(secret, challenge).encode(), str(signature).encode())
         if known is None or not secret or not right:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         return known.identity
 
     async def _sign(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
@@ -145,50 +147,52 @@ class WampAuthenticator:
             AuthChallenge(CRYPTOSIGN, {"challenge": challenge.hex(), "channel_binding": None})
         )
         if known is None or key not in known.keys or not challenge_auth.signed(key, challenge, str(signature)):
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         return known.identity
 
     async def _scram(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         client_nonce = str(extra.get("nonce", ""))
         try:
-            begun = base64.b64decode(client_nonce, validate=True)
+            client_bytes = base64.b64decode(client_nonce, validate=True)
         except ValueError:
             raise Unauthenticated("nonce: expected base64") from None
-        kept = known.scram if known is not None else None
-        if kept is None:
+        credentials = known.scram if known is not None else None
+        if credentials is None:
             salt = hashlib.blake2b(user.encode(), key=self._decoy, digest_size=16).digest()
-            kept = ScramPassword(ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b"")
-        nonce = base64.b64encode(begun + os.urandom(challenge_auth.NONCE_BYTES)).decode()
+            credentials = ScramPassword(
+                ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b""
+            )
+        nonce = base64.b64encode(client_bytes + os.urandom(challenge_auth.NONCE_BYTES)).decode()
         prompt = AuthChallenge(SCRAM, {
-            "nonce": nonce, "kdf": challenge_auth.KDF, "salt": kept.salt, "iterations": kept.iterations,
-            "memory": kept.memory,
+            "nonce": nonce, "kdf": challenge_auth.KDF, "salt": credentials.salt, "iterations": credentials.iterations,
+            "memory": credentials.memory,
         })  # fmt: skip
         proof = await peer.challenge(prompt)
-        signature = challenge_auth.scram_answer(kept, user, client_nonce, nonce, str(proof))
+        signature = challenge_auth.scram_answer(credentials, user, client_nonce, nonce, str(proof))
         if known is None or signature is None:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         prompt.welcome["scram_server_signature"] = signature
         return known.identity
 
     async def _scram_sha(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         salted = self._salted(user) if known is None else known.salted
         if salted is None or salted.keylen != scram.KEY_BYTES:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         nonce = base64.b64encode(os.urandom(challenge_auth.NONCE_BYTES)).decode()
         exchange = scram.ScramExchange(extra["first"], salted, nonce)
         prompt = AuthChallenge(scram.METHOD, {"data": exchange.server_first})
         final = str(await peer.challenge(prompt))
         answer = exchange.answer(final) if salted.key else None
         if known is None or answer is None:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(LOGIN_FAILED)
         prompt.welcome["data"] = answer
         return known.identity
 
 
-def signing(hello: Hello) -> tuple[str, Extra] | None:
+def challenge_request(hello: Hello) -> tuple[str, Extra] | None:
     """Return the method and details of a challenge-response login, or None for any other login."""
-    wanted = hello.info.get("wamp") if isinstance(hello, Login) and isinstance(hello.info, dict) else None
-    return (wanted["method"], wanted["extra"]) if isinstance(wanted, dict) else None
+    requested = hello.info.get("wamp") if isinstance(hello, Login) and isinstance(hello.info, dict) else None
+    return (requested["method"], requested["extra"]) if isinstance(requested, dict) else None
 
 
 def key_of(extra: Extra) -> str:
@@ -196,27 +200,27 @@ def key_of(extra: Extra) -> str:
     return str(extra.get("pubkey", "")).lower()
 
 
-def _known(user: WampUser, where: str) -> WampCredentials:
+def _known(user: WampUser, setting: str) -> WampCredentials:
     """Build the credentials of a configured user. Raises ``ConfigError`` if they are missing or invalid."""
     if user.secret is None and user.scram is None and not user.public_keys:
-        raise ConfigError(f"{where}: needs secret, scram or public_keys")
+        raise ConfigError(f"{setting}: needs secret, scram or public_keys")
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
-    secret = "" if user.secret is None else secret_text(user.secret, f"{where}.secret")
+    secret = "" if user.secret is None else secret_text(user.secret, f"{setting}.secret")
     salted = challenge_auth.read_salted(secret)
     return WampCredentials(
         identity_of(grant, method=NAME, permit=user.permissions), secret if salted is None else salted.key, salted,
-        None if user.scram is None else challenge_auth.read_scram(secret_text(user.scram, f"{where}.scram")),
+        None if user.scram is None else challenge_auth.read_scram(secret_text(user.scram, f"{setting}.scram")),
         frozenset(each.lower() for each in user.public_keys),
     )  # fmt: skip
 
 
-def hidden(password: str) -> dict[str, str]:
+def derive_credentials(password: str) -> dict[str, str]:
     """Derive the ``secret`` and ``scram`` settings from a password. Neither reveals the password."""
     salt = base64.b64encode(os.urandom(12)).decode()
     key = challenge_auth.salted_key(password, salt, PBKDF2_ITERATIONS, 32)
     raw = os.urandom(16)
-    made = Argon2id(salt=raw, length=32, iterations=ARGON2_ITERATIONS, lanes=1, memory_cost=ARGON2_KIB)
-    stored, server = challenge_auth.scram_keys(base64.b64encode(made.derive(password.encode())).rstrip(b"="))
+    kdf = Argon2id(salt=raw, length=32, iterations=ARGON2_ITERATIONS, lanes=1, memory_cost=ARGON2_KIB)
+    stored, server = challenge_auth.scram_keys(base64.b64encode(kdf.derive(password.encode())).rstrip(b"="))
     parts = [base64.b64encode(each).decode() for each in (raw, stored, server)]
     return {
         "secret": f"pbkdf2${PBKDF2_ITERATIONS}$32${salt}${key}",

@@ -24,7 +24,7 @@ from relay.core.channels.last_value_requests import LastValueReplay
 from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
-from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
+from relay.core.internode.outbound import EMPTY_TALLY, answer_with, publish_remote
 from relay.core.realm import Channel, Position, Subscription
 from relay.core.sessions.pacing import when_ready
 from relay.core.sessions.positions import receives
@@ -51,16 +51,16 @@ class Channels:
         presence: Presence,
         histories: HistoryManager,
         last_values: LastValueCache,
-        turns: RecoveryLimiter,
+        read_slots: RecoveryLimiter,
     ) -> None:
         self._hub = hub
         self._last_values = last_values
         self._presence = presence
         self._histories = histories
-        self._read_slots = turns
+        self._read_slots = read_slots
         self.groups = histories.groups
         self.permits = SubscriptionGrants(hub, self.revoke)
-        self.answering: dict[Session, int] = {}
+        self.pending_replies: dict[Session, int] = {}
         """For each session, the number of subscribe requests that are waiting for other nodes."""
         self._count = 0
         histories.continuity.on_gap.append(self._fill_gap)
@@ -83,27 +83,27 @@ class Channels:
             if rule.retained or message.flags & kinds.RETAINED:
                 self._publish_last(session, rule, event, message, skip)
                 return
-        elif not self._histories.kept(session.realm.name, rule, event, message):
+        elif not self._histories.try_fast_append(session.realm.name, rule, event, message):
             if event.get(kinds.AUDIENCE) is None:
                 self._histories.publish(session.realm.name, rule, event, message, session, skip)
                 return
             rule = _without_history(rule)
         realm = session.realm
-        wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
-        kept = event.fields if rule.history is not None else None
-        deliver = self._hub.deliver if kept is None else self._hub.deliver_accepted
-        reached = deliver(event, wanted, skip, rule.slow)
+        recipients = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
+        stored_fields = event.fields if rule.history is not None else None
+        deliver = self._hub.deliver if stored_fields is None else self._hub.deliver_accepted
+        reached = deliver(event, recipients, skip, rule.slow)
         if self._hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
-        if self._hub.remote_nodes is not None and publish_elsewhere(
-            self._hub, realm.name, event, message, kept is not None, session,
-            answer_with(session, message, None, reached, kept) if message.seq else None,
+        if self._hub.remote_nodes is not None and publish_remote(
+            self._hub, realm.name, event, message, stored_fields is not None, session,
+            answer_with(session, message, None, reached, stored_fields) if message.seq else None,
         ):  # fmt: skip
             return
         if message.seq:
             fields = {kinds.REACHED: reached}
-            if kept is not None:
-                fields |= kept
+            if stored_fields is not None:
+                fields |= stored_fields
             session.send(Message(kinds.REPLY, "", b"", 0, 0, message.seq, fields))
 
     def _publish_last(
@@ -112,18 +112,18 @@ class Channels:
         """Publish an event and make it the channel's last value on every node."""
         hub, realm = self._hub, session.realm
         self._last_values.publish(realm.name, event)
-        wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
-        reached = hub.deliver_accepted(event, wanted, skip, rule.slow)
+        recipients = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
+        reached = hub.deliver_accepted(event, recipients, skip, rule.slow)
         if hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
         answer: Done | None = answer_with(session, message, None, reached) if message.seq else None
         if answer is not None and self._last_values.store is not None:
             answer = self._last_values.when_stored(session, message, answer)
-        told = hub.remote_nodes is not None and publish_elsewhere(
+        forwarded = hub.remote_nodes is not None and publish_remote(
             hub, realm.name, event, message, True, session, answer
         )  # fmt: skip
-        if answer is not None and not told:
-            answer(NOBODY)
+        if answer is not None and not forwarded:
+            answer(EMPTY_TALLY)
 
     def send(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
         """Publish a message. ``arrived`` is true if it came from another node.
@@ -135,23 +135,23 @@ class Channels:
         event, skip = self._event(rule, message, None)
         if (counter := self._hub.metrics.publications) is not None and not arrived:
             counter.add((realm, message.name))
-        last = self._last_values.wanted(rule, message)
-        if rule.history is not None and not self._histories.kept(realm, rule, event, message):
+        last = self._last_values.applies_to(rule, message)
+        if rule.history is not None and not self._histories.try_fast_append(realm, rule, event, message):
             if event.get(kinds.AUDIENCE) is None:
                 return self._histories.publish(realm, rule, event, message, None, skip, arrived)
             rule = _without_history(rule)
         if last:
             self._last_values.publish(realm, event, arrived)
         if self._hub.remote_nodes is not None and not arrived:
-            publish_elsewhere(self._hub, realm, event, message, last or rule.history is not None, None, None)
+            publish_remote(self._hub, realm, event, message, last or rule.history is not None, None, None)
         local = self._hub.realms.get(realm)
         reached = 0
         if local is not None:
-            wanted = choose(local, event, skip, rule.slow) if local.selective else receivers(local, event.name)
+            recipients = choose(local, event, skip, rule.slow) if local.selective else receivers(local, event.name)
             if arrived and self._hub.migrations is not None:
-                wanted = self._hub.migrations.fences.allowed(wanted)
+                recipients = self._hub.migrations.fences.allowed(recipients)
             deliver = self._hub.deliver if rule.history is None and not last else self._hub.deliver_accepted
-            reached = deliver(event, wanted, skip, rule.slow)
+            reached = deliver(event, recipients, skip, rule.slow)
         if self._hub.grouped and not arrived:
             reached += self.groups.publish(realm, event, skip)
         return reached
@@ -263,18 +263,18 @@ class Channels:
                 then()
                 return
 
-            def on_members(found: Others, unsure: int) -> None:
+            def on_members(found: Others, unanswered: int) -> None:
                 others.append(found)
                 when_ready(session, then)
 
-            self._presence.ask_others(session.realm, name, True, on_members, watch=True)
+            self._presence.query_other_nodes(session.realm, name, True, on_members, watch=True)
 
         if plan is not None:
             subscription = channel.members[session]
             recovery = Recovery(
                 self._histories, self._read_slots, self.part, plan, session, subscription, seq, answer, renewed
             )
-            recovery.begin(with_others)
+            recovery.start(with_others)
             return
         last_values = None
         if options.retained:
@@ -283,18 +283,18 @@ class Channels:
             )
 
         def reply() -> None:
-            waiting = self.answering.pop(session, 0)
+            waiting = self.pending_replies.pop(session, 0)
             if waiting > 1:
-                self.answering[session] = waiting - 1
+                self.pending_replies[session] = waiting - 1
             if seq:
                 result = answer() | {"recovered": False} if recovers else answer()
                 message = write(kinds.REPLY, result, seq) if result else Message(kinds.REPLY, seq=seq)
                 session.send(message, ahead=options.presence)
             if last_values is not None:
-                last_values.begin()
+                last_values.start()
 
         if self._hub.remote_nodes is not None:
-            self.answering[session] = self.answering.get(session, 0) + 1
+            self.pending_replies[session] = self.pending_replies.get(session, 0) + 1
             # Once the client has the reply, publications from every node must reach it. That also applies to a second
             # subscriber immediately after the first. Channels with history reach all nodes anyway.
             self._hub.remote_nodes.when_told(partial(with_others, reply))
@@ -385,7 +385,7 @@ class Channels:
             raise errors.NotFound(f"this session is not subscribed to {message.name}")
         self._hub.answer(session, message.seq)
 
-    def revoke(self, session: Session, name: str, why: errors.RelayError, prefix: str | None = None) -> bool:
+    def revoke(self, session: Session, name: str, reason: errors.RelayError, prefix: str | None = None) -> bool:
         """End a subscription and notify the client. Return False if there was no such subscription.
 
         Args:
@@ -394,13 +394,13 @@ class Channels:
         """
         if prefix is None:
             known = session.subscriptions.get(name)
-            ended = [self.revoke(session, name, why, each) for each in (("",) if known is None else known.prefixes)]
+            ended = [self.revoke(session, name, reason, each) for each in (("",) if known is None else known.prefixes)]
             return any(ended)
         if not (
             self._remove_prefix(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
         ):
             return False
-        message = error_message(why, 0, name)
+        message = error_message(reason, 0, name)
         message.kind = kinds.UNSUBSCRIBE
         if prefix:
             message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}

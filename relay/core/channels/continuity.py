@@ -45,8 +45,8 @@ def position_of(subscription: Subscription) -> Position | None:
     """Return the position of the last event sent to a subscription, or None if it is not tracked."""
     if subscription.recovery is not None:
         return subscription.recovery.position
-    if subscription.behind:
-        return subscription.epoch, subscription.behind
+    if subscription.seen_offset:
+        return subscription.epoch, subscription.seen_offset
     return subscription.channel.position
 
 
@@ -55,7 +55,7 @@ def continue_from(session: Session, subscription: Subscription, position: Positi
     channel = subscription.channel
     if channel.position is None and not position[1]:
         channel.position = position
-    subscription.epoch, subscription.behind = ("", 0) if channel.position == position else position
+    subscription.epoch, subscription.seen_offset = ("", 0) if channel.position == position else position
     reconsider(session, subscription)
 
 

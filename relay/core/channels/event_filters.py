@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.sessions.session import KEPT_ENTRY, kept_bytes
+from relay.core.sessions.session import MAP_ENTRY_BYTES, buffered_bytes
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -69,14 +69,14 @@ def options_bytes(options: SubscribeOptions) -> int:
     if options.since is not None:
         size += len(options.since.epoch)
     if options.tags is not None:
-        size += KEPT_ENTRY * len(options.tags) + sum(map(len, options.tags)) + sum(map(len, options.tags.values()))
+        size += MAP_ENTRY_BYTES * len(options.tags) + sum(map(len, options.tags)) + sum(map(len, options.tags.values()))
     return size
 
 
-def has_tags(event: Message, wanted: Iterable[tuple[str, str]]) -> bool:
-    """Return whether the event has all the ``wanted`` tags."""
+def has_tags(event: Message, required: Iterable[tuple[str, str]]) -> bool:
+    """Return whether the event has all the ``required`` tags."""
     tags = event.get(kinds.TAGS)
-    return tags is not None and all(tags.get(key) == value for key, value in wanted)
+    return tags is not None and all(tags.get(key) == value for key, value in required)
 
 
 def is_from(event: Message, session: Session) -> bool:
@@ -126,7 +126,7 @@ class EventFilter:
     def _burst(self) -> float:
         return max(1.0, self._rate * BURST_S)
 
-    def takes(self, event: Message, policy: str | None) -> bool:
+    def accepts(self, event: Message, policy: str | None) -> bool:
         """Return whether to deliver ``event`` now.
 
         If the ``latest`` option is set, an event that exceeds the rate is queued for later delivery.
@@ -142,7 +142,7 @@ class EventFilter:
             limits = self._hub.config.history
             key = (event.name, event.get(kinds.CONFLATION_KEY, ""))
             before = self._waiting.get(key)
-            more = kept_bytes(event) - (0 if before is None else kept_bytes(before))
+            more = buffered_bytes(event) - (0 if before is None else buffered_bytes(before))
             if self._session.waiting_bytes + more > limits.session_live_bytes_max:
                 # The session's buffer is full. Exceeding the rate is better than losing the event.
                 if before is not None:
@@ -185,21 +185,21 @@ class EventFilter:
     def _wait(self) -> None:
         if self._timer is None:
             wait_s = min((1.0 - min(self._tokens, 1.0)) / self._rate, WAIT_S_MAX)
-            self._timer = self._hub.wheel.after(wait_s, self._due)
+            self._timer = self._hub.wheel.after(wait_s, self._on_timer)
 
     def _pop_oldest(self) -> Message:
         return self._drop(next(iter(self._waiting)))
 
     def _drop(self, key: tuple[str, str]) -> Message:
         event = self._waiting.pop(key)
-        self._add_bytes(-kept_bytes(event))
+        self._add_bytes(-buffered_bytes(event))
         return event
 
     def _add_bytes(self, more: int) -> None:
         self._bytes += more
         self._session.waiting_bytes += more
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         while self._waiting and self._take_token():
             event = self._pop_oldest()
@@ -215,7 +215,7 @@ def reconsider(session: Session, subscription: Subscription) -> None:
     A subscription is selective if it does not receive every event.
     """
     channel = subscription.channel
-    special = subscription.recovery is not None or subscription.behind > 0 or subscription.selector is not None
+    special = subscription.recovery is not None or subscription.seen_offset > 0 or subscription.selector is not None
     known = channel.selective is not None and session in channel.selective
     if special and not known:
         if channel.selective is None:
@@ -248,7 +248,7 @@ def forget(session: Session, subscription: Subscription) -> None:
     if subscription.selector is not None:
         subscription.selector.stop()
     subscription.recovery = subscription.selector = None
-    subscription.behind = 0
+    subscription.seen_offset = 0
     reconsider(session, subscription)
 
 
@@ -261,12 +261,12 @@ def receivers(realm: Realm, name: str) -> Iterable[Session]:
         return () if channel is None else channel.members
     if channel is None and len(patterns) == 1:
         return patterns[0].members
-    together: dict[Session, None] = {}
+    merged: dict[Session, None] = {}
     if channel is not None:
-        together.update(dict.fromkeys(channel.members))
+        merged.update(dict.fromkeys(channel.members))
     for pattern in patterns:
-        together.update(dict.fromkeys(pattern.members))
-    return together
+        merged.update(dict.fromkeys(pattern.members))
+    return merged
 
 
 def choose(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
@@ -281,13 +281,13 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
         sources += realm.patterns.match(name)
     if not any(each.selective for each in sources):
         return receivers(realm, name)
-    wanted: dict[Session, None] = {}
+    selected: dict[Session, None] = {}
     for source in sources:
         others = source.selective
         if others is None:
-            wanted.update(dict.fromkeys(source.members))
+            selected.update(dict.fromkeys(source.members))
         else:
-            wanted.update((session, None) for session in source.members if session not in others)
+            selected.update((session, None) for session in source.members if session not in others)
     offset = event.get(kinds.OFFSET, 0)
     postponed: list[tuple[Session, RecoveryState | None]] = []
     for source in sources:
@@ -295,18 +295,18 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
             if subscription.recovery is not None:
                 postponed.append((session, subscription.recovery))
                 continue
-            if subscription.behind and offset:
-                if offset <= subscription.behind and event.get(kinds.EPOCH) == subscription.epoch:
+            if subscription.seen_offset and offset:
+                if offset <= subscription.seen_offset and event.get(kinds.EPOCH) == subscription.epoch:
                     postponed.append((session, None))
                     continue
-                subscription.behind = 0
+                subscription.seen_offset = 0
                 reconsider(session, subscription)
             selector = subscription.selector
-            if session not in wanted and (selector is None or selector.takes(event, policy)):
-                wanted[session] = None
+            if session not in selected and (selector is None or selector.accepts(event, policy)):
+                selected[session] = None
     # Recovery takes precedence over a session's other subscriptions, so that events arrive once and in order.
     for session, recovery in postponed:
-        wanted.pop(session, None)
+        selected.pop(session, None)
         if recovery is not None and session is not skip:
             recovery.offer(event, offset)
-    return wanted
+    return selected

@@ -33,7 +33,7 @@ from relay.core.channels.recent_channels import RecentChannels
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
-from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
+from relay.core.internode.outbound import EMPTY_TALLY, answer_with, publish_remote
 from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
@@ -52,31 +52,31 @@ PLANS_MAX: Final = 10_000
 """The size of the per-channel policy cache. The cache is cleared when it is full."""
 
 
-_LOOKED_AT: Final = kinds.NO_ECHO | kinds.RETAINED
+_SLOW_PATH_FLAGS: Final = kinds.NO_ECHO | kinds.RETAINED
 
 
 class HistoryPolicy:
     """The storage settings of a channel with history, precomputed from its rule."""
 
-    __slots__ = ("durable", "keep", "options", "retention", "rule", "runs", "shared", "store", "ttl_ms")
+    __slots__ = ("durable", "fast_append", "options", "retention", "rule", "runs", "shared", "store", "ttl_ms")
 
-    def __init__(self, rule: ChannelRule, options: ChannelHistory, apart: bool = False) -> None:
+    def __init__(self, rule: ChannelRule, options: ChannelHistory, out_of_process: bool = False) -> None:
         self.rule = rule
         self.options = options
         self.store: IHistory | None = None
-        self.keep: Callable[[str, Message, int, Retention], None] | None = None
+        self.fast_append: Callable[[str, Message, int, Retention], None] | None = None
         """The store's fast append method, or None.
 
         It is set only if the store accepts event objects and the channel's rule does not modify events.
         """
         self.runs: IRunHistory | None = None
         """The store if it can write several publications as one record, and otherwise None."""
-        self.durable = apart or options.kind != "memory"
+        self.durable = out_of_process or options.kind != "memory"
         """Whether the store writes asynchronously, so that delivery has to wait until a write has finished."""
         self.shared = False
         """Whether all nodes share one history.
 
-        If so, the store reports each publication to every node by calling ``HistoryManager.told``.
+        If so, the store reports each publication to every node by calling ``HistoryManager.deliver_locally``.
         """
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
@@ -117,7 +117,7 @@ class HistoryManager:
         node: This node's name. It is part of the epoch of an empty durable history.
         start: An ID that changes when the node restarts. It is part of the epoch of an empty in-memory history.
         shared: Returns the Redis store.
-        apart: Whether the in-memory store is in another process, which makes its writes asynchronous.
+        out_of_process: Whether the in-memory store is in another process, which makes its writes asynchronous.
 
     Attributes:
         last_values: The node's last values, including those of channels with history.
@@ -129,23 +129,23 @@ class HistoryManager:
     def __init__(
         self,
         hub: Hub,
-        behind: FrameSequencer,
+        sequencer: FrameSequencer,
         memory: Callable[[], IHistory] | None = None,
         durable: Callable[[], IHistory] | None = None,
         node: str = "",
         start: str = "",
         shared: Callable[[], IHistory | None] = lambda: None,
-        apart: bool = False,
+        out_of_process: bool = False,
     ) -> None:
         self._hub = hub
-        self.last_values = LastValueCache(hub, behind)
+        self.last_values = LastValueCache(hub, sequencer)
         self.groups = SharedSubscriptions(hub)
         self.continuity = Continuity()
         self.recent = RecentChannels()
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
         self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
-        self._sequencer = behind
-        self._apart = apart
+        self._sequencer = sequencer
+        self._out_of_process = out_of_process
         self.waiting_bytes = 0
         self.batches = 0
         """The number of batches being written to durable stores."""
@@ -163,14 +163,14 @@ class HistoryManager:
                 return None
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
-            plan = self._plans[name] = HistoryPolicy(rule, rule.history, self._apart)
+            plan = self._plans[name] = HistoryPolicy(rule, rule.history, self._out_of_process)
         return plan
 
     def store(self, plan: HistoryPolicy) -> IHistory:
         """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
         if plan.store is None:
-            give = self._stores[plan.options.kind]
-            store = None if give is None else give()
+            get_store = self._stores[plan.options.kind]
+            store = None if get_store is None else get_store()
             if store is None:
                 raise errors.Unavailable("this node has no store for this channel")
             plan.store = store
@@ -180,10 +180,10 @@ class HistoryManager:
             retained = options.retained or plan.rule.retained
             simple = plan.rule.echo and not (plan.durable or options.ttl_s or retained or plan.rule.timestamp)
             if simple and IEventHistory.providedBy(plan.store):
-                plan.keep = plan.store.keep
+                plan.fast_append = plan.store.keep
         return plan.store
 
-    def beginning(self, plan: HistoryPolicy, page: HistoryResult) -> str:
+    def initial_epoch(self, plan: HistoryPolicy, page: HistoryResult) -> str:
         """Return the epoch to report for an empty history.
 
         An epoch identifies a history whose offsets are consecutive. It changes whenever publications may have been
@@ -194,7 +194,7 @@ class HistoryManager:
 
     # --- publishing -----------------------------------------------------------------------------------------------
 
-    def kept(self, realm: str, rule: ChannelRule, event: Message, message: Message) -> bool:
+    def try_fast_append(self, realm: str, rule: ChannelRule, event: Message, message: Message) -> bool:
         """Try the fast path, which stores a plain event in memory and sets its offset.
 
         Returns:
@@ -205,13 +205,13 @@ class HistoryManager:
         """
         plan = self._plans.get(event.name)
         if (
-            plan is None or plan.keep is None or plan.rule is not rule
-            or message.fields is not None or message.flags & _LOOKED_AT
+            plan is None or plan.fast_append is None or plan.rule is not rule
+            or message.fields is not None or message.flags & _SLOW_PATH_FLAGS
             # Let ``publish`` reject a hook's or handler's malformed event now, before it can break history readers.
             or type(event.body) is not bytes or not 0 <= event.codec <= 0xFF
         ):  # fmt: skip
             return False
-        plan.keep(realm, event, int(self._hub.wall() * 1000), plan.retention)
+        plan.fast_append(realm, event, int(self._hub.wall() * 1000), plan.retention)
         return True
 
     def publish(
@@ -244,7 +244,7 @@ class HistoryManager:
         if plan.durable:
             publishing = PendingPublish(event, message, publisher, skip, plan.rule.slow, arrived)
             return self._append_durable(plan, append, publishing)
-        store.append((append,), _nothing)
+        store.append((append,), _noop)
         if append.error is not None:
             raise append.error
         reached = 0 if append.repeated else self._deliver(append, event, skip, plan.rule.slow, arrived)
@@ -288,13 +288,13 @@ class HistoryManager:
         if self._hub.on_stored is not None:
             self._hub.on_stored(event)
         if append.retained:
-            self.last_values.keep(append.realm, event, append.at_ms, append.expires_ms)
+            self.last_values.cache(append.realm, event, append.at_ms, append.expires_ms)
         # Look the realm up by name, because it may have been recreated during the write.
         realm = self._hub.realms.get(append.realm)
         reached = 0
         if realm is not None:
-            wanted = choose(realm, event, skip, policy) if realm.selective else receivers(realm, event.name)
-            reached = self._hub.deliver_accepted(event, wanted, skip, policy)
+            recipients = choose(realm, event, skip, policy) if realm.selective else receivers(realm, event.name)
+            reached = self._hub.deliver_accepted(event, recipients, skip, policy)
         if self._hub.grouped and not arrived:
             reached += self.groups.publish(append.realm, event, skip)
         return reached
@@ -311,15 +311,15 @@ class HistoryManager:
         """Forward a stored publication to the other nodes and reply to its publisher."""
         answer = None
         if publisher is not None and message.seq:
-            place: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
+            position: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
             if append.repeated:
-                place[kinds.REPEATED] = True
-            answer = answer_with(publisher, message, None, reached, place)
-        told = not arrived and self._hub.remote_nodes is not None and publish_elsewhere(
+                position[kinds.REPEATED] = True
+            answer = answer_with(publisher, message, None, reached, position)
+        forwarded = not arrived and self._hub.remote_nodes is not None and publish_remote(
             self._hub, append.realm, event, message, True, publisher, answer
         )  # fmt: skip
-        if answer is not None and not told:
-            answer(NOBODY)
+        if answer is not None and not forwarded:
+            answer(EMPTY_TALLY)
 
     # --- durable --------------------------------------------------------------------------------------------------
 
@@ -396,7 +396,7 @@ class HistoryManager:
             deferred.callback(reached)
         self._answer(append, publishing.event, publishing.message, publisher, publishing.arrived or shared, reached)
 
-    def told(self, name: str, channel: str, epoch: str, publication: Publication) -> bool:
+    def deliver_locally(self, name: str, channel: str, epoch: str, publication: Publication) -> bool:
         """Deliver a publication to the local subscribers in the realm ``name``.
 
         The store calls this for histories that all nodes share.
@@ -419,7 +419,7 @@ class HistoryManager:
         event = event_of(publication, epoch, int(self._hub.wall() * 1000))
         if retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
-            self.last_values.keep(name, event, publication.at_ms, publication.expires_ms)
+            self.last_values.cache(name, event, publication.at_ms, publication.expires_ms)
         if realm is None:
             return True
         if (name, channel) in self._skipped:
@@ -427,8 +427,8 @@ class HistoryManager:
         if not rule.timestamp and event.fields is not None:
             event.fields.pop(kinds.ACCEPTED_AT, None)
         skip = self._hub.sessions.get(event.get(kinds.FROM_SESSION, "")) if event.flags & kinds.NO_ECHO else None
-        wanted = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, channel)
-        self._hub.deliver_accepted(event, wanted, skip, rule.slow)
+        recipients = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, channel)
+        self._hub.deliver_accepted(event, recipients, skip, rule.slow)
         return True
 
     def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
@@ -462,7 +462,7 @@ class HistoryManager:
                     self.continuity.gap(session, subscription, position)
 
 
-def _nothing(batch: Sequence[HistoryAppend]) -> None:
+def _noop(batch: Sequence[HistoryAppend]) -> None:
     """Ignore the completion callback, because an in-memory store fills in its results synchronously."""
 
 

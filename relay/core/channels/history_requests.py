@@ -41,10 +41,10 @@ STALE: Final = "this node cannot confirm that its copy of the history is up to d
 class HistoryRequestHandler:
     """Handles ``history`` requests for the router."""
 
-    def __init__(self, hub: Hub, histories: HistoryManager, turns: RecoveryLimiter) -> None:
+    def __init__(self, hub: Hub, histories: HistoryManager, read_slots: RecoveryLimiter) -> None:
         self._hub = hub
         self._histories = histories
-        self._read_slots = turns
+        self._read_slots = read_slots
         self._in_flight: dict[Session, int] = {}
 
     def history(self, session: Session, message: Message) -> None:
@@ -69,7 +69,7 @@ class HistoryRequestHandler:
         if options.tags is not None and len(options.tags) > limits.tags_max:
             raise errors.LimitExceeded(f"at most {limits.tags_max} tags are allowed (history.tags_max)")
         self._in_flight[session] = in_flight + 1
-        wanted = HistoryQuery(
+        query = HistoryQuery(
             session.realm.name, name, options.after, options.before, options.since_time,
             min(options.limit, limits.page_messages_max), limits.page_bytes_max, options.backwards,
         )  # fmt: skip
@@ -78,7 +78,7 @@ class HistoryRequestHandler:
             if session.ended:
                 self._done(session)
             else:
-                store.read(wanted, done)
+                store.read(query, done)
 
         def done(page: HistoryResult) -> None:
             self._done(session)
@@ -87,13 +87,13 @@ class HistoryRequestHandler:
             elif page.stale and options.fresh:
                 self._hub.refuse(session, message, errors.Unavailable(STALE))
             else:
-                epoch = page.epoch or self._histories.beginning(plan, page)
-                self._send(session, message.seq, plan, wanted, options, msgspec.structs.replace(page, epoch=epoch))
+                epoch = page.epoch or self._histories.initial_epoch(plan, page)
+                self._send(session, message.seq, plan, query, options, msgspec.structs.replace(page, epoch=epoch))
 
-        self._read_slots.take_for(session, begin, FIRST_BYTES)
+        self._read_slots.acquire_for(session, begin, FIRST_BYTES)
 
     def _done(self, session: Session) -> None:
-        self._read_slots.give()
+        self._read_slots.release()
         left = self._in_flight[session] - 1
         if left:
             self._in_flight[session] = left
@@ -105,33 +105,33 @@ class HistoryRequestHandler:
         session: Session,
         seq: int,
         plan: HistoryPolicy,
-        wanted: HistoryQuery,
+        query: HistoryQuery,
         options: HistoryOptions,
         page: HistoryResult,
     ) -> None:
         end = HistoryEnd(page.epoch, page.first, page.last, stale=page.stale)
         # Offsets from another epoch are meaningless, so in that case send only the history's bounds.
-        known = ("", page.epoch, self._histories.beginning(plan, page)) if not options.after else ("", page.epoch)
+        known = ("", page.epoch, self._histories.initial_epoch(plan, page)) if not options.after else ("", page.epoch)
         if options.epoch in known:
             tags = tuple((options.tags or {}).items())
             now_ms = int(self._hub.wall() * 1000)
-            for each in page.publications:
-                event = event_of(each, page.epoch, now_ms)
+            for publication in page.publications:
+                event = event_of(publication, page.epoch, now_ms)
                 if tags and not has_tags(event, tags):
                     continue
                 event.kind, event.seq = kinds.REPLY, seq
                 event.flags |= kinds.MORE
                 self._hub.replay(session, event)
-            end = msgspec.structs.replace(end, next=next_of(wanted, page))
+            end = msgspec.structs.replace(end, next=next_of(query, page))
         session.send(write(kinds.REPLY, end, seq), ahead=True)
 
 
-def next_of(wanted: HistoryQuery, page: HistoryResult) -> int:
+def next_of(query: HistoryQuery, page: HistoryResult) -> int:
     """Return the cursor for the next page, or 0 if this is the last one."""
     if not page.publications:
         return 0
     last = page.publications[-1].offset
-    if wanted.backwards:
-        return last if last > max(page.first, wanted.after + 1) else 0
-    end = page.last if not wanted.before else min(page.last, wanted.before - 1)
+    if query.backwards:
+        return last if last > max(page.first, query.after + 1) else 0
+    end = page.last if not query.before else min(page.last, query.before - 1)
     return last if last < end else 0

@@ -22,7 +22,7 @@ from relay import errors
 from relay.core.authorization import authorize
 from relay.core.channels.event_filters import has_tags, is_from
 from relay.core.channels.recovery import FIRST_BYTES
-from relay.core.sessions.session import kept_bytes
+from relay.core.sessions.session import buffered_bytes
 from relay.wire import kinds, names
 from relay.wire.handshake import LastValuesEnd, LastValuesOptions, read, write
 
@@ -39,17 +39,17 @@ LISTED_S: Final = 10.0
 
 
 class LastValueReplay:
-    """Sends last values to a new subscription, page by page. Call ``begin`` after sending the subscribe reply.
+    """Sends last values to a new subscription, page by page. Call ``start`` after sending the subscribe reply.
 
     The subscription is already receiving live events when this object is created. A value that changes afterwards
     reaches the client as a live event, so it is skipped here.
     """
 
     def __init__(
-        self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
+        self, hub: Hub, read_slots: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
     ) -> None:
         self._hub = hub
-        self._read_slots = turns
+        self._read_slots = read_slots
         self._table = table
         self._session = session
         self._subscription = subscription
@@ -58,18 +58,18 @@ class LastValueReplay:
         self._values: list[LastValueEntry] = table.find(session.realm.name, subscription.channel.name)
         self._values.reverse()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Send the next page as soon as the peer can accept it."""
         if self._values:
-            self._read_slots.take_for(self._session, self._page, FIRST_BYTES)
+            self._read_slots.acquire_for(self._session, self._page, FIRST_BYTES)
 
     def _page(self) -> None:
         try:
             self._send_page()
         finally:
-            self._read_slots.give()
+            self._read_slots.release()
         if self._values:
-            self._hub.clock.callLater(0, self.begin)
+            self._hub.clock.callLater(0, self.start)
 
     def _send_page(self) -> None:
         session, name = self._session, self._subscription.channel.name
@@ -77,8 +77,8 @@ class LastValueReplay:
         now_ms = int(self._hub.wall() * 1000)
         tags = tuple((self._options.tags or {}).items())
         # If the client has resubscribed with other options, the new subscription sends the values.
-        wanted = not session.ended and session.subscriptions.get(name) is self._subscription
-        if not wanted or self._subscription.options is not self._options:
+        subscribed = not session.ended and session.subscriptions.get(name) is self._subscription
+        if not subscribed or self._subscription.options is not self._options:
             self._values.clear()
         while self._values and left > 0:
             value = self._values.pop()
@@ -86,22 +86,22 @@ class LastValueReplay:
             if event is None or not _is_for(event, session) or (tags and not has_tags(event, tags)):
                 continue
             if not self._options.skip_own or not is_from(event, session):
-                left -= kept_bytes(event)
+                left -= buffered_bytes(event)
                 self._hub.replay(session, event)
 
 
 class LastValueRequestHandler:
     """Handles ``last_values`` requests for the router."""
 
-    def __init__(self, hub: Hub, turns: RecoveryLimiter, table: LastValueCache) -> None:
+    def __init__(self, hub: Hub, read_slots: RecoveryLimiter, table: LastValueCache) -> None:
         self._hub = hub
-        self._read_slots = turns
+        self._read_slots = read_slots
         self._table = table
         self._names: list[str] = []
         self._names_of = "", ""
         self._names_until = 0.0
 
-    def ask(self, session: Session, message: Message) -> None:
+    def handle(self, session: Session, message: Message) -> None:
         """Validate a request and send the page that it asks for. This waits if too many reads are in progress."""
         options = read(message, LastValuesOptions)
         name = message.name
@@ -110,11 +110,11 @@ class LastValueRequestHandler:
         names.check_pattern(name)
         names.refuse_own(name)
         authorize(session, "subscribe", "channel", name)
-        self._read_slots.take_for(session, self._answer(session, message, options), FIRST_BYTES)
+        self._read_slots.acquire_for(session, self._answer(session, message, options), FIRST_BYTES)
 
     def _answer(self, session: Session, message: Message, options: LastValuesOptions) -> Callable[[], None]:
         def answer() -> None:
-            self._read_slots.give()
+            self._read_slots.release()
             if session.ended:
                 return
             limits = self._hub.config.history
@@ -134,7 +134,7 @@ class LastValueRequestHandler:
                 if event is None or not _is_for(event, session):
                     continue
                 sent += 1
-                left -= kept_bytes(event)
+                left -= buffered_bytes(event)
                 event.kind, event.seq = kinds.REPLY, message.seq
                 event.flags |= kinds.MORE
                 self._hub.replay(session, event)

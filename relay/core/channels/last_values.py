@@ -28,7 +28,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.authorization import pattern_reaches
 from relay.core.frame_order import LAST_VALUES
-from relay.core.sessions.session import kept_bytes
+from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import LastValue
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
@@ -55,7 +55,7 @@ VALUE_BYTES: Final = 384
 """The estimated memory cost of an entry, excluding its message and name."""
 SWEPT_MAX: Final = 10_000
 """The maximum number of expired values removed by one sweep."""
-ENDS_SPARE: Final = 1000
+STALE_EXPIRIES_MAX: Final = 1000
 """Obsolete entries are purged from the expiry heap once it has this many more entries than there are values."""
 TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
 """TTLs are capped at a century, so that the expiry time fits in 63 bits."""
@@ -82,19 +82,19 @@ class LastValueEntry:
 class LastValueCache:
     """A node's table of last values.
 
-    The values are lost on restart unless ``load`` has attached a store. ``behind`` is the frame sequencer, which delays
-    a session's later frames while its value is being written.
+    The values are lost on restart unless ``load`` has attached a store. ``sequencer`` is the frame sequencer, which
+    delays a session's later frames while its value is being written.
     """
 
-    def __init__(self, hub: Hub, behind: FrameSequencer) -> None:
+    def __init__(self, hub: Hub, sequencer: FrameSequencer) -> None:
         self._hub = hub
-        self._sequencer = behind
+        self._sequencer = sequencer
         self._realms: dict[str, NameTable[LastValueEntry]] = {}
         self._expiries: list[tuple[int, int, LastValueEntry]] = []
         """A heap of (expiry time, change number, entry)."""
         self._unwritten: dict[tuple[str, str], LastValue] = {}
         self._waiting: list[Callable[[errors.RelayError | None], None]] = []
-        self._due = False
+        self._write_scheduled = False
         self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
@@ -108,7 +108,7 @@ class LastValueCache:
         self.count = 0
         self.bytes = 0
 
-    def wanted(self, rule: ChannelRule, message: Message) -> bool:
+    def applies_to(self, rule: ChannelRule, message: Message) -> bool:
         """Return whether ``message`` sets a last value on a channel without history."""
         return rule.history is None and (rule.retained or bool(message.flags & kinds.RETAINED))
 
@@ -131,7 +131,7 @@ class LastValueCache:
         expires_ms = now_ms + ttl_ms if ttl_ms else 0
         limit = self._shared_bytes_max
         if arrived:
-            self.keep(realm, event, now_ms, expires_ms)
+            self.cache(realm, event, now_ms, expires_ms)
         elif limit and len(frame) + len(event.name) > limit:
             raise errors.LimitExceeded(
                 f"the last value has {len(frame)} bytes; the cluster stores at most {limit} "
@@ -150,13 +150,13 @@ class LastValueCache:
                 frame = b""
             self._write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
 
-    def keep(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
+    def cache(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         """Cache a last value that is stored elsewhere, such as in a history.
 
         If there is no space for it, the channel's previous value is removed, because it is now out of date.
         """
         refused = self._set(realm, event, at_ms, expires_ms) if event.body else ""
-        if refused and self._log_throttle.due("full") is not None:
+        if refused and self._log_throttle.check("full") is not None:
             log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=refused)
         if refused or not event.body:
             self._remove(realm, event.name)
@@ -170,17 +170,17 @@ class LastValueCache:
         """
         self.store, self._shared_bytes_max = store, shared_bytes_max
         now_ms = int(self._hub.wall() * 1000)
-        for each in store.take():
-            self.take(each, now_ms)
+        for value in store.take():
+            self.load_value(value, now_ms)
 
-    def hand_over(self, value: LastValue) -> None:
+    def import_value(self, value: LastValue) -> None:
         """Import ``value`` from another store, unless its channel already has a last value."""
         if self.get(value.realm, value.channel) is None:
-            self.take(value, int(self._hub.wall() * 1000))
+            self.load_value(value, int(self._hub.wall() * 1000))
             if self.get(value.realm, value.channel) is not None:
                 self._write(value)
 
-    def take(self, value: LastValue, now_ms: int) -> None:
+    def load_value(self, value: LastValue, now_ms: int) -> None:
         """Load a stored value or deletion into the table."""
         history = self._hub.rule(value.channel).history
         # Ignore the value if the channel's rule has changed and its last value is now stored elsewhere.
@@ -192,7 +192,7 @@ class LastValueCache:
             event = decode_frame(value.frame)
             if value.epoch:
                 event.fields = {**(event.fields or {}), kinds.OFFSET: value.offset, kinds.EPOCH: value.epoch}
-            self.keep(value.realm, event, value.at_ms, value.expires_ms)
+            self.cache(value.realm, event, value.at_ms, value.expires_ms)
         elif not value.epoch:
             self._write(LastValue(value.realm, value.channel, b"", now_ms, value.expires_ms))
 
@@ -201,7 +201,7 @@ class LastValueCache:
         name = event.name
         table = self._realms.get(realm)
         value = None if table is None else table.get(name)
-        size = kept_bytes(event) + len(name) + VALUE_BYTES
+        size = buffered_bytes(event) + len(name) + VALUE_BYTES
         if self._capacity_error(value, size):
             self.sweep()
             table = self._realms.get(realm)
@@ -221,7 +221,7 @@ class LastValueCache:
             event, at_ms, expires_ms, self.changes, size,
         )  # fmt: skip
         if expires_ms:
-            if len(self._expiries) > self.count + ENDS_SPARE:
+            if len(self._expiries) > self.count + STALE_EXPIRIES_MAX:
                 self._expiries = [each for each in self._expiries if each[2].number == each[1]]
                 heapify(self._expiries)
             heappush(self._expiries, (expires_ms, value.number, value))
@@ -268,12 +268,12 @@ class LastValueCache:
 
     def _write(self, value: LastValue) -> None:
         self._unwritten[value.realm, value.channel] = value
-        if not self._due:
-            self._due = True
-            self._hub.clock.callLater(WRITE_S, self._write_due)
+        if not self._write_scheduled:
+            self._write_scheduled = True
+            self._hub.clock.callLater(WRITE_S, self._write_pending)
 
-    def _write_due(self) -> None:
-        self._due = False
+    def _write_pending(self) -> None:
+        self._write_scheduled = False
         self.submit()
 
     def submit(self) -> None:
@@ -284,7 +284,7 @@ class LastValueCache:
         waiting, self._waiting = self._waiting, []
 
         def done(error: errors.RelayError | None) -> None:
-            if error is not None and self._log_throttle.due("store") is not None:
+            if error is not None and self._log_throttle.check("store") is not None:
                 log.warn("last values could not be stored and exist only in memory: {error}", error=error)
             for callback in waiting:
                 callback(error)

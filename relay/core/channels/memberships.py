@@ -33,9 +33,9 @@ class Memberships:
 
     def of(self, session: Session) -> dict[str, str]:
         """Return the channels that the session's user is subscribed to, and the user's role in each."""
-        return self.kept(session.realm.name, session.user)
+        return self.channel_roles(session.realm.name, session.user)
 
-    def kept(self, realm: str, user: str) -> dict[str, str]:
+    def channel_roles(self, realm: str, user: str) -> dict[str, str]:
         """Return the channels that a user is subscribed to, and the user's role in each."""
         return self._by_user.get((realm, user), {})
 

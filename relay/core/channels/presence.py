@@ -55,7 +55,7 @@ class Presence:
 
     # --- requests -------------------------------------------------------------------------------------------------
 
-    def ask(self, session: Session, message: Message) -> None:
+    def handle_query(self, session: Session, message: Message) -> None:
         """Handle a request for a channel's members or a user's online status."""
         user = message.get(kinds.USER)
         if user is not None:
@@ -68,16 +68,16 @@ class Presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
         options = read(message, PresenceOptions)
 
-        def answer(others: Others, unsure: int) -> None:
+        def answer(others: Others, unanswered: int) -> None:
             def send() -> None:
                 members = self.members(session.realm, name, not options.count_only, others())
-                session.send(unsure_of(unsure, write(kinds.REPLY, members, message.seq)), ahead=True)
+                session.send(with_unanswered(unanswered, write(kinds.REPLY, members, message.seq)), ahead=True)
 
             when_ready(session, send)
 
-        self.ask_others(session.realm, name, not options.count_only, answer)
+        self.query_other_nodes(session.realm, name, not options.count_only, answer)
 
-    def ask_others(
+    def query_other_nodes(
         self, realm: Realm, name: str, listed: bool, done: Callable[[Others, int], object], watch: bool = False
     ) -> None:
         """Query the other nodes for a channel's members.
@@ -106,23 +106,23 @@ class Presence:
         if not listed:
             return Members(count)
         limits = self._hub.config.limits
-        here: Iterable[tuple[Session, Subscription]] = channel.members.items() if channel is not None else ()
+        local_members: Iterable[tuple[Session, Subscription]] = channel.members.items() if channel is not None else ()
         if channel is not None and channel.asleep:
-            here = [each for each in here if not each[0].asleep]
+            local_members = [each for each in local_members if not each[0].asleep]
         bytes_left = limits.frame_bytes_max
         found: list[Member] = []
-        away = self.absences.members(realm.name, name)
-        for member in chain(starmap(member_of, here), away, *(each.members for each in others)):
+        absent = self.absences.members(realm.name, name)
+        for member in chain(starmap(member_of, local_members), absent, *(each.members for each in others)):
             bytes_left -= _member_bytes(member)
             if len(found) >= limits.presence_list_max or bytes_left < 0:
                 break
             found.append(member)
         return Members(count, tuple(found))
 
-    def watch(self, channel: Channel, session: Session, wanted: bool) -> None:
+    def watch(self, channel: Channel, session: Session, enabled: bool) -> None:
         """Start or stop sending the channel's presence events to ``session``."""
         remote_nodes = self._hub.remote_nodes
-        if wanted:
+        if enabled:
             if channel.watchers is None:
                 channel.watchers = {}
                 if remote_nodes is not None:
@@ -147,7 +147,7 @@ class Presence:
         awaited = 0
         if self.absences:
             awaited = self.absences.count(realm, name)
-            absence = self.absences.back(name, session)
+            absence = self.absences.rejoin(name, session)
             if absence is not None:
                 subscription.id = absence.member.key
                 subscription.since = absence.member.since
@@ -179,35 +179,35 @@ class Presence:
         if grace_s > away_s and len(self.absences) < self._hub.config.limits.absent_members_max:
             self.absences.add(name, session, member_of(session, subscription), grace_s - away_s)
         elif not self._unwatched(subscription.channel, session.realm):
-            self.tell_left(name, session, member_of(session, subscription), session.sender)
+            self.announce_left(name, session, member_of(session, subscription), session.sender)
 
-    def sleeps(self, session: Session, away_s: float) -> None:
+    def hide(self, session: Session, away_s: float) -> None:
         """Remove a long-disconnected session from presence. It stays subscribed and keeps buffering messages."""
-        there = [each for each in session.subscriptions.values() if not each.channel.pattern]
-        for each in there:
+        subscriptions = [each for each in session.subscriptions.values() if not each.channel.pattern]
+        for each in subscriptions:
             each.channel.asleep += 1
-        for each in there:
+        for each in subscriptions:
             self.left(session, each, away_s)
         session.asleep = True
-        if session.user and not session.realm.awake(session.user):
+        if session.user and not session.realm.count_online(session.user):
             self.users.went(session.realm, session.user)
 
-    def wakes(self, session: Session) -> None:
+    def unhide(self, session: Session) -> None:
         """Restore the presence of a session whose client has returned."""
         session.asleep = False
-        for each in session.subscriptions.values():
-            if not each.channel.pattern:
-                each.channel.asleep -= 1
-                each.since = int(self._hub.wall() * 1000)
-                self.joined(session, each)
-        if session.user and session.realm.awake(session.user) == 1:
-            self.users.came(session.realm, session.user)
+        for subscription in session.subscriptions.values():
+            if not subscription.channel.pattern:
+                subscription.channel.asleep -= 1
+                subscription.since = int(self._hub.wall() * 1000)
+                self.joined(session, subscription)
+        if session.user and session.realm.count_online(session.user) == 1:
+            self.users.user_connected(session.realm, session.user)
 
     def bound(self, session: Session, before: list[tuple[Subscription, Member]], sender: Sender) -> None:
         """Announce a change of user as the old user leaving and the new one joining.
 
         Args:
-            before: The result of ``told`` before the change.
+            before: The result of ``member_entries`` before the change.
             sender: The value of ``session.sender`` before the change, which identifies the old user.
         """
         for subscription, member in before:
@@ -216,7 +216,7 @@ class Presence:
             subscription.since = int(self._hub.wall() * 1000)
             self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
-    def told(self, session: Session) -> list[tuple[Subscription, Member]]:
+    def member_entries(self, session: Session) -> list[tuple[Subscription, Member]]:
         """Return the session's entry in each channel's member list, together with the corresponding subscription."""
         return [
             (each, member_of(session, each))
@@ -227,12 +227,12 @@ class Presence:
     def occupied(self, realm: str, name: str) -> None:
         """Handle a channel gaining its first member on this node."""
         if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, True):
-            self.tell_occupancy(realm, name, True)
+            self.notify_occupancy(realm, name, True)
 
     def vacated(self, realm: str, name: str) -> None:
         """Handle a channel losing its last member on this node."""
         if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, False):
-            self.tell_occupancy(realm, name, False)
+            self.notify_occupancy(realm, name, False)
 
     # --- notifications --------------------------------------------------------------------------------------------
 
@@ -251,32 +251,34 @@ class Presence:
 
     def _grace_expired(self, absence: AbsentMember) -> None:
         """Announce that a member left, because its grace period has expired."""
-        self.tell_left(absence.channel, absence.session, absence.member, absence.sender)
+        self.announce_left(absence.channel, absence.session, absence.member, absence.sender)
 
-    def tell_left(self, name: str, session: Session, member: Member, sender: Sender, *, here: bool = True) -> None:
-        """Announce that a member left. If ``here`` is false, this node's watchers are not notified."""
-        self._announce(kinds.LEFT, name, session, member, sender, here)
+    def announce_left(
+        self, name: str, session: Session, member: Member, sender: Sender, *, notify_local: bool = True
+    ) -> None:
+        """Announce that a member left. If ``notify_local`` is false, this node's watchers are not notified."""
+        self._announce(kinds.LEFT, name, session, member, sender, notify_local)
         realm = self._hub.realms.get(session.realm.name)
         channel = None if realm is None else realm.channels.get(name)
-        awake = channel is not None and len(channel.members) > channel.asleep
-        if not awake and not self.absences.count(session.realm.name, name):
+        occupied = channel is not None and len(channel.members) > channel.asleep
+        if not occupied and not self.absences.count(session.realm.name, name):
             self.vacated(session.realm.name, name)
 
     def _announce(
-        self, kind: int, name: str, session: Session, member: Member, sender: Sender, here: bool = True
+        self, kind: int, name: str, session: Session, member: Member, sender: Sender, notify_local: bool = True
     ) -> None:
         """Send a ``joined`` or ``left`` event to local watchers, other nodes and webhooks."""
         hub = self._hub
         rule = self._rule(name)
         if not (rule.presence and rule.joined_left):
             return
-        told = write(kind, member, 0, name)
-        told.sender = sender
+        event = write(kind, member, 0, name)
+        event.sender = sender
         realm = hub.realms.get(session.realm.name)
-        if realm is not None and here:
-            self.tell_watchers(realm, told, session)
+        if realm is not None and notify_local:
+            self.notify_watchers(realm, event, session)
         if hub.remote_nodes is not None:
-            hub.remote_nodes.tell(session.realm.name, Target(WATCHERS), told, None, None)
+            hub.remote_nodes.tell(session.realm.name, Target(WATCHERS), event, None, None)
         if hub.on_lifecycle_event is not None:
             hub.on_lifecycle_event(
                 LifecycleEvent(
@@ -285,17 +287,17 @@ class Presence:
                 )
             )  # fmt: skip
 
-    def tell_watchers(self, realm: Realm, told: Message, member: Session | None = None) -> None:
+    def notify_watchers(self, realm: Realm, event: Message, member: Session | None = None) -> None:
         """Deliver a ``joined`` or ``left`` event to the local watchers other than ``member``."""
-        channel = realm.channels.get(told.name)
+        channel = realm.channels.get(event.name)
         watchers = dict(channel.watchers) if channel is not None and channel.watchers else {}
-        _add_watchers(watchers, realm, told.name)
+        _add_watchers(watchers, realm, event.name)
         if member is not None:
             watchers.pop(member, None)
         if watchers:
-            self._hub.deliver(told, watchers)
+            self._hub.deliver(event, watchers)
 
-    def tell_occupancy(self, realm_name: str, name: str, occupied: bool) -> None:
+    def notify_occupancy(self, realm_name: str, name: str, occupied: bool) -> None:
         """Send an ``occupied`` or ``vacated`` event to local pattern watchers and webhooks."""
         hub = self._hub
         kind = kinds.OCCUPIED if occupied else kinds.VACATED
@@ -310,7 +312,7 @@ class Presence:
             hub.on_lifecycle_event(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))
 
 
-def unsure_of(nodes: int, reply: Message) -> Message:
+def with_unanswered(nodes: int, reply: Message) -> Message:
     """Add a field to ``reply`` with the number of nodes that did not respond, and return ``reply``."""
     if nodes:
         reply.fields = {kinds.UNSURE: nodes}

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Member
     from relay.wire.message import Sender
 
-Gone = Callable[["AbsentMember"], None]
+ExpiryCallback = Callable[["AbsentMember"], None]
 
 
-def away_for(reason: int) -> float:
+def away_s_for(reason: int) -> float:
     """Convert a close reason to the ``away_s`` argument of ``Presence.left``.
 
     ``away_s`` is the time for which the member counts as having been absent already. It is 0 if the client may
@@ -40,15 +40,15 @@ def away_for(reason: int) -> float:
 class AbsentMember(TimerEntry):
     """A channel member in its grace period. ``member`` and ``sender`` describe it as it was when it left."""
 
-    __slots__ = ("_gone", "channel", "member", "sender", "session")
+    __slots__ = ("_on_expired", "channel", "member", "sender", "session")
 
-    def __init__(self, channel: str, session: Session, member: Member, gone: Gone) -> None:
+    def __init__(self, channel: str, session: Session, member: Member, on_expired: ExpiryCallback) -> None:
         super().__init__()
         self.channel = channel
         self.session = session
         self.member = member
         self.sender: Sender = session.sender
-        self._gone = gone
+        self._on_expired = on_expired
 
     @property
     def owner(self) -> tuple[str, str]:
@@ -58,7 +58,7 @@ class AbsentMember(TimerEntry):
 
     def expire(self) -> None:
         """Report that the member did not return in time."""
-        self._gone(self)
+        self._on_expired(self)
 
 
 class _Channel:
@@ -74,12 +74,12 @@ class _Channel:
 class PresenceGrace:
     """Tracks the channel members on this node that are in their grace period.
 
-    If a member does not return in time, it is removed and then passed to the ``gone`` callback.
+    If a member does not return in time, it is removed and then passed to the ``on_expired`` callback.
     """
 
-    def __init__(self, wheel: TimerWheel, gone: Gone) -> None:
+    def __init__(self, wheel: TimerWheel, on_expired: ExpiryCallback) -> None:
         self._wheel = wheel
-        self._gone = gone
+        self._on_expired = on_expired
         self._count = 0
         self._channels: dict[tuple[str, str], _Channel] = {}
 
@@ -96,7 +96,7 @@ class PresenceGrace:
         self._count += 1
         self._wheel.add(absence, grace_s)
 
-    def back(self, channel: str, session: Session) -> AbsentMember | None:
+    def rejoin(self, channel: str, session: Session) -> AbsentMember | None:
         """Handle ``session`` joining a channel. Remove and return the absent member that it replaces, if any.
 
         If the session was previously a member as a different user, that member is reported as gone instead.
@@ -109,7 +109,7 @@ class PresenceGrace:
             self._remove(absence)
             if absence.member.user == session.user:
                 return absence
-            self._gone(absence)
+            self._on_expired(absence)
         if session.user:
             for other in absent.owners.get((session.user, session.device), ()):
                 # A session that has not ended could still return with the same member ID.
@@ -130,7 +130,7 @@ class PresenceGrace:
 
     def _expired(self, absence: AbsentMember) -> None:
         self._remove(absence)
-        self._gone(absence)
+        self._on_expired(absence)
 
     def _remove(self, absence: AbsentMember) -> None:
         absence.cancel()

@@ -47,7 +47,7 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
         counter.end_batch(len(frames))
     if (
         plan is None or plan.store is None
-        or (backlog is not None and (backlog.waiting or backlog.where != HISTORY))
+        or (backlog is not None and (backlog.waiting or backlog.store_name != HISTORY))
         or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
     ):  # fmt: skip
         for frame, seq in zip(frames, seqs, strict=True):
@@ -103,7 +103,7 @@ class PublishBatch:
                 if seq
             ]
             if replies:
-                publisher.send_alike(replies)
+                publisher.send_batch(replies)
             return
         for append, seq in zip(run.split(), self.seqs, strict=True):
             message = _publication(append.frame, seq)

@@ -36,7 +36,7 @@ from relay.core.channels.continuity import continue_from, follows
 from relay.core.channels.event_filters import has_tags, is_from, reconsider
 from relay.core.channels.histories import event_of, is_own
 from relay.core.sessions.pacing import has_capacity
-from relay.core.sessions.session import kept_bytes
+from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.util.backoff import backoff_s
 from relay.wire import kinds
@@ -75,30 +75,30 @@ class RecoveryLimiter:
         self._active = 0
         self._queue: deque[Callable[[], None]] = deque()
 
-    def take(self, begin: Callable[[], None]) -> None:
-        """Call ``begin`` as soon as a read slot is free. The reader must then call ``give`` exactly once."""
+    def acquire(self, begin: Callable[[], None]) -> None:
+        """Call ``start`` as soon as a read slot is free. The reader must then call ``release`` exactly once."""
         if self._active < self._hub.config.history.recoveries_max:
             self._active += 1
             begin()
         else:
             self._queue.append(begin)
 
-    def takes(self, session: Session, free: int = 0) -> bool:
+    def is_peer_ready(self, session: Session, free: int = 0) -> bool:
         """Return whether the peer is ready for another page.
 
         It is ready if the data queued for it is no larger than one page or ``free`` bytes, whichever is more.
         """
         return has_capacity(session, free)
 
-    def take_for(self, session: Session, begin: Callable[[], None], free: int = 0, polls: int = 0) -> None:
-        """Like ``take``, but first wait until the session's peer has consumed its backlog."""
-        if session.ended or self.takes(session, free):
-            self.take(begin)
+    def acquire_for(self, session: Session, begin: Callable[[], None], free: int = 0, polls: int = 0) -> None:
+        """Like ``acquire``, but first wait until the session's peer has consumed its backlog."""
+        if session.ended or self.is_peer_ready(session, free):
+            self.acquire(begin)
         else:
-            later = partial(self.take_for, session, begin, free, polls + 1)
+            later = partial(self.acquire_for, session, begin, free, polls + 1)
             self._hub.clock.callLater(backoff_s(PEER_WAIT_S_MIN, PEER_WAIT_S_MAX, polls), later)
 
-    def give(self) -> None:
+    def release(self) -> None:
         """Release a read slot."""
         if self._queue:
             self._hub.clock.callLater(0, self._queue.popleft())
@@ -140,7 +140,7 @@ class Recovery:
     def __init__(
         self,
         histories: HistoryManager,
-        turns: RecoveryLimiter,
+        read_slots: RecoveryLimiter,
         part: Callable[[Session, str], object],
         plan: HistoryPolicy,
         session: Session,
@@ -153,7 +153,7 @@ class Recovery:
         self._offered = 0  # the offset of the first live event that was intercepted
         self._hub: Hub = session.hub
         self._histories = histories
-        self._read_slots = turns
+        self._read_slots = read_slots
         self._part = part
         self._plan = plan
         self._store: IHistory = histories.store(plan)
@@ -183,14 +183,14 @@ class Recovery:
         subscription = self._subscription
         if subscription.selector is not None:
             subscription.selector.flush()
-        subscription.recovery, subscription.behind = self, 0
+        subscription.recovery, subscription.seen_offset = self, 0
         reconsider(self._session, subscription)
         self._read_later(0)
 
     def _read_later(self, delay_s: float) -> None:
-        self._hub.clock.callLater(delay_s, self._read_slots.take_for, self._session, self._next)
+        self._hub.clock.callLater(delay_s, self._read_slots.acquire_for, self._session, self._next)
 
-    def begin(self, after: Callable[[Callable[[], None]], object]) -> None:
+    def start(self, after: Callable[[Callable[[], None]], object]) -> None:
         """Start intercepting live events.
 
         ``after`` is called with a callback. The first read starts once that callback has been called and a read slot is
@@ -198,13 +198,13 @@ class Recovery:
         """
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
-        after(lambda: self._read_slots.take_for(self._session, self._first, FIRST_BYTES))
+        after(lambda: self._read_slots.acquire_for(self._session, self._first, FIRST_BYTES))
 
     def offer(self, event: Message, offset: int) -> None:
         """Buffer a live event, or stop buffering if that exceeds the limits."""
         self._offered = self._offered or offset
         if self._live is not None:
-            size = kept_bytes(event)
+            size = buffered_bytes(event)
             self.live_bytes += size
             self._session.waiting_bytes += size
             limits = self._hub.config.history
@@ -243,25 +243,25 @@ class Recovery:
         most = limits.page_messages_max if limit is None else limit
         return HistoryQuery(self._session.realm.name, self._name, after, 0, since_ms, most, limits.page_bytes_max)
 
-    def _read(self, wanted: HistoryQuery, then: Callable[[HistoryResult], None]) -> None:
+    def _read(self, query: HistoryQuery, then: Callable[[HistoryResult], None]) -> None:
         if self._cancelled or self._session.ended:
-            self._read_slots.give()
+            self._read_slots.release()
             return
         self._reset_live_buffer([])
 
         def done(page: HistoryResult) -> None:
             if self._cancelled or self._session.ended:
-                self._read_slots.give()
+                self._read_slots.release()
             elif page.error is not None and self.filling:
                 self._reset_live_buffer(None)
-                self._read_slots.give()
+                self._read_slots.release()
                 self._read_later(RETRY_S)
             elif page.error is not None:
                 self._fail(page.error)
             else:
                 then(page)
 
-        self._store.read(wanted, done)
+        self._store.read(query, done)
 
     def _first(self) -> None:
         options = self._subscription.options
@@ -275,7 +275,7 @@ class Recovery:
     def _since(self, page: HistoryResult) -> None:
         since = self._subscription.options.since
         assert since is not None
-        beginning = self._histories.beginning(self._plan, page)
+        beginning = self._histories.initial_epoch(self._plan, page)
         # A client that subscribed before the first publication may not know the real epoch (as in Centrifuge's SDKs).
         same_epoch = since.epoch in (page.epoch, beginning)
         missed = page.last - since.offset
@@ -322,7 +322,7 @@ class Recovery:
             stored.positions.subscribed(self._name, page.epoch, position)
             stored.changed()
         if self._seq:
-            result = Subscribed(recovered, position, page.epoch or self._histories.beginning(self._plan, page))
+            result = Subscribed(recovered, position, page.epoch or self._histories.initial_epoch(self._plan, page))
             listed = self._subscription.options.presence  # a presence list can be large, and was paced
             reply = write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq)
             self._session.send(reply, ahead=listed)
@@ -341,13 +341,13 @@ class Recovery:
 
     def _next(self) -> None:
         """Read the next page. If the peer has a backlog, release the read slot until it has caught up."""
-        if self._cancelled or self._read_slots.takes(self._session):
+        if self._cancelled or self._read_slots.is_peer_ready(self._session):
             self._read(self._range(self._position), self._page)
         else:
             # Stop buffering, so that a stalled peer holds no memory. The events are read from the history later.
             self._reset_live_buffer(None)
-            self._read_slots.give()
-            self._read_slots.take_for(self._session, self._next)
+            self._read_slots.release()
+            self._read_slots.acquire_for(self._session, self._next)
 
     def _page(self, page: HistoryResult) -> None:
         if page.epoch != self._epoch and (self._epoch or self._position):
@@ -369,10 +369,10 @@ class Recovery:
         now_ms = int(self._hub.wall() * 1000)
         # An empty page means that the remaining publications have expired.
         position = page.last if not page.publications else self._position
-        for each in page.publications:
-            if each.offset > self._position:
-                position = each.offset
-                event = event_of(each, page.epoch, now_ms)
+        for publication in page.publications:
+            if publication.offset > self._position:
+                position = publication.offset
+                event = event_of(publication, page.epoch, now_ms)
                 own = is_own(event, self._session) or (others and is_from(event, self._session))
                 if not own and (not tags or has_tags(event, tags)):
                     self._hub.replay(self._session, event)
@@ -400,13 +400,13 @@ class Recovery:
         if replayed and self._plan.tracked:
             continue_from(session, subscription, reached)
         elif replayed and (self._plan.shared or (self._plan.durable and self._histories.batches)):
-            subscription.epoch, subscription.behind = reached
+            subscription.epoch, subscription.seen_offset = reached
         self._reset_live_buffer(None)
         reconsider(session, subscription)
         for event in live:
-            if selector is None or selector.takes(event, policy):
+            if selector is None or selector.accepts(event, policy):
                 self._hub.deliver_accepted(event, (session,), None, policy)
-        self._read_slots.give()
+        self._read_slots.release()
 
     def _position_after(self, live: list[tuple[int, Message]]) -> Position | None:
         """Return the position of the last buffered event.
@@ -425,7 +425,7 @@ class Recovery:
 
     def _fail(self, error: errors.RelayError) -> None:
         """Abort the recovery: reject the subscription, or close the session if the reply was already sent."""
-        self._read_slots.give()
+        self._read_slots.release()
         self._reset_live_buffer(None)
         session = self._session
         if not self._replied:

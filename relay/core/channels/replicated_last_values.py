@@ -30,17 +30,17 @@ if TYPE_CHECKING:
 
 STEP: Final = 2000
 """The number of stored values processed per reactor iteration."""
-GONE_MAX: Final = 10_000
+DELETED_MAX: Final = 10_000
 """The number of deletions remembered, so that older values from the store do not undo them."""
 QUIET_MS: Final = 3000
 """How long a channel must be quiet before its latest published value is assumed to be in the Raft log.
 
 A published value is written to the log within ``last_values.WRITE_S``.
 """
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 CONFIRM_S: Final = 5.0
 """How long a published value may be missing from the log before the log's value is read instead."""
-HANDED_S: Final = 60.0
+DELETE_IMPORTED_S: Final = 60.0
 """The delay before values imported into the cluster are deleted from the local store."""
 
 
@@ -52,7 +52,7 @@ class ReplicatedLastValues:
         self._table = table
         self._postponed: dict[tuple[str, str], LastValue] = {}
         self._deleted: dict[tuple[str, str], int] = {}
-        self._due = False
+        self._retry_scheduled = False
 
     def reconcile(self, reread: Callable[[Callable[[], Collection[tuple[str, str]]]], object]) -> None:
         """Start checking periodically for published values that have not reached the log, and replacing them.
@@ -86,59 +86,59 @@ class ReplicatedLastValues:
             else:
                 newer = known.at_ms >= each.at_ms
             if not newer:
-                self._table.take(each, now_ms)
+                self._table.load_value(each, now_ms)
         if len(values) > STEP:
             self._hub.clock.callLater(0, self.found, values[STEP:], done)
         else:
             done()
 
-    def hand_over(self, own: ILastValues) -> None:
+    def import_local(self, own: ILastValues) -> None:
         """Import into the cluster the values that this node stored while it ran standalone.
 
         If a channel already has a value in the cluster, that value is kept. Call this after ``found`` has finished.
         """
         values = [each for each in own.take() if not each.epoch]
         for each in values:
-            self._table.hand_over(each)
+            self._table.import_value(each)
         if values:
-            gone = [LastValue(each.realm, each.channel, b"", each.at_ms) for each in values]
+            deletions = [LastValue(each.realm, each.channel, b"", each.at_ms) for each in values]
             # Delete them later, once they have had time to reach the log.
-            self._hub.clock.callLater(HANDED_S, own.keep, gone, _nothing)
+            self._hub.clock.callLater(DELETE_IMPORTED_S, own.keep, deletions, _noop)
 
     def learn(self, values: Sequence[LastValue]) -> None:
         """Apply values that were committed to the log, in order."""
         if self._table.unconfirmed:
-            for each in values:
-                self._table.unconfirmed.pop((each.realm, each.channel), None)
+            for value in values:
+                self._table.unconfirmed.pop((value.realm, value.channel), None)
         self._apply(values)
 
     def _apply(self, values: Sequence[LastValue]) -> None:
         now_ms = int(self._hub.wall() * 1000)
-        for each in values:
-            key = each.realm, each.channel
+        for value in values:
+            key = value.realm, value.channel
             self._postponed.pop(key, None)
-            if not each.frame:
-                self._deleted[key] = each.at_ms
-                if len(self._deleted) > GONE_MAX:
+            if not value.frame:
+                self._deleted[key] = value.at_ms
+                if len(self._deleted) > DELETED_MAX:
                     del self._deleted[next(iter(self._deleted))]
             known = self._table.get(*key)
             if known is None or known.event is None:
-                self._table.take(each, now_ms)
-            elif not each.frame or _differs(known.event, decode_frame(each.frame)):
+                self._table.load_value(value, now_ms)
+            elif not value.frame or _differs(known.event, decode_frame(value.frame)):
                 if 0 <= now_ms - known.at_ms < QUIET_MS:
-                    self._postponed[key] = each
+                    self._postponed[key] = value
                 else:
-                    self._table.take(each, now_ms)
-        if self._postponed and not self._due:
-            self._due = True
-            self._hub.clock.callLater(AGAIN_S, self._retry_postponed)
+                    self._table.load_value(value, now_ms)
+        if self._postponed and not self._retry_scheduled:
+            self._retry_scheduled = True
+            self._hub.clock.callLater(RETRY_S, self._retry_postponed)
 
     def _retry_postponed(self) -> None:
-        self._due = False
+        self._retry_scheduled = False
         self._apply(list(self._postponed.values()))
 
 
-def _nothing(error: RelayError | None) -> None:
+def _noop(error: RelayError | None) -> None:
     """Ignore the result. If the deletion failed, the next start-up repeats the import, which is harmless."""
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 BUSY_BYTES: Final = 65_536
 """A member with more queued bytes than this is skipped if another member is not busy."""
-TURNS_MAX: Final = 10_000
+CURSORS_MAX: Final = 10_000
 """The maximum number of groups for which the round-robin position among nodes is remembered."""
 
 
@@ -90,11 +90,11 @@ class SharedSubscriptions:
         """Add ``session`` to the group ``name``. Raises ``RelayError`` if that is not allowed."""
         _, pattern = names.group_parts(name)
         require(session.identity.permissions, "subscribe", "channel", pattern)
-        mine = self._sessions.get(session, {})
-        if name in mine:
+        joined = self._sessions.get(session, {})
+        if name in joined:
             return
         limits = self._hub.config.limits
-        if len(session.subscriptions) + len(mine) >= limits.subscriptions_max or len(mine) >= limits.patterns_max:
+        if len(session.subscriptions) + len(joined) >= limits.subscriptions_max or len(joined) >= limits.patterns_max:
             raise errors.LimitExceeded(
                 f"at most {min(limits.subscriptions_max, limits.patterns_max)} groups per session (limits.patterns_max)"
             )
@@ -113,7 +113,7 @@ class SharedSubscriptions:
                 f"group {name} has {limits.channel_members_max} members, its limit (limits.channel_members_max)"
             )
         self._hub.grouped = True
-        self._sessions.setdefault(session, mine)[name] = group
+        self._sessions.setdefault(session, joined)[name] = group
         group.members.append(session)
         if session.stored is not None:
             session.stored.names_changed()
@@ -124,11 +124,11 @@ class SharedSubscriptions:
 
     def part(self, session: Session, name: str) -> bool:
         """Remove ``session`` from a group. Return False if it was not a member."""
-        mine = self._sessions.get(session, {})
-        group = mine.pop(name, None)
+        joined = self._sessions.get(session, {})
+        group = joined.pop(name, None)
         if group is None:
             return False
-        if not mine:
+        if not joined:
             del self._sessions[session]
         group.members.remove(session)
         if session.stored is not None:
@@ -167,9 +167,9 @@ class SharedSubscriptions:
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def tap(self, take: Callable[[str, Message], None]) -> None:
-        """Call ``take(realm, event)`` once for each event published on this node, after it has been stored."""
-        self._taps.append(take)
+    def tap(self, callback: Callable[[str, Message], None]) -> None:
+        """Call ``callback(realm, event)`` once for each event published on this node, after it has been stored."""
+        self._taps.append(callback)
         self._hub.grouped = True
 
     def applies_to(self, realm: str, name: str) -> bool:
@@ -184,21 +184,21 @@ class SharedSubscriptions:
 
         An event with a restricted audience is not sent to other nodes. Returns the number of members reached.
         """
-        for take in self._taps:
-            take(realm, event)
+        for callback in self._taps:
+            callback(realm, event)
         remote_nodes = self._hub.remote_nodes
         patterns = self._patterns.get(realm)
-        here = patterns.match(event.name) if patterns is not None else ()
+        local_groups = patterns.match(event.name) if patterns is not None else ()
         remote: dict[str, tuple[int, ...]] = {}
         if remote_nodes is not None and remote_nodes.grouped and event.get(kinds.AUDIENCE) is None:
             remote = remote_nodes.groups(realm, event.name)
         reached = 0
         chosen: list[tuple[str, int]] = []
-        for group in here:
+        for group in local_groups:
             nodes = remote.pop(group.name, ())
-            turn = self._next_index(group.name, 1 + len(nodes)) if nodes else 0
-            if turn:
-                chosen.append((group.name, nodes[turn - 1]))
+            index = self._next_index(group.name, 1 + len(nodes)) if nodes else 0
+            if index:
+                chosen.append((group.name, nodes[index - 1]))
             else:
                 reached += self._deliver(group, event, skip)
         chosen += [(name, nodes[self._next_index(name, len(nodes))]) for name, nodes in remote.items()]
@@ -214,10 +214,10 @@ class SharedSubscriptions:
 
     def _next_index(self, name: str, count: int) -> int:
         """Return the group's next round-robin position among ``count`` nodes."""
-        if len(self._cursors) >= TURNS_MAX:
+        if len(self._cursors) >= CURSORS_MAX:
             self._cursors.clear()
-        turn = self._cursors[name] = self._cursors.get(name, -1) + 1
-        return turn % count
+        index = self._cursors[name] = self._cursors.get(name, -1) + 1
+        return index % count
 
     def _deliver(self, group: SharedSubscription, event: Message, skip: Session | None) -> int:
         if not pattern_reaches(group.pattern, event.name):

@@ -61,14 +61,14 @@ class UserPresenceTracker:
         realm = session.realm.name
         remote_nodes = self._hub.remote_nodes
 
-        def answered(others: Callable[[], Sequence[UserPresence]], unsure: int) -> None:
+        def answered(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
             def found(own: UserPresence | errors.RelayError) -> None:
                 if isinstance(own, errors.RelayError):
                     self._hub.refuse(session, message, own)
                     return
                 reply = write(kinds.REPLY, _merge([own, *others()]), message.seq)
-                if unsure:
-                    reply.fields = {kinds.UNSURE: unsure}
+                if unanswered:
+                    reply.fields = {kinds.UNSURE: unanswered}
                 session.send(reply)
 
             self.find(realm, user, found)
@@ -79,7 +79,7 @@ class UserPresenceTracker:
     def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
         """Call ``done`` with the user's presence on this node, or with the store's error."""
         local_realm = self._hub.realms.get(realm)
-        sessions = 0 if local_realm is None else local_realm.awake(user)
+        sessions = 0 if local_realm is None else local_realm.count_online(user)
         online = sessions > 0 or (realm, user) in self._leaving
         unwritten = self._seen.get((realm, user), 0)
         if online or unwritten or self._store is None:
@@ -102,7 +102,7 @@ class UserPresenceTracker:
 
     # --- arrivals and departures ----------------------------------------------------------------------------------
 
-    def came(self, realm: Realm, user: str) -> None:
+    def user_connected(self, realm: Realm, user: str) -> None:
         """Handle the start of a user's first session."""
         self._record_seen(realm.name, user)
         leaving = self._leaving.pop((realm.name, user), None)
@@ -125,7 +125,7 @@ class UserPresenceTracker:
         """Record all online users as seen now, because the node is stopping."""
         for realm in self._hub.realms.values():
             for user in realm.users:
-                if realm.awake(user):
+                if realm.count_online(user):
                     self._record_seen(realm.name, user)
         self._write()
 
@@ -137,9 +137,9 @@ class UserPresenceTracker:
         """Announce a change in the user's status on this node, unless the user is online on another node."""
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None or remote_nodes.occupied(realm, PREFIX + user, online):
-            self.tell(realm, user, online)
+            self.notify(realm, user, online)
 
-    def tell(self, realm_name: str, user: str, online: bool) -> None:
+    def notify(self, realm_name: str, user: str, online: bool) -> None:
         """Notify local watchers and webhooks that a user came online or went offline."""
         hub = self._hub
         kind = kinds.OCCUPIED if online else kinds.VACATED

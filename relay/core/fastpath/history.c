@@ -1,7 +1,7 @@
 /* The fast path for channels with an in-memory history. Python stores a whole batch, and this file adds each event's
  * position to its fields.
  *
- * The Python equivalent is HistoryManager.kept. */
+ * The Python equivalent is HistoryManager.try_fast_append. */
 
 #include "lane.h"
 

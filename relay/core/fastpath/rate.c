@@ -1,4 +1,4 @@
-/* Applies a connection's rate limits to a batch. The Python equivalent is ConnectionRateLimiter.keeps.
+/* Applies a connection's rate limits to a batch. The Python equivalent is ConnectionRateLimiter.charge_message.
  *
  * A token bucket only fills between two charges, so its last balance is a lower bound that needs no clock. Frames
  * within that balance cannot exceed the limit, and are charged together. Any other frame takes the slow path, which

@@ -50,7 +50,7 @@ def locate(
         node = remote_nodes.choose(realm.name, name, own, _NO_FIELDS, 0)
         if not node:
             return CHOSEN_HERE
-    plan = procedures.far.plan(name, deadline_s)
+    plan = procedures.remote.plan(name, deadline_s)
     return remote_nodes.call_route(node, realm.name, plan.target, session, plan, fields, is_only)
 
 

@@ -61,7 +61,7 @@ PATHS: Final = ("fast", "hook", "cluster", "rate", "options", "rule", "state")
 
 They match ``enum path`` in ``lane.h``, and ``docs/internals/fast-path.md`` explains them.
 """
-_NOBODY: Final[dict[Session, None]] = {}
+_NO_RECEIVERS: Final[dict[Session, None]] = {}
 _NO_FIELDS: Final = Message(kinds.PULL)
 
 
@@ -205,12 +205,12 @@ class FastPath:
             sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
             if any(each is not None and each.selective for each in sources):
                 return None
-        return receivers(realm, route.name) or _NOBODY
+        return receivers(realm, route.name) or _NO_RECEIVERS
 
     def can_remember(self, session: Session, route: CachedRoute) -> bool:
         """Return whether the channel's in-memory history is certain to accept any batch."""
         plan = self._router.histories.plan(route.name)
-        if plan is None or plan.keep is None:
+        if plan is None or plan.fast_append is None:
             return False
         store = route.history = cast(IEventHistory, plan.store)
         size = max(BATCH_BYTES_MAX, self.config.limits.frame_bytes_max) + ENTRIES_MAX * len(session.sender.binary)
@@ -265,7 +265,7 @@ class FastPath:
         fields = None if deadline_ms == NO_DEADLINE else {kinds.DEADLINE_MS: deadline_ms}
         message = Message(kinds.PULL, route.name, body, codec, 0, seq, fields)
         try:
-            self._router.procedures.ask(session, message, chosen.session, chosen, self._deadline_s(deadline_ms))
+            self._router.procedures.send_call(session, message, chosen.session, chosen, self._deadline_s(deadline_ms))
         except errors.RelayError as error:
             self.hub.refuse(session, message, error)
 

@@ -15,7 +15,7 @@ from relay.core.channels.event_filters import choose, receivers
 from relay.core.channels.user_presence import PREFIX as USER_PREFIX
 from relay.core.fastpath import extension
 from relay.core.fastpath.route_cache import lane_of
-from relay.core.internode.outbound import addressed, age_of, take_commands
+from relay.core.internode.outbound import addressed, age_of, run_commands
 from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.interfaces import ILocalNode
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-ALONE: Final = frozenset(
+HANDLED_LOCALLY: Final = frozenset(
     (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
 )
 """The kinds of target that the receiving node handles on its own behalf.
@@ -83,8 +83,8 @@ class LocalNode:
         if fences.owners and fences.is_late(event):
             return 0
         slow = self._hub.rule(event.name).slow
-        wanted = choose(local, event, None, slow) if local.selective else receivers(local, event.name)
-        return self._hub.deliver(event, fences.allowed(wanted) if fences.receivers else wanted, None, slow)
+        recipients = choose(local, event, None, slow) if local.selective else receivers(local, event.name)
+        return self._hub.deliver(event, fences.allowed(recipients) if fences.receivers else recipients, None, slow)
 
     def linked(self, node: int) -> None:
         """Handle a new link to ``node`` by sending it the migration fence messages that it has missed.
@@ -103,14 +103,14 @@ class LocalNode:
 
     def tell(self, realm: str, target: Target, message: Message) -> Outcome:
         """Handle a one-way message from another node, according to the kind of ``target``. Raises ``RelayError``."""
-        what = target.what
-        if what in ALONE:
+        kind = target.what
+        if kind in HANDLED_LOCALLY:
             self.source.node = 0
-        elif self._fences.owners and what in PUSHES and self._fences.is_late(message):
+        elif self._fences.owners and kind in PUSHES and self._fences.is_late(message):
             return 0, 0
-        if target.audience is not None and what != internode.ROOM:
+        if target.audience is not None and kind != internode.ROOM:
             message.fields = {**(message.fields or {}), kinds.AUDIENCE: target.audience}
-        return _HANDLERS.get(what, LocalNode._push_sessions)(self, realm, target, message)
+        return _HANDLERS.get(kind, LocalNode._push_sessions)(self, realm, target, message)
 
     # --- one method for each kind of target -------------------------------------------------------------------------
 
@@ -148,8 +148,8 @@ class LocalNode:
         local = self._hub.realms.get(realm)
         if local is None:
             return 0, 0
-        if not self._is_here(message):
-            self._router.presence.tell_watchers(local, message)
+        if not self._is_local_member(message):
+            self._router.presence.notify_watchers(local, message)
         return 0, 0
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -163,18 +163,18 @@ class LocalNode:
         return (0, 0) if operators is None else operators.tell(realm, target.name, target.request)
 
     def _run_commands(self, realm: str, target: Target, message: Message) -> Outcome:
-        taken = int(take_commands(self._hub, realm, target, message.body))
-        return taken, taken
+        accepted = int(run_commands(self._hub, realm, target, message.body))
+        return accepted, accepted
 
     def _migration_step(self, realm: str, target: Target, message: Message) -> Outcome:
-        done = self.migrations.told(target, message)
+        done = self.migrations.handle_message(target, message)
         return done, done
 
     def _await_departures(self, realm: str, target: Target, message: Message) -> Outcome:
-        return self.migrations.departures.over()
+        return self.migrations.departures.when_finished()
 
     def _await_arrivals(self, realm: str, target: Target, message: Message) -> Outcome:
-        return self.migrations.arrivals.over()
+        return self.migrations.arrivals.when_finished()
 
     def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
         """Close a device's local session if the device has started a newer session on another node."""
@@ -187,18 +187,22 @@ class LocalNode:
         if target.what == internode.OLDER:
             if age_of(session) == target.age:
                 return 0, 0  # it is the same session, which is migrating
-            stays = _in_use(session) if target.connected is (not _in_use(session)) else age_of(session) > target.age
+            keep_existing = (
+                _in_use(session) if target.connected is (not _in_use(session)) else age_of(session) > target.age
+            )
         elif target.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
         else:
             # The other node may have claimed the device before the local connection was opened. The local session then
             # stays. If the other node's connection is still open, that node repeats its claim.
             connection = self._sessions.connections.get(session)
-            stays = connection is not None and connection.opened_s > self.source.sent_after + CLAIM_MARGIN_S
-        if stays:
+            keep_existing = connection is not None and connection.opened_s > self.source.sent_after + CLAIM_MARGIN_S
+        if keep_existing:
             # The remote session must close. Its node may not know that there was a partition.
-            ours = Target.for_older_session(target.name, target.device, age_of(session), connected=_in_use(session))
-            self.migrations.remote_nodes.tell(local.name, ours, Message(0), None, None)
+            local_claim = Target.for_older_session(
+                target.name, target.device, age_of(session), connected=_in_use(session)
+            )
+            self.migrations.remote_nodes.tell(local.name, local_claim, Message(0), None, None)
             return 0, 0
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
         return 1, 1
@@ -235,7 +239,7 @@ class LocalNode:
         further = msgspec.structs.replace(target, node=node, text=PASSED[target.text])
         return reached if self.migrations.remote_nodes.tell(realm, further, message, None, counted) else None
 
-    def _is_here(self, message: Message) -> bool:
+    def _is_local_member(self, message: Message) -> bool:
         """Return whether a presence event from another node is about a member that is now subscribed on this node.
 
         If so, the member's session has migrated here.
@@ -263,7 +267,7 @@ class LocalNode:
         """
         node, self.source.node = self.source.node, 0  # any resulting messages originate from this node
         if target.what == internode.TAKE:
-            return self.migrations.asked(node, message, reply)
+            return self.migrations.handle_request(node, message, reply)
         if target.what == internode.OPERATE:
             if self._hub.operators is None:
                 raise errors.Unavailable("the node is starting")
@@ -278,7 +282,7 @@ class LocalNode:
         local = self._hub.realms.get(realm)
         if local is None:
             raise errors.NoProvider(f"this node has no sessions in realm {realm}")
-        return self._router.procedures.far.serve(local, target, message, reply)
+        return self._router.procedures.remote.serve(local, target, message, reply)
 
     # --- presence -------------------------------------------------------------------------------------------------
 
@@ -300,9 +304,9 @@ class LocalNode:
         """
         presence = self._router.presence
         if name.startswith(USER_PREFIX):
-            presence.users.tell(realm, name.removeprefix(USER_PREFIX), occupied)
+            presence.users.notify(realm, name.removeprefix(USER_PREFIX), occupied)
         else:
-            presence.tell_occupancy(realm, name, occupied)
+            presence.notify_occupancy(realm, name, occupied)
 
 
 def _in_use(session: Session) -> bool:

@@ -30,9 +30,9 @@ STORED: Final = FORWARDED_IN_EVENTS | {kinds.IDEMPOTENCY_KEY}
 STORED_FLAGS: Final = FORWARDED_FLAGS | kinds.NO_ECHO | kinds.RETAINED
 """The fields and flags of a publication that affect how a history stores it."""
 TO_HISTORIES: Final = Target(internode.KEPT)
-NOBODY: Final = DeliveryTally()
+EMPTY_TALLY: Final = DeliveryTally()
 """Delivery counts of zero, used when no other node was involved."""
-NOBODY_THERE: Final = "the target user or session is not connected"
+NOT_CONNECTED: Final = "the target user or session is not connected"
 
 
 def answer_with(
@@ -55,7 +55,7 @@ def answer_with(
         if addressed is not None:
             found[kinds.ADDRESSED] = addressed + tally.addressed
             if not (found[kinds.ADDRESSED] or tally.unsure or kinds.ALL in (message.fields or ())):
-                hub.refuse(session, message, errors.NoReceiver(NOBODY_THERE))
+                hub.refuse(session, message, errors.NoReceiver(NOT_CONNECTED))
                 return
         if tally.unsure:
             found[kinds.UNSURE] = tally.unsure
@@ -67,9 +67,9 @@ def answer_with(
 def target_of(session: Session, message: Message, action: Action) -> Target:
     """Build the remote target for a push or call to a user or session. ``action`` is the permission required."""
     _, patterns, user = Delegation.of(session, action)
-    wanted = message.get(kinds.SESSION)
-    if wanted is not None:
-        return Target(internode.SESSION, wanted, None, user, patterns)
+    session_id = message.get(kinds.SESSION)
+    if session_id is not None:
+        return Target(internode.SESSION, session_id, None, user, patterns)
     if allows_everything(session.identity.permissions, action):
         return Target(internode.USER, message.get(kinds.USER), message.get(kinds.DEVICE))
     return Target(internode.USER, message.get(kinds.USER), message.get(kinds.DEVICE), user, patterns)
@@ -84,13 +84,13 @@ def targets(session: Session, fields: Fields, action: Action, name: str) -> list
         Denied: If the sender may not send those sessions a message called ``name``.
     """
     realm = session.realm
-    wanted = fields.get(kinds.SESSION)
-    if wanted is not None:
-        receiver = session.hub.sessions.get(wanted)
+    session_id = fields.get(kinds.SESSION)
+    if session_id is not None:
+        receiver = session.hub.sessions.get(session_id)
         if receiver is None or receiver.realm is not realm:
-            authorize_session(session, action, wanted, None)
+            authorize_session(session, action, session_id, None)
             return []
-        authorize_session(session, action, wanted, receiver)
+        authorize_session(session, action, session_id, receiver)
         found = [receiver]
     else:
         user = fields[kinds.USER]
@@ -147,7 +147,7 @@ def age_of(session: Session) -> str:
     return f"{session.started_at:017.6f} {session.id}"
 
 
-def publish_elsewhere(
+def publish_remote(
     hub: Hub, realm: str, event: Message, message: Message, kept: bool, publisher: Session | None, done: Done | None
 ) -> int:
     """Send a publication to other nodes, and return the number of nodes involved.
@@ -178,7 +178,7 @@ def publish_elsewhere(
     return hub.remote_nodes.tell(realm, target, copy, publisher, done)
 
 
-def take_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
+def run_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:
     """Pass commands to a session. Its client sent them through a side channel, such as a separate HTTP request.
 
     Return False if the session is not connected to this node or does not accept the commands.

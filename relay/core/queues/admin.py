@@ -146,7 +146,7 @@ class QueueAdmin:
         before = queue.paused
         queue.paused = paused
 
-        def kept(error: errors.RelayError | None) -> None:
+        def stored(error: errors.RelayError | None) -> None:
             if error is not None:
                 queue.paused = before
                 self._hub.refuse(session, message, error)
@@ -154,7 +154,7 @@ class QueueAdmin:
                 self._reply(session, message, {"paused": paused})
             queue.run()
 
-        self._registry.store.pause(session.realm.name, name, paused, kept)
+        self._registry.store.pause(session.realm.name, name, paused, stored)
 
     # --- dead letters -------------------------------------------------------------------------------------------------
 
@@ -193,15 +193,15 @@ class _DeadLetterBatch:
 
         def settled(batch: Sequence[QueueSettlement]) -> None:
             failed = None
-            for each in batch:
-                if each.error is None:
+            for settlement in batch:
+                if settlement.error is None:
                     self.changed += 1
                     if revive:
-                        queue.revived(each.number)
+                        queue.revived(settlement.number)
                     else:
-                        queue.buried_gone(1)
-                elif not isinstance(each.error, errors.NotFound):
-                    failed = each.error
+                        queue.dead_letters_deleted(1)
+                elif not isinstance(settlement.error, errors.NotFound):
+                    failed = settlement.error
             finished(failed)
 
         unique = dict.fromkeys(offsets)
@@ -240,11 +240,11 @@ def _describe(item: QueueItem) -> dict[str, Any]:
     found: dict[str, Any] = {
         "offset": item.number, "accepted_at": item.at_ms, "priority": item.priority, "deliveries": item.deliveries,
     }  # fmt: skip
-    seldom = {
+    optional = {
         "deliver_at": item.due_ms, "expires_at": item.expires_ms, "ordering_key": item.ordering_key,
         "reason": item.reason,
     }  # fmt: skip
-    found.update({key: value for key, value in seldom.items() if value})
+    found.update({key: value for key, value in optional.items() if value})
     try:
         stored = decode_frame(item.frame)
     except errors.RemoteProtocolError:

@@ -35,7 +35,7 @@ class Consumer:
         held_bytes: The total size of the messages with active leases.
     """
 
-    __slots__ = ("claimed", "credits", "cut", "held", "held_bytes", "lease_s", "queue", "ringed", "stopped")
+    __slots__ = ("claimed", "credits", "cut", "held", "held_bytes", "in_rotation", "lease_s", "queue", "stopped")
 
     def __init__(self, queue: Queue, credits: int, lease_s: float) -> None:
         self.queue = queue
@@ -48,20 +48,20 @@ class Consumer:
 
         The consumer may acknowledge these messages even if another consumer now holds them. See ``cluster.claims``.
         """
-        self.ringed = False
+        self.in_rotation = False
         """Whether the consumer is in the queue's round-robin list of consumers that are waiting for a message."""
         self.stopped = False
         """Whether the consumer has stopped taking new messages. It may still ack or nack the messages it holds."""
         self.cut = False
         """Whether the consumer's connection closed without a goodbye frame, and its session has not resumed."""
 
-    def wants(self) -> bool:
+    def can_accept(self) -> bool:
         """Return whether the consumer can take another message now."""
         return (
             len(self.held) < self.credits
             and self.held_bytes < self.queue.rule.held_bytes_max
             and not self.stopped
-            and self.here()
+            and self.is_reachable()
         )
 
     def hold(self, entry: WindowEntry) -> None:
@@ -87,11 +87,11 @@ class Consumer:
             self.held_bytes -= entry.size
         return True
 
-    def forgive(self) -> None:
+    def free_expired_credits(self) -> None:
         """Free the credits used by messages whose leases have expired."""
         self.held = {number: entry for number, entry in self.held.items() if entry is not None}
 
-    def here(self) -> bool:
+    def is_reachable(self) -> bool:
         """Return whether the consumer is reachable."""
         return True
 
@@ -116,11 +116,11 @@ class SessionConsumer(Consumer):
         """
         self._congested = False
 
-    def wants(self) -> bool:
+    def can_accept(self) -> bool:
         """Return whether the consumer can take another message. It cannot while its connection is congested."""
-        return not self._congested and Consumer.wants(self)
+        return not self._congested and Consumer.can_accept(self)
 
-    def here(self) -> bool:
+    def is_reachable(self) -> bool:
         """Return False while the session is disconnected and waiting to be resumed."""
         return self.session.peer is not None
 
@@ -167,21 +167,21 @@ class Delivery(msgspec.Struct, frozen=True):
 
 
 class LocalConsumer(Consumer):
-    """A consumer inside the node, which passes each message to ``take(delivery)``.
+    """A consumer inside the node, which passes each message to ``on_delivery(delivery)``.
 
-    ``take`` runs in the reactor thread and must return promptly. Call ``ack`` or ``nack`` for each message, either in
-    ``take`` or later. Otherwise the message's lease expires and it is redelivered.
+    ``on_delivery`` runs in the reactor thread and must return promptly. Call ``ack`` or ``nack`` for each message,
+    either in ``on_delivery`` or later. Otherwise the message's lease expires and it is redelivered.
     """
 
-    __slots__ = ("_take",)
+    __slots__ = ("_on_delivery",)
 
-    def __init__(self, queue: Queue, take: Callable[[Delivery], None], credits: int, lease_s: float) -> None:
+    def __init__(self, queue: Queue, on_delivery: Callable[[Delivery], None], credits: int, lease_s: float) -> None:
         super().__init__(queue, credits, lease_s)
-        self._take = take
+        self._on_delivery = on_delivery
 
     def deliver(self, entry: WindowEntry) -> None:
         """Pass the message to the ``take`` callback."""
-        self._take(Delivery(entry.number, decode_frame(entry.frame), entry.deliveries, entry.at_ms))
+        self._on_delivery(Delivery(entry.number, decode_frame(entry.frame), entry.deliveries, entry.at_ms))
 
     def ack(self, number: int, done: Callable[[errors.RelayError | None], None] | None = None) -> None:
         """Acknowledge a message, and call ``done`` once the acknowledgement has been stored.

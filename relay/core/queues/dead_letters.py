@@ -33,7 +33,7 @@ class DeadLetters:
         self._throttle = LogThrottle(hub.clock)
         self.publish = publish
 
-    def tell(self, queue: Queue, entry: WindowEntry, reason: str) -> None:
+    def report(self, queue: Queue, entry: WindowEntry, reason: str) -> None:
         """Count a dead letter, and publish it if the queue's rule names a dead-letter channel."""
         self._hub.metrics.queue_dead += 1
         queue.counts.dead += 1
@@ -43,20 +43,20 @@ class DeadLetters:
         letter = dead_letter(channel, queue.name, entry, reason)
         try:
             try:
-                told = self.publish(queue.realm, self._hub.check_made(letter))
+                published = self.publish(queue.realm, self._hub.check_size(letter))
             except errors.LimitExceeded:
                 # The message's own metadata plus ours exceeds the limit, so send only ours.
                 letter = dead_letter(channel, queue.name, entry, reason, own=False)
-                told = self.publish(queue.realm, self._hub.check_made(letter))
+                published = self.publish(queue.realm, self._hub.check_size(letter))
         except errors.RelayError as error:
             self._log_publish_failure(error, queue)
         else:
-            if isinstance(told, Deferred):
-                told.addErrback(self._log_publish_failure, queue)
+            if isinstance(published, Deferred):
+                published.addErrback(self._log_publish_failure, queue)
 
     def _log_publish_failure(self, failure: BaseException | Failure, queue: Queue) -> None:
         error = failure.value if isinstance(failure, Failure) else failure
-        others = self._throttle.due("dead letter")
+        others = self._throttle.check("dead letter")
         if others is not None:
             log.warn("dead letter of queue {queue}: {error} ({others} more suppressed)",
                      queue=queue.name, error=str(error), others=others)  # fmt: skip

@@ -53,18 +53,18 @@ def inbox_of(user: str) -> str:
 class EnqueueHandler:
     """Stores pushes in queues.
 
-    ``behind`` is the ``FrameSequencer`` that delays a session's later frames until the session's pushes have been
+    ``sequencer`` is the ``FrameSequencer`` that delays a session's later frames until the session's pushes have been
     stored.
     """
 
-    def __init__(self, hub: Hub, registry: QueueRegistry, behind: FrameSequencer) -> None:
+    def __init__(self, hub: Hub, registry: QueueRegistry, sequencer: FrameSequencer) -> None:
         self._hub = hub
         self._registry = registry
         self._config: Config | None = None
         self._policies: dict[str, str] = {}
-        self._behind = behind
+        self._sequencer = sequencer
 
-    def wanted(self, session: Session, message: Message) -> str | None:
+    def queue_for(self, session: Session, message: Message) -> str | None:
         """Return the stored name of the queue for a push, or None if it should not be queued.
 
         Raises ``BadBody``, ``BadName``, ``Denied`` or ``Unsupported``.
@@ -129,14 +129,14 @@ class EnqueueHandler:
                 hub.refuse(session, Message(kinds.PUSH, message.name, seq=seq), put.error)
             elif seq:
                 hub.answer(session, seq, {kinds.OFFSET: put.number, **({kinds.REPEATED: True} if put.repeated else {})})
-            self._behind.end(session)
+            self._sequencer.end(session)
 
         # Idempotency keys are scoped to the user, and shared by that user's sessions.
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
         key = f"{session.user}\n{key}" if key else ""
         self.store(session.realm.name, name, message, session.sender, key, done, by=session)
-        self._behind.begin(session, QUEUE)
+        self._sequencer.begin(session, QUEUE)
 
     def store(
         self, realm: str, name: str, message: Message, sender: Sender | None, key: str,
@@ -166,7 +166,7 @@ class EnqueueHandler:
         get = message.get
         due_ms = check_ms("deliver_at", get(kinds.DELIVER_AT, 0))
         if due_ms:
-            self._hub.clock_watch.look()
+            self._hub.clock_watch.check()
         now_ms = self._registry.now_ms()
         if 0 < due_ms < SECONDS_MIN < SECONDS_MAX < now_ms:
             raise errors.BadBody(f"deliver_at must be Unix time in ms; {due_ms} is a delay, or of a clock not set")

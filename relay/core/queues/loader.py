@@ -64,11 +64,11 @@ class QueueLoader:
 
     def _set_alarm(self, queue: Queue, window: QueueWindow, now_ms: int) -> None:
         """Set a timer for the earliest delayed message that the window skipped."""
-        due_ms = window.passed_due
-        if due_ms and (queue.alarm is None or due_ms < queue.alarm_due):
+        due_ms = window.skipped_due_ms
+        if due_ms and (queue.alarm is None or due_ms < queue.alarm_due_ms):
             if queue.alarm is not None:
                 queue.alarm.cancel()
-            queue.alarm_due = due_ms
+            queue.alarm_due_ms = due_ms
             delay_s = min(max(due_ms - now_ms, 0) / 1000, TIMER_S_MAX)
             queue.alarm = self._registry.wheel.after(delay_s, partial(self._alarmed, queue))
 
@@ -76,8 +76,8 @@ class QueueLoader:
         queue.alarm = None
         window = queue.window
         if window is not None:
-            if window.passed_due <= self._registry.now_ms():
-                window.come_round()
+            if window.skipped_due_ms <= self._registry.now_ms():
+                window.rescan_delayed()
                 queue.run()
             else:
                 self._set_alarm(queue, window, self._registry.now_ms())
@@ -105,11 +105,11 @@ class QueueLoader:
         window = queue.window
         if window is None or queue.reading or not queue.consumers or queue.paused:
             return False
-        limit = window.room()
+        limit = window.load_count()
         if not limit:
             return False
         limit = queue.chunk(queue.rule.window_bytes, limit)
-        if self._registry.crowded(queue):
+        if self._registry.is_memory_full(queue):
             # Memory is short: load one message at a time, so that every queue still makes progress.
             if window.entries:
                 return False
@@ -125,7 +125,7 @@ class QueueLoader:
     ) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            self._registry.wheel.after(READ_AGAIN_S, partial(_read_again, queue))
+            self._registry.wheel.after(READ_AGAIN_S, partial(_retry_read, queue))
             return
         queue.reading = False
         # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
@@ -144,7 +144,7 @@ class QueueLoader:
             if is_end(items, limit) and not window.missed:
                 window.caught_up = True
                 self._recount(queue, window)
-            window.leap()
+            window.end_rescan_early()
         queue.run()
 
     def _recount(self, queue: Queue, window: QueueWindow) -> None:
@@ -153,7 +153,7 @@ class QueueLoader:
         The counts can be corrected only when all waiting messages are in memory.
         """
         known = len(window.entries) + len(window.gone)
-        if not window.passed_from and not window.passed_keys and known < queue.waiting:
+        if not window.skipped_from and not window.skipped_keys and known < queue.waiting:
             self._registry.metrics.queue_expired += queue.waiting - known
             queue.counts.expired += queue.waiting - known
             queue.waiting = known
@@ -161,6 +161,6 @@ class QueueLoader:
                 queue.bytes = sum(each.size for group in (window.entries, window.gone) for each in group.values())
 
 
-def _read_again(queue: Queue) -> None:
+def _retry_read(queue: Queue) -> None:
     queue.reading = False
     queue.run()

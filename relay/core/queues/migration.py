@@ -25,24 +25,25 @@ class ConsumerRecord(msgspec.Struct, frozen=True):
     stopped: bool
 
 
-def hand_over(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ...]:
+def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ...]:
     """Detach and return a session's consumers. Its new node will register them with the queues' leaders."""
     found = clients.sessions.pop(session, {}).values()
-    for each in found:
-        each.moved = True
-        clients.requests.send_waiting(each)
+    for consumer in found:
+        consumer.moved = True
+        clients.requests.send_waiting(consumer)
     return tuple(
-        ConsumerRecord(each.queue, encode_frame(each.consume), tuple(each.held), each.stopped) for each in found
+        ConsumerRecord(consumer.queue, encode_frame(consumer.consume), tuple(consumer.held), consumer.stopped)
+        for consumer in found
     )
 
 
-def take_over(clients: QueueProxy, session: Session, consumed: Iterable[ConsumerRecord]) -> None:
+def import_consumers(clients: QueueProxy, session: Session, consumed: Iterable[ConsumerRecord]) -> None:
     """Restore a migrated session's consumers, and register them with the queues' leaders."""
-    for each in consumed:
-        request = decode_frame(each.request)
-        consuming = RemoteConsumer(session, each.queue, request)
-        consuming.held = dict.fromkeys(each.held, 0)
-        consuming.stopped = each.stopped
+    for consumer in consumed:
+        request = decode_frame(consumer.request)
+        consuming = RemoteConsumer(session, consumer.queue, request)
+        consuming.held = dict.fromkeys(consumer.held, 0)
+        consuming.stopped = consumer.stopped
         consuming.known = True
         clients.sessions.setdefault(session, {})[request.name] = consuming
         clients.join(consuming)

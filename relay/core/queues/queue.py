@@ -44,8 +44,9 @@ class Queue:
     """
 
     __slots__ = (
-        "_ring", "_running", "alarm", "alarm_due", "bytes", "claims", "consumers", "counts", "dead", "name", "paused",
-        "putting", "putting_bytes", "reading", "realm", "registry", "rule", "settling", "waiting", "waits", "window",
+        "_rotation", "_running", "alarm", "alarm_due_ms", "bytes", "claims", "consumers", "counts", "dead", "name",
+        "paused", "putting", "putting_bytes", "reading", "realm", "registry", "rule", "settling", "waiting", "waits",
+        "window",
     )  # fmt: skip
 
     def __init__(self, registry: QueueRegistry, realm: str, name: str, rule: QueueRule) -> None:
@@ -77,9 +78,9 @@ class Queue:
         self.reading = False
         """Whether a store read is in progress."""
         self.alarm: TimerCall | None = None
-        """The timer that reloads delayed messages that did not fit in the window. It fires at ``alarm_due``."""
-        self.alarm_due = 0
-        self._ring: deque[Consumer] | None = None
+        """The timer that reloads delayed messages that did not fit in the window. It fires at ``alarm_due_ms``."""
+        self.alarm_due_ms = 0
+        self._rotation: deque[Consumer] | None = None
         self._running = False
 
     def chunk(self, size: int, most: int) -> int:
@@ -115,8 +116,8 @@ class Queue:
         urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms
         if (
             (window.caught_up or urgent)
-            and window.takes(urgent)
-            and not (window.entries and self.registry.crowded(self))
+            and window.has_capacity(urgent)
+            and not (window.entries and self.registry.is_memory_full(self))
         ):
             if window.caught_up:
                 window.cursor = put.number
@@ -144,22 +145,22 @@ class Queue:
         """Add a consumer, or check whether an existing consumer can take messages again. Call ``run`` afterwards."""
         if self.consumers is None:
             self.consumers = {}
-            self._ring = deque()
+            self._rotation = deque()
         self.consumers[consumer] = None
         if self.window is None:
             self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
-        if not consumer.ringed and consumer.wants():
-            assert self._ring is not None
-            consumer.ringed = True
-            self._ring.append(consumer)
+        if not consumer.in_rotation and consumer.can_accept():
+            assert self._rotation is not None
+            consumer.in_rotation = True
+            self._rotation.append(consumer)
 
-    def leave(self, consumer: Consumer, why: str) -> None:
+    def leave(self, consumer: Consumer, reason: str) -> None:
         """Remove a consumer, and requeue the messages that it holds."""
         consumer.stopped = True
         held, consumer.held, consumer.held_bytes = consumer.held, {}, 0
         for entry in reversed(held.values()):
             if entry is not None and entry.state == LEASED and entry.consumer is consumer:
-                self.registry.outcomes.give_back(entry, 0.0, why)
+                self.registry.outcomes.retry(entry, 0.0, reason)
         self.stop(consumer)
 
     def stop(self, consumer: Consumer) -> None:
@@ -187,16 +188,16 @@ class Queue:
             self._release_if_idle()
 
     def _deliver_all(self) -> None:
-        window, ring, registry = self.window, self._ring, self.registry
-        if window is None or not ring or self.paused or self.waits:
+        window, rotation, registry = self.window, self._rotation, self.registry
+        if window is None or not rotation or self.paused or self.waits:
             return
         counts, retries_max = window.counts, self.rule.retries_max
         now_ms = registry.now_ms()
-        while ring and counts[RETRYING] < retries_max:
-            consumer = ring[0]
-            if not consumer.wants():
-                ring.popleft()
-                consumer.ringed = False
+        while rotation and counts[RETRYING] < retries_max:
+            consumer = rotation[0]
+            if not consumer.can_accept():
+                rotation.popleft()
+                consumer.in_rotation = False
                 continue
             entry = window.next()
             if entry is None:
@@ -208,18 +209,18 @@ class Queue:
                 continue
             if registry.busy(self):
                 return
-            if consumer.held and registry.crowded(self):
-                if all(each.held for each in ring):
+            if consumer.held and registry.is_memory_full(self):
+                if all(each.held for each in rotation):
                     return
-                ring.rotate(-1)
+                rotation.rotate(-1)
                 continue
-            ring.popleft()
-            consumer.ringed = False
-            window.take(entry)
+            rotation.popleft()
+            consumer.in_rotation = False
+            window.lease(entry)
             self._deliver(consumer, entry)
-            if not consumer.ringed and consumer.wants():
-                consumer.ringed = True
-                ring.append(consumer)
+            if not consumer.in_rotation and consumer.can_accept():
+                consumer.in_rotation = True
+                rotation.append(consumer)
 
     def _deliver(self, consumer: Consumer, entry: WindowEntry) -> None:
         entry.deliveries += 1
@@ -232,11 +233,11 @@ class Queue:
             consumer.deliver(entry)
         except errors.RelayError as error:
             consumer.drop(entry.number)
-            self.registry.outcomes.bury(entry, f"it cannot be delivered: {error}")
+            self.registry.outcomes.dead_letter(entry, f"it cannot be delivered: {error}")
         except APPLICATION_EXCEPTIONS:  # a bug in one delivery must not block the other messages
             log.failure("delivering from queue {queue}", queue=self.name)
             if consumer.drop(entry.number) and entry.state == LEASED:
-                self.registry.outcomes.give_back(entry, None, "delivering failed")
+                self.registry.outcomes.retry(entry, None, "delivering failed")
 
     def renew(self, consumer: Consumer) -> None:
         """Resume delivery to a consumer that has reconnected, and restart its leases.
@@ -277,7 +278,7 @@ class Queue:
         self.waiting = 0
         self.run()
 
-    def buried_gone(self, number: int) -> None:
+    def dead_letters_deleted(self, number: int) -> None:
         """Update the counts after ``number`` dead letters were deleted."""
         number = min(number, self.dead)
         # Only the store knows their exact sizes. This estimate is used only for the queue's own limit.
@@ -299,7 +300,7 @@ class Queue:
                 entry.cancel()
             self.drop_alarm()
             window.memory.bytes -= window.total
-            self.window = self.consumers = self._ring = None
+            self.window = self.consumers = self._rotation = None
         if self.window is None and not (self.waiting or self.dead or self.paused or self.putting or self.settling):
             self.registry.forget(self)
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.queues")
 
-OPEN_AGAIN_S: Final = 1.0
+OPEN_RETRY_S: Final = 1.0
 """Seconds before retrying a failed attempt to list the store's queues."""
 
 
@@ -47,13 +47,13 @@ class Queues:
 
     Args:
         publish: Publishes dead letters.
-        behind: Delays a session's later frames until its pushes have been stored.
+        sequencer: Delays a session's later frames until its pushes have been stored.
     """
 
-    def __init__(self, hub: Hub, publish: Publish, behind: FrameSequencer) -> None:
+    def __init__(self, hub: Hub, publish: Publish, sequencer: FrameSequencer) -> None:
         self._hub = hub
         self.registry = QueueRegistry(hub, publish)
-        self.puts = EnqueueHandler(hub, self.registry, behind)
+        self.puts = EnqueueHandler(hub, self.registry, sequencer)
         self.admin = QueueAdmin(hub, self.registry)
         hosted = self.hosted = QueueSessions(hub, self.registry)
         """The consumers of the queues that this node leads. A standalone node leads all queues."""
@@ -62,7 +62,7 @@ class Queues:
         self.schedules = Scheduler(hub, self.put)
         self._early: deque[tuple[Session, Message]] | None = None
         self._early_bytes = 0
-        self._behind = behind
+        self._sequencer = sequencer
         self.clients: QueueProxy | None = None
         """Forwards requests to the queues' leaders. None on a standalone node."""
         self.table: dict[int, Callable[[Session, Message], None]] = {
@@ -89,7 +89,7 @@ class Queues:
         def read_all(states: Sequence[QueueState] | errors.RelayError) -> None:
             if isinstance(states, errors.RelayError):
                 log.error("the queues cannot be read: {error}", error=str(states))
-                self._hub.wheel.after(OPEN_AGAIN_S, lambda: self.open(store, opened))
+                self._hub.wheel.after(OPEN_RETRY_S, lambda: self.open(store, opened))
                 return
             self.registry.open(store, states)
             early, self._early, self._early_bytes = self._early, None, 0
@@ -113,7 +113,7 @@ class Queues:
             self._hub.refuse(session, message, error)
         finally:
             if message.kind == kinds.PUSH:
-                self._behind.end(session)
+                self._sequencer.end(session)
 
     def handle(self, session: Session, message: Message) -> None:
         """Handle a frame of one of the kinds in ``table``."""
@@ -136,14 +136,14 @@ class Queues:
 
     def push(self, session: Session, message: Message) -> bool:
         """Enqueue a push if it belongs in a queue. Return False if it does not."""
-        name = self.puts.wanted(session, message)
+        name = self.puts.queue_for(session, message)
         if name is None:
             return False
         if self.clients is not None:
             self.clients.push(session, message, name)
         elif self._early is not None:
             self._buffer(session, message)
-            self._behind.begin(session, QUEUE)
+            self._sequencer.begin(session, QUEUE)
         else:
             self.puts.put(session, message, name)
         return True
@@ -184,17 +184,17 @@ class Queues:
         self.put(realm, inbox_of(user), message, done, key)
 
     def consume(
-        self, realm: str, name: str, take: Callable[[Delivery], None], credits: int, lease_s: float | None = None
+        self, realm: str, name: str, on_delivery: Callable[[Delivery], None], credits: int, lease_s: float | None = None
     ) -> LocalConsumer:
         """Start consuming the queue ``name``. Raises ``LimitExceeded`` or ``Unsupported``.
 
         Args:
-            take: Called with each ``Delivery``.
+            on_delivery: Called with each ``Delivery``.
             credits: The maximum number of messages that have been delivered but not yet acked or nacked.
             lease_s: The acknowledgement timeout, or None for the queue's default.
         """
         queue = self.registry.get(realm, name)
-        consumer = LocalConsumer(queue, take, credits, queue.rule.lease_s if lease_s is None else lease_s)
+        consumer = LocalConsumer(queue, on_delivery, credits, queue.rule.lease_s if lease_s is None else lease_s)
         queue.join(consumer)
         queue.run()
         return consumer

@@ -24,14 +24,21 @@ CHUNK_BYTES: Final = 8_388_608
 
 
 class Recount:
-    """One recount of one queue. ``soon(f)`` must call ``f`` in a later reactor iteration; ``done`` runs at the end."""
+    """One recount of one queue.
+
+    ``call_soon(f)`` must call ``f`` in a later reactor iteration. ``done`` is called at the end.
+    """
 
     def __init__(
-        self, queue: Queue, store: IQueueStore, soon: Callable[[Callable[[], None]], object], done: Callable[[], None]
+        self,
+        queue: Queue,
+        store: IQueueStore,
+        call_soon: Callable[[Callable[[], None]], object],
+        done: Callable[[], None],
     ) -> None:
         self._queue = queue
         self._store = store
-        self._soon = soon
+        self._call_soon = call_soon
         self._done = done
         self._after = 0
         self._limit = CHUNK
@@ -54,7 +61,7 @@ class Recount:
         self._found += len(items)
         if not is_end(items, self._limit):
             self._after = items[-1].number
-            self._soon(self.step)
+            self._call_soon(self.step)
             return
         queue = self._queue
         # Add any growth of the queue during the recount. A new message may be counted twice, but that can only make the

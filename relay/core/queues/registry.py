@@ -48,9 +48,9 @@ SINKS: Final = "$bridge."
 
 NO_RULE: Final = QueueRule(pattern="**")
 
-SETTLE_AGAIN_S: Final = 1.0
+SETTLE_RETRY_S: Final = 1.0
 """Seconds before retrying a settlement after a temporary store error."""
-LOOK_S: Final = 0.1
+MEMORY_POLL_S: Final = 0.1
 """Poll interval for queues that are waiting for memory."""
 
 Stored = Callable[[QueuePut], None]
@@ -82,7 +82,7 @@ class QueueRegistry:
         self.settling = 0
         self._stalled: dict[Queue, None] = {}
         self.memory = MemoryUsage()
-        hub.clock_watch.tell.append(self._clock_set)
+        hub.clock_watch.listeners.append(self._clock_set)
         self._waiting_for_memory: dict[Queue, None] = {}
         self._memory_timer: TimerCall | None = None
         self._recounts: dict[Queue, Recount] = {}
@@ -107,7 +107,7 @@ class QueueRegistry:
 
     def take_over(self, states: Sequence[QueueState]) -> list[Queue]:
         """Start serving the queues that the store reports in ``states``, and return them."""
-        taken = []
+        queues = []
         for state in states:
             if state.queue.startswith((WEBHOOKS, SINKS)):
                 continue
@@ -117,8 +117,8 @@ class QueueRegistry:
             queue.bytes = state.bytes
             queue.paused = state.paused
             self.queues[state.realm, state.queue] = queue
-            taken.append(queue)
-        return taken
+            queues.append(queue)
+        return queues
 
     def now_ms(self) -> int:
         """Return the current Unix time in milliseconds."""
@@ -217,20 +217,20 @@ class QueueRegistry:
         self._stalled[queue] = None
         return True
 
-    def crowded(self, queue: Queue) -> bool:
+    def is_memory_full(self, queue: Queue) -> bool:
         """Return whether the memory limit for queues is reached. If so, ``queue`` tries to deliver again shortly."""
         if self.memory.bytes < self._hub.config.queue_limits.memory_bytes_max:
             return False
         self._waiting_for_memory[queue] = None
         if self._memory_timer is None:
-            self._memory_timer = self.wheel.after(LOOK_S, self._look)
+            self._memory_timer = self.wheel.after(MEMORY_POLL_S, self._run_waiting)
         return True
 
-    def _look(self) -> None:
+    def _run_waiting(self) -> None:
         """Run the queues that were waiting for memory."""
         self._memory_timer = None
-        crowd, self._waiting_for_memory = self._waiting_for_memory, {}
-        for queue in crowd:
+        waiting, self._waiting_for_memory = self._waiting_for_memory, {}
+        for queue in waiting:
             queue.run()
 
     def _schedule(self) -> None:
@@ -278,7 +278,7 @@ class QueueRegistry:
                 if error.temporary and done is None and settle.action != RETRY:
                     # No caller will see the failure, so retry it here.
                     self.settling += 1
-                    self.wheel.after(SETTLE_AGAIN_S, partial(self._settle_again, settle))
+                    self.wheel.after(SETTLE_RETRY_S, partial(self._retry_settlement, settle))
                     continue
             self.outcomes.settled(settle, entry)
             if done is not None:
@@ -291,7 +291,7 @@ class QueueRegistry:
             for queue in stalled:
                 queue.run()
 
-    def _settle_again(self, settle: QueueSettlement) -> None:
+    def _retry_settlement(self, settle: QueueSettlement) -> None:
         """Retry a settlement that failed with a temporary store error."""
         self.settling -= 1
         settle.error = None
@@ -301,16 +301,16 @@ class QueueRegistry:
 def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
     """Return the first rule that matches a queue's stored name, or the default rule."""
     if name.startswith("$"):
-        wanted = INBOX if name.startswith(f"{INBOX}.") else name
+        rule_name = INBOX if name.startswith(f"{INBOX}.") else name
         rules = [each for each in rules if each.pattern.startswith("$")]
     else:
-        wanted = name
-    return next((each for each in rules if names.matches(each.pattern, wanted)), NO_RULE)
+        rule_name = name
+    return next((each for each in rules if names.matches(each.pattern, rule_name)), NO_RULE)
 
 
-def _report(seldom: LogThrottle, queue: Queue, error: errors.RelayError) -> None:
+def _report(throttle: LogThrottle, queue: Queue, error: errors.RelayError) -> None:
     """Log a failed settlement, with rate limiting."""
-    others = seldom.due("settle")
+    others = throttle.check("settle")
     if others is not None:
         log.error("queue {queue}: {error} ({others} more suppressed)",
                   queue=queue.name, error=str(error), others=others)  # fmt: skip

@@ -43,9 +43,9 @@ CORRECTED_S: Final = 3 * 3600.0
 Such a jump means that the clock was wrong, and cron treats it the same way. Suppose that a host boots with its clock
 years ahead, and the clock is then corrected. Without this rule, the host would run no jobs for years.
 """
-LOOK_S_MAX: Final = 3600.0
+CHECK_S_MAX: Final = 3600.0
 """The longest interval between checks."""
-AGAIN_S: Final = 10.0
+RETRY_S: Final = 10.0
 """Seconds before retrying after a temporary error, such as a full queue."""
 MACROS: Final = {
     "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0",
@@ -94,8 +94,8 @@ class CronTimes:
         return self._first(now_s, backwards=False)
 
     def _first(self, from_s: float, *, backwards: bool) -> float | None:
-        begin = datetime.fromtimestamp(int(from_s), self._zone)
-        found = next(self._make(self._cron, begin, reverse=backwards), None)
+        start = datetime.fromtimestamp(int(from_s), self._zone)
+        found = next(self._make(self._cron, start, reverse=backwards), None)
         return found.timestamp() if found is not None else None
 
 
@@ -113,7 +113,7 @@ class RecurringJob:
         body, codec = body_of("" if config.value is None else config.value)
         self._message = Message(kinds.PUSH, config.queue, body, codec)
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Enqueue the message if it is due, and set the timer for the next check."""
         now_s = self._hub.clock_watch.now()
         last_s = self._times.last(now_s)
@@ -124,13 +124,13 @@ class RecurringJob:
         if self._done_s < last_s:
             return  # enqueuing failed, and a retry is already scheduled
         next_s = self._times.next(max(now_s, self._done_s))
-        self._wait(LOOK_S_MAX if next_s is None else min(LOOK_S_MAX, next_s - now_s))
+        self._wait(CHECK_S_MAX if next_s is None else min(CHECK_S_MAX, next_s - now_s))
 
     def clock_set(self, by_s: float) -> None:
         """Recheck the schedule after the system clock jumped by ``by_s``."""
         if by_s < -CORRECTED_S:
             self._done_s = min(self._done_s, self._hub.clock_watch.now())
-        self.look()
+        self.check()
 
     def stop(self) -> None:
         """Stop the job and cancel its timer."""
@@ -141,7 +141,7 @@ class RecurringJob:
     def _wait(self, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._hub.wheel.after(max(seconds, 0.0), self.look)
+        self._timer = self._hub.wheel.after(max(seconds, 0.0), self.check)
 
     def _run(self, at_s: float) -> None:
         config = self.config
@@ -165,7 +165,7 @@ class RecurringJob:
         )  # fmt: skip
         if error.temporary and not self._stopped and self._done_s == at_s:
             self._done_s = at_s - 1  # make it due again, until ``missed_s`` has passed
-            self._wait(AGAIN_S)
+            self._wait(RETRY_S)
 
 
 class Scheduler:
@@ -176,7 +176,7 @@ class Scheduler:
         self._put = put
         self._running: dict[str, RecurringJob] = {}
         self._started = False
-        hub.clock_watch.tell.append(self._clock_set)
+        hub.clock_watch.listeners.append(self._clock_set)
 
     def start(self) -> None:
         """Start the jobs, and run those that were due within the last ``missed_s`` seconds.
@@ -193,7 +193,7 @@ class Scheduler:
             self._use(self._hub.config.schedules, late=False)
 
     def _use(self, configs: Sequence[Schedule], *, late: bool) -> None:
-        now_s = self._hub.clock_watch.look()
+        now_s = self._hub.clock_watch.check()
         before, self._running = self._running, {}
         for config in configs:
             known = before.pop(config.name, None)
@@ -202,14 +202,14 @@ class Scheduler:
                     known.stop()
                 known = RecurringJob(config, self._hub, self._put, now_s - (config.missed_s if late else 0.0))
             self._running[config.name] = known
-        for gone in before.values():
-            gone.stop()
-        self._look()
+        for removed in before.values():
+            removed.stop()
+        self._check_all()
 
     def _clock_set(self, by_s: float) -> None:
-        for each in list(self._running.values()):
-            each.clock_set(by_s)
+        for job in list(self._running.values()):
+            job.clock_set(by_s)
 
-    def _look(self) -> None:
-        for each in list(self._running.values()):
-            each.look()
+    def _check_all(self) -> None:
+        for job in list(self._running.values()):
+            job.check()

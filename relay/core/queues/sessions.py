@@ -86,12 +86,12 @@ class QueueSessions:
         """Stop consuming the previous user's inbox after a session is bound to another user."""
         self.left(session, INBOX, "its consumer is bound to another user")
 
-    def left(self, session: Session, name: str, why: str) -> None:
+    def left(self, session: Session, name: str, reason: str) -> None:
         """Remove a session's consumer of one queue, and requeue its messages."""
         consumer = self.sessions.get(session, _NONE).get(name)
         if consumer is not None:
             self._drop(session, consumer)
-            consumer.queue.leave(consumer, why)
+            consumer.queue.leave(consumer, reason)
 
     # --- frames ---------------------------------------------------------------------------------------------------
 
@@ -116,7 +116,7 @@ class QueueSessions:
 
     def consume(self, session: Session, message: Message) -> None:
         """Start consuming a queue, or update the credits and lease of an existing consumer."""
-        _begin(self._hub, self._enter(session, message), message.seq)
+        _start_consuming(self._hub, self._enter(session, message), message.seq)
 
     def consume_anew(
         self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
@@ -147,7 +147,7 @@ class QueueSessions:
                     consumer.drop(number)
                 else:
                     self._registry.outcomes.release(consumer, number)
-            _begin(self._hub, consumer, message.seq)
+            _start_consuming(self._hub, consumer, message.seq)
 
         read_claimed(queue, leased)
 
@@ -180,7 +180,7 @@ class QueueSessions:
         if consumer is None:
             consumer = consumers[name] = SessionConsumer(queue, session, name, credits, lease_s)
         else:
-            consumer.forgive()
+            consumer.free_expired_credits()
             consumer.credits, consumer.lease_s, consumer.stopped = credits, lease_s, False
         return consumer
 
@@ -200,10 +200,10 @@ class QueueSessions:
 
     def forget(self, queue: Queue) -> list[SessionConsumer]:
         """Remove and return the consumers of a queue that another node now leads."""
-        gone = [each for held in self.sessions.values() for each in held.values() if each.queue is queue]
-        for consumer in gone:
+        removed = [each for held in self.sessions.values() for each in held.values() if each.queue is queue]
+        for consumer in removed:
             self._drop(consumer.session, consumer)
-        return gone
+        return removed
 
     def _drop(self, session: Session, consumer: SessionConsumer) -> None:
         consumers = self.sessions[session]
@@ -244,10 +244,10 @@ class QueueSessions:
             _answer(self._hub, session, message.seq, missing)
 
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
-        wanted = read(message, Settlement)
+        settlement = read(message, Settlement)
         queue, outcomes = consumer.queue, self._registry.outcomes
-        offsets = _offsets(self._hub, message, wanted)
-        delay_s = None if wanted.delay_ms is None else wanted.delay_ms / 1000
+        offsets = _offsets(self._hub, message, settlement)
+        delay_s = None if settlement.delay_ms is None else settlement.delay_ms / 1000
         if delay_s is not None and not 0 <= delay_s <= queue.rule.delay_s_max:
             raise errors.BadBody(f"delay_ms must be 0 to {int(queue.rule.delay_s_max * 1000)}")
         answer = _SettlementReply(self._hub, session, message, len(offsets))
@@ -255,10 +255,12 @@ class QueueSessions:
             try:
                 if message.kind == kinds.ACK:
                     outcomes.ack(consumer, number, answer.settled)
-                elif wanted.released:
+                elif settlement.released:
                     outcomes.release(consumer, number, delay_s or 0.0, answer.settled)
                 else:
-                    outcomes.nack(consumer, number, delay_s, wanted.dead, wanted.reason or "refused", answer.settled)
+                    outcomes.nack(
+                        consumer, number, delay_s, settlement.dead, settlement.reason or "refused", answer.settled
+                    )
             except errors.NotFound as error:
                 answer.missing.append(number)
                 answer.settled(error)
@@ -300,17 +302,17 @@ def _answer(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
         hub.answer(session, seq)
 
 
-def _begin(hub: Hub, consumer: SessionConsumer, seq: int) -> None:
+def _start_consuming(hub: Hub, consumer: SessionConsumer, seq: int) -> None:
     consumer.queue.join(consumer)  # before the reply, to which an in-process session may react synchronously
     fields = {kinds.CREDITS: consumer.credits, kinds.LEASE_MS: int(consumer.lease_s * 1000)}
     hub.answer(consumer.session, seq, fields)
     consumer.queue.run()
 
 
-def _offsets(hub: Hub, message: Message, wanted: Settlement) -> dict[int, None]:
+def _offsets(hub: Hub, message: Message, settlement: Settlement) -> dict[int, None]:
     """Return the distinct message numbers in a frame, in order."""
     offset = message.get(kinds.OFFSET)
-    offsets = dict.fromkeys(wanted.offsets if offset is None else (offset, *wanted.offsets))
+    offsets = dict.fromkeys(settlement.offsets if offset is None else (offset, *settlement.offsets))
     if not offsets:
         raise errors.BadBody("give the offset of a message, or offsets in the body")
     if len(offsets) > hub.config.queue_limits.offsets_max:

@@ -56,7 +56,7 @@ class SettlementHandler:
         self.settle(entry, ACKED, done)
 
     def nack(
-        self, consumer: Consumer, number: int, delay_s: float | None, dead: bool, why: str, done: Done | None = None
+        self, consumer: Consumer, number: int, delay_s: float | None, dead: bool, reason: str, done: Done | None = None
     ) -> None:
         """Retry a message after ``delay_s`` seconds, or after the queue's backoff if that is None.
 
@@ -65,9 +65,9 @@ class SettlementHandler:
         """
         entry = self._held(consumer, number)
         if dead:
-            self.bury(entry, why, done)
+            self.dead_letter(entry, reason, done)
         elif entry.state == LEASED:
-            self.give_back(entry, delay_s, why, done)
+            self.retry(entry, delay_s, reason, done)
         elif done is not None:
             done(None)  # the lease had expired, so the message is already awaiting redelivery
 
@@ -79,7 +79,7 @@ class SettlementHandler:
         entry = self._held(consumer, number)
         if entry.state == LEASED:
             entry.deliveries -= 1
-            self.give_back(entry, delay_s, "released", done)
+            self.retry(entry, delay_s, "released", done)
         elif done is not None:
             done(None)
 
@@ -122,7 +122,7 @@ class SettlementHandler:
         held = consumer.drop(number)
         if consumer.claimed:
             consumer.claimed.discard(number)
-        if not consumer.ringed and not consumer.stopped:
+        if not consumer.in_rotation and not consumer.stopped:
             consumer.queue.join(consumer)
         return held
 
@@ -136,7 +136,7 @@ class SettlementHandler:
 
     # --- timeouts and retries -----------------------------------------------------------------------------------------
 
-    def due(self, entry: WindowEntry) -> None:
+    def on_timer(self, entry: WindowEntry) -> None:
         """Handle a message's timer: its lease has expired, or its delay has ended."""
         queue, registry = entry.queue, self._registry
         window = queue.window
@@ -147,28 +147,28 @@ class SettlementHandler:
             assert consumer is not None
             if consumer.cut:
                 consumer.lose(entry)
-                self.give_back(entry, 0.0, "its consumer's connection was lost")
-            elif not consumer.here():
+                self.retry(entry, 0.0, "its consumer's connection was lost")
+            elif not consumer.is_reachable():
                 # Keep the lease while the session may still resume. The message is requeued if the session ends.
                 registry.wheel.add(entry, consumer.lease_s)
                 return
             else:
                 consumer.lose(entry)
-                self.give_back(entry, None, "its lease expired")
+                self.retry(entry, None, "its lease expired")
         elif entry.state in (DELAYED, RETRYING):
             now_ms = registry.now_ms()
             if entry.due_ms > now_ms + 1:
                 registry.reading.set_timer(entry, now_ms)
                 return
-            window.come_due(entry)
+            window.mark_due(entry)
         queue.run()
 
-    def give_back(self, entry: WindowEntry, delay_s: float | None, why: str, done: Done | None = None) -> None:
+    def retry(self, entry: WindowEntry, delay_s: float | None, reason: str, done: Done | None = None) -> None:
         """Schedule a retry after a failed delivery, or dead-letter the message after ``deliveries_max`` attempts."""
         queue = entry.queue
         rule = queue.rule
         if entry.deliveries >= rule.deliveries_max:
-            self.bury(entry, f"{why}, delivery {entry.deliveries}", done)
+            self.dead_letter(entry, f"{reason}, delivery {entry.deliveries}", done)
             return
         if delay_s is None:
             delay_s = backoff_s(rule.backoff_s_min, rule.backoff_s_max, entry.deliveries - 1)
@@ -188,9 +188,9 @@ class SettlementHandler:
             QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms), entry, done
         )
 
-    def bury(self, entry: WindowEntry, why: str, done: Done | None = None) -> None:
+    def dead_letter(self, entry: WindowEntry, reason: str, done: Done | None = None) -> None:
         """Move a message to the dead letters."""
-        self.settle(entry, DEAD, done, why[:REASON_CHARS_MAX])
+        self.settle(entry, DEAD, done, reason[:REASON_CHARS_MAX])
 
     # --- the store ------------------------------------------------------------------------------------------------
 
@@ -220,7 +220,7 @@ class SettlementHandler:
                     queue.waiting -= 1
                 if settle.action == DEAD and error is None:
                     queue.dead += 1
-                    registry.letters.tell(queue, entry, settle.reason)
+                    registry.letters.report(queue, entry, settle.reason)
                 else:
                     queue.bytes = max(0, queue.bytes - entry.size)
             else:

@@ -14,13 +14,13 @@ their numbers, starting after ``cursor``. Two kinds of message cannot be deliver
 
 Other delayed and blocked messages are *skipped* (``passed`` in attribute names). They stay in the store, and the window
 remembers only the number from which to read again. Such a read is called a *rescan*. A rescan for delayed messages
-starts when the earliest skipped message is due (``passed_due``). A rescan for an ordering key starts when no message
-with that key is left in memory.
+starts when the earliest skipped message is due (``skipped_due_ms``). A rescan for an ordering key starts when no
+message with that key is left in memory.
 
 Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
 it is rescanned repeatedly, because each rescan can keep only half as many delayed messages as the window's ``size``. A
 rescan for an ordering key stops at the first message with that key. Loading then continues from where it was before the
-rescan (see ``leap``).
+rescan (see ``end_rescan_early``).
 
 For each ordering key, only the first message can be ready, leased or retrying; the others are blocked. A delayed
 message does not block the other messages with its key until it is due.
@@ -102,7 +102,7 @@ class WindowEntry(TimerEntry):
 
     def expire(self) -> None:
         """Handle the timer: the lease has expired or the message is due."""
-        self.queue.registry.outcomes.due(self)
+        self.queue.registry.outcomes.on_timer(self)
 
 
 class OrderingKeyQueue:
@@ -137,8 +137,9 @@ class QueueWindow:
     """
 
     __slots__ = (
-        "again", "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "gone", "high", "lines",
-        "memory", "missed", "passed_due", "passed_from", "passed_keys", "ready", "seen", "size", "stale", "total",
+        "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "gone", "high", "key_queues",
+        "memory", "missed", "ready", "rescan_keys", "seen", "size", "skipped_due_ms", "skipped_from", "skipped_keys",
+        "stale", "total",
     )  # fmt: skip
 
     def __init__(self, size: int, bytes_max: int, memory: MemoryUsage) -> None:
@@ -151,7 +152,7 @@ class QueueWindow:
         self.ready: tuple[deque[WindowEntry], ...] = tuple(deque() for _ in range(PRIORITIES))
         self.counts = [0] * STATES
         self.delayed: dict[WindowEntry, None] = {}
-        self.lines: dict[str, OrderingKeyQueue] = {}
+        self.key_queues: dict[str, OrderingKeyQueue] = {}
         self.gone: dict[int, WindowEntry] = {}
         self.stale: set[int] = set()
         """The numbers of messages that were settled during the current store read. The read may still return them."""
@@ -162,10 +163,10 @@ class QueueWindow:
         """Whether every stored message is in memory or has been skipped."""
         self.missed = False
         """Whether a message was stored during the current store read, but was not added to the window."""
-        self.passed_due = 0
-        self.passed_from = 0
-        self.passed_keys: dict[str, int] = {}
-        self.again: dict[str, None] = {}
+        self.skipped_due_ms = 0
+        self.skipped_from = 0
+        self.skipped_keys: dict[str, int] = {}
+        self.rescan_keys: dict[str, None] = {}
         """The ordering keys that the current rescan is looking for."""
         self.high = 0
         """The cursor position from before the rescan, or 0 if there is no rescan."""
@@ -176,7 +177,7 @@ class QueueWindow:
         """Return whether a message is in the window or has just been settled."""
         return number in self.entries or number in self.gone or number in self.stale
 
-    def room(self) -> int:
+    def load_count(self) -> int:
         """Return how many messages to load.
 
         The result is 0 if enough messages are ready, or if none are left to load.
@@ -186,7 +187,7 @@ class QueueWindow:
             return 0
         return self.size - ready
 
-    def takes(self, urgent: bool) -> bool:
+    def has_capacity(self, urgent: bool) -> bool:
         """Return whether a newly stored message fits. If ``urgent`` is true, the limits are doubled."""
         more = 1 + urgent
         return self.counts[READY] < self.size * more and (self.bytes < self.bytes_max * more or not self.counts[READY])
@@ -206,7 +207,7 @@ class QueueWindow:
         if key and not self._add_to_key_queue(entry):
             return False
         self.entries[entry.number] = entry
-        if key and self.lines[key].first is not entry:
+        if key and self.key_queues[key].first is not entry:
             self.move(entry, BLOCKED)
         elif state == READY:
             self.make_ready(entry)
@@ -216,7 +217,7 @@ class QueueWindow:
 
     def _offer_delayed(self, entry: WindowEntry) -> bool:
         if self.counts[DELAYED] * 2 >= self.size:
-            latest = max(self.delayed, key=lambda each: each.due_ms)
+            latest = max(self.delayed, key=lambda other: other.due_ms)
             if latest.due_ms <= entry.due_ms:
                 _skip(self, entry)
                 return False
@@ -230,19 +231,19 @@ class QueueWindow:
     def _add_to_key_queue(self, entry: WindowEntry) -> bool:
         """Add a message to the queue for its ordering key. Return False if it was skipped."""
         key = entry.key
-        passed = self.passed_keys.get(key)
-        key_queue = self.lines.get(key)
+        passed = self.skipped_keys.get(key)
+        key_queue = self.key_queues.get(key)
         if passed is not None and passed < entry.number:
             return False
         if key_queue is None:
-            self.lines[key] = OrderingKeyQueue(entry)
+            self.key_queues[key] = OrderingKeyQueue(entry)
         elif self.counts[BLOCKED] * 2 >= self.size:
-            self.passed_keys[key] = entry.number
+            self.skipped_keys[key] = entry.number
             return False
         else:
             heapq.heappush(key_queue.others, entry)
         if passed == entry.number:
-            del self.passed_keys[key]  # the rescan that found it will continue with the later messages
+            del self.skipped_keys[key]  # the rescan that found it will continue with the later messages
         return True
 
     # --- states ---------------------------------------------------------------------------------------------------
@@ -278,7 +279,7 @@ class QueueWindow:
         else:
             level.append(entry)
 
-    def come_due(self, entry: WindowEntry) -> None:
+    def mark_due(self, entry: WindowEntry) -> None:
         """Handle a delayed or retrying message that has become due."""
         if entry.state == DELAYED:
             self.forget(entry)
@@ -287,7 +288,7 @@ class QueueWindow:
             self.make_ready(entry)
 
     def next(self) -> WindowEntry | None:
-        """Return the next message to deliver. It stays ready until you call ``take`` or ``settle``."""
+        """Return the next message to deliver. It stays ready until you call ``lease`` or ``settle``."""
         for level in self.ready:
             while level:
                 entry = level[0]
@@ -296,7 +297,7 @@ class QueueWindow:
                 level.popleft()  # its previous holder settled or renewed it
         return None
 
-    def take(self, entry: WindowEntry) -> None:
+    def lease(self, entry: WindowEntry) -> None:
         """Mark the message returned by ``next`` as leased."""
         self.ready[entry.priority].popleft()
         self.move(entry, LEASED)
@@ -330,36 +331,36 @@ class QueueWindow:
 
     def rescan(self, number: int) -> None:
         """Reload the queue from message ``number`` to the end."""
-        self.again.clear()
+        self.rescan_keys.clear()
         self.high = 0
         self.cursor = min(self.cursor, number - 1)
         self.caught_up = False
 
-    def leap(self) -> None:
+    def end_rescan_early(self) -> None:
         """End a rescan early if it has found a message for every ordering key that it was looking for.
 
         Call this after each read. The cursor then skips ahead to ``high``, its position before the rescan.
         """
         if self.high and not self.caught_up and self.cursor < self.high:
-            if any(key not in self.lines for key in self.again):
+            if any(key not in self.key_queues for key in self.rescan_keys):
                 return
             # Treat any further messages with these keys as skipped, to be loaded when their key's queue empties.
-            for key in self.again:
-                self.passed_keys.setdefault(key, self.cursor + 1)
+            for key in self.rescan_keys:
+                self.skipped_keys.setdefault(key, self.cursor + 1)
             self.cursor = self.high
-        self.again.clear()
+        self.rescan_keys.clear()
         self.high = 0
 
-    def come_round(self) -> None:
+    def rescan_delayed(self) -> None:
         """Reload the skipped delayed messages, now that the earliest is due."""
-        number = self.passed_from
-        self.passed_due = self.passed_from = 0
+        number = self.skipped_from
+        self.skipped_due_ms = self.skipped_from = 0
         if number:
             self.rescan(number)
 
     def _leave_key_queue(self, entry: WindowEntry) -> WindowEntry | None:
         key = entry.key
-        key_queue = self.lines.get(key)
+        key_queue = self.key_queues.get(key)
         if key_queue is None:
             return None
         if key_queue.first is not entry:
@@ -372,11 +373,11 @@ class QueueWindow:
             if first.state == BLOCKED:
                 self.make_ready(first)
             return first
-        del self.lines[key]
-        number = self.passed_keys.pop(key, 0)
+        del self.key_queues[key]
+        number = self.skipped_keys.pop(key, 0)
         if number:
             # Rescan from the first skipped message until one with this key is found.
-            self.again[key] = None
+            self.rescan_keys[key] = None
             self.high = max(self.high, self.cursor)
             self.cursor = min(self.cursor, number - 1)
             self.caught_up = False
@@ -385,5 +386,5 @@ class QueueWindow:
 
 def _skip(window: QueueWindow, entry: WindowEntry) -> None:
     """Record that a delayed message did not fit in the window. It is reloaded when the first such message is due."""
-    window.passed_due = min(window.passed_due or entry.due_ms, entry.due_ms)
-    window.passed_from = min(window.passed_from or entry.number, entry.number)
+    window.skipped_due_ms = min(window.skipped_due_ms or entry.due_ms, entry.due_ms)
+    window.skipped_from = min(window.skipped_from or entry.number, entry.number)

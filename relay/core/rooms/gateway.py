@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.rooms")
 
-MATCH_TURNS: Final = 3
+MATCH_TIMEOUT_FACTOR: Final = 3
 """The timeout for a join, in multiples of ``nodes_timeout_s``.
 
 It allows for the request to the matchmaker, and for the two requests that the matchmaker sends to other nodes.
@@ -69,7 +69,7 @@ class RoomGateway:
     name = "$rooms"
 
     def __init__(self, hub: Hub, channels: Channels, nodes: RoomTransport) -> None:
-        self.places: dict[Session, dict[str, RoomLocation]] = {}
+        self.locations: dict[Session, dict[str, RoomLocation]] = {}
         self._hub = hub
         self._channels = channels
         self._nodes = nodes
@@ -88,40 +88,40 @@ class RoomGateway:
         barred = {room for room in self._barred.pop(session, ()) if not session_may(session, "call", "room", room)}
         if barred:
             self._barred[session] = barred
-        for room in list(self.places.get(session, ())):
+        for room in list(self.locations.get(session, ())):
             if is_allowed(before.permissions, "call", "room", room) and not session_may(session, "call", "room", room):
                 self.bar(session, room)
 
     def bar(self, session: Session, room: str) -> None:
         """Remove a session from a room, and keep it out until it has the permission again."""
         self._barred.setdefault(session, set()).add(room)
-        location = self.places.get(session, {}).get(room)
+        location = self.locations.get(session, {}).get(room)
         if location is not None:
             self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, messages.AWAY))
             body = msgspec.json.encode(RoomEvent(room, "", "denied"))
             self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
-    def told(self, node: int, realm: str, target: Target, message: Message) -> None:
+    def receive(self, node: int, realm: str, target: Target, message: Message) -> None:
         """Handle a message that a room on ``node`` sent to a local session."""
-        room, what = target.name, message.name
+        room, action = target.name, message.name
         session = self._hub.sessions.get(target.text)
         if session is None or session.realm.name != realm or room in self._barred.get(session, ()):
-            if what == messages.BEAT:
-                back = Target(ROOM, room, text=target.text, node=node)
-                self._nodes.tell(node, realm, back, Message(kinds.PUSH, messages.AWAY))
+            if action == messages.HEARTBEAT:
+                reply_target = Target(ROOM, room, text=target.text, node=node)
+                self._nodes.send(node, realm, reply_target, Message(kinds.PUSH, messages.AWAY))
             return
-        if what == messages.AGAIN:
+        if action == messages.REPEAT:
             if session.peer is not None and session.peer.apart & kinds.UNRELIABLE:
                 self._deliver(session, msgspec.structs.replace(message, name=rooms.STATE))
             return
-        if what == rooms.LEFT:
+        if action == rooms.LEFT:
             self._out(session, room, message)
             return
-        location = self.places.get(session, {}).get(room) or self._in(session, room)
+        location = self.locations.get(session, {}).get(room) or self._in(session, room)
         location.node, location.silent = node, 0
-        if what in (rooms.STATE, rooms.EVENT):
+        if action in (rooms.STATE, rooms.EVENT):
             self._deliver(session, message)
-        elif (session.peer is None) != (what == messages.BEAT_AWAY):
+        elif (session.peer is None) != (action == messages.HEARTBEAT_AWAY):
             self._nodes.to_room(
                 node, session, room, Message(kinds.PUSH, messages.BACK if session.peer else messages.AWAY)
             )
@@ -138,16 +138,16 @@ class RoomGateway:
             room = _input(message.body).room
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise errors.BadBody(f"{rooms.INPUT} takes JSON with room, tick, seq and value: {error}") from None
-        location = self.places.get(session, {}).get(room)
+        location = self.locations.get(session, {}).get(room)
         if location is not None:
             push = Message(kinds.PUSH, rooms.INPUT, message.body, kinds.JSON)
             self._nodes.to_room(location.node, session, room, push)
 
-    def look(self) -> None:
+    def check_heartbeats(self) -> None:
         """Remove sessions from rooms that have been silent for ``rooms.lost_s``. Called once a second."""
-        for session, locations in list(self.places.items()):
+        for session, locations in list(self.locations.items()):
             if self._hub.sessions.get(session.id) is not session:
-                del self.places[session]  # the session has migrated to another node
+                del self.locations[session]  # the session has migrated to another node
                 continue
             for room, location in list(locations.items()):
                 location.silent += 1
@@ -170,7 +170,7 @@ class RoomGateway:
         session.
         """
         self._notify_rooms(session, messages.AWAY)
-        self.places.pop(session, None)
+        self.locations.pop(session, None)
 
     def _deliver(self, session: Session, message: Message) -> None:
         hub, fits = self._hub, getattr(session.peer, "fits", 0)  # not every IPeer has it
@@ -183,21 +183,21 @@ class RoomGateway:
         ):
             hub.deliver(Message(kinds.PUSH, rooms.PIECE, piece, kinds.RAW, flags), (session,))
 
-    def _notify_rooms(self, session: Session, what: str) -> None:
-        for room, location in list(self.places.get(session, {}).items()):
-            self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, what))
+    def _notify_rooms(self, session: Session, action: str) -> None:
+        for room, location in list(self.locations.get(session, {}).items()):
+            self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, action))
 
     def _in(self, session: Session, room: str) -> RoomLocation:
-        location = self.places.setdefault(session, {})[room] = RoomLocation(0)
+        location = self.locations.setdefault(session, {})[room] = RoomLocation(0)
         self._permit(session)
         return location
 
     def _out(self, session: Session, room: str, left: Message) -> None:
         """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
-        locations = self.places.get(session, {})
+        locations = self.locations.get(session, {})
         locations.pop(room, None)
         if not locations:
-            self.places.pop(session, None)
+            self.locations.pop(session, None)
         self._permit(session)
         now = session.identity.permissions
         before = now.in_rooms((room,))
@@ -209,7 +209,7 @@ class RoomGateway:
         self._hub.deliver(left, (session,))
 
     def _permit(self, session: Session) -> None:
-        permissions = session.identity.permissions.in_rooms(tuple(self.places.get(session, ())))
+        permissions = session.identity.permissions.in_rooms(tuple(self.locations.get(session, ())))
         session.identity = attrs.evolve(session.identity, permissions=permissions)
 
 
@@ -225,28 +225,28 @@ class RoomProcedures:
         self._joining: Counter[Session] = Counter()
 
     @app.pull
-    async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
+    async def join(self, ctx: app.Context, criteria: JoinCriteria) -> Seat:
         """Join or create a room, and return the seat."""
         session, most = ctx.session, self._hub.config.rooms.rooms_per_session_max
-        pattern = await self._check(ctx, wish.room)
-        if wish.key and (wish.create or wish.room == pattern):
+        pattern = await self._check(ctx, criteria.room)
+        if criteria.key and (criteria.create or criteria.room == pattern):
             raise errors.BadBody("a seat key requires a specific room name, and cannot be combined with create")
-        if wish.private and (wish.join or not wish.create):
+        if criteria.private and (criteria.join or not criteria.create):
             raise errors.BadBody("private only applies when creating a room; others join it by name and code")
-        if wish.spectator and wish.create:
+        if criteria.spectator and criteria.create:
             raise errors.BadBody("a spectator cannot create a room")
-        if len(self._gateway.places.get(session, ())) + self._joining[session] >= most:
+        if len(self._gateway.locations.get(session, ())) + self._joining[session] >= most:
             raise errors.LimitExceeded(f"a session may be in at most {most} rooms (rooms.rooms_per_session_max)")
-        realm, match = session.realm.name, messages.MatchRequest(wish, session.id, session.user)
+        realm, match = session.realm.name, messages.MatchRequest(criteria, session.id, session.user)
         try:
-            msgspec.msgpack.encode(wish)
+            msgspec.msgpack.encode(criteria)
         except OverflowError:
             raise errors.BadBody("integers in properties and info must fit in 64 bits") from None
         # If the caller cancels, the other nodes still complete the join. It must therefore count against the limit
         # until it has finished.
         seat: Deferred[Seat] = Deferred()
 
-        def over(result: Seat | Failure) -> None:
+        def finished(result: Seat | Failure) -> None:
             self._joining -= Counter((session,))
             if isinstance(result, Seat) and not session_may(session, "call", "room", result.room):
                 self._gateway.bar(session, result.room)
@@ -257,8 +257,10 @@ class RoomProcedures:
                 log.failure("a cancelled room join failed", result)
 
         self._joining[session] += 1
-        matching = self._nodes.ask(self._nodes.ranked(f"{realm} {pattern}")[0], realm, match, Seat, MATCH_TURNS)
-        Deferred.fromCoroutine(matching).addBoth(over)
+        matching = self._nodes.request(
+            self._nodes.ranked(f"{realm} {pattern}")[0], realm, match, Seat, MATCH_TIMEOUT_FACTOR
+        )
+        Deferred.fromCoroutine(matching).addBoth(finished)
         return await seat
 
     @app.route("list")
@@ -277,20 +279,20 @@ class RoomProcedures:
         """Send a request to a room that the session is in, and return the room's reply."""
         self._check_size(ctx)
         session = ctx.session
-        location = self._gateway.places.get(session, {}).get(room)
+        location = self._gateway.locations.get(session, {}).get(room)
         if location is None:
             raise errors.NotFound(f"this session is not in {room}")
-        question = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
-        return app.Reply(await self._nodes.ask(location.node, session.realm.name, question, bytes, 2), kinds.JSON)
+        request = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
+        return app.Reply(await self._nodes.request(location.node, session.realm.name, request, bytes, 2), kinds.JSON)
 
     @app.pull
     async def leave(self, ctx: app.Context, room: Name, member: Name) -> None:
         """Leave a room. This does nothing unless ``member`` is the session's member ID in that room."""
         session = ctx.session
-        location = self._gateway.places.get(session, {}).get(room)
+        location = self._gateway.locations.get(session, {}).get(room)
         if location is not None:
-            leave = messages.LeaveRequest(room, session.id, member)
-            await self._nodes.ask(location.node, session.realm.name, leave, type(None), 2)
+            request = messages.LeaveRequest(room, session.id, member)
+            await self._nodes.request(location.node, session.realm.name, request, type(None), 2)
 
     async def _check(self, ctx: app.Context, room: str) -> str:
         """Check the request's size and the caller's permission, and return the pattern of the room's class."""

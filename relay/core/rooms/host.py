@@ -31,7 +31,7 @@ from relay.core.rooms.messages import (
 )
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
-from relay.core.rooms.transport import HERE
+from relay.core.rooms.transport import LOCAL
 from relay.wire import rooms
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
@@ -41,7 +41,7 @@ log = Logger(namespace="relay.rooms")
 Key = tuple[str, str]
 """A room's realm and name."""
 
-TRACE_TURNS: Final = 4
+MIGRATED_TTL_FACTOR: Final = 4
 """How long a node remembers where a room migrated to, in multiples of ``nodes_timeout_s``.
 
 It is also how long a node waits for ``CommitMigration``.
@@ -69,9 +69,9 @@ class RoomHost:
         self._draining = draining
         self._leaving: dict[Key, list[Deferred[None]]] = {}
         self._arrived: dict[Key, RoomRunner] = {}
-        self._gone: dict[Key, tuple[int, RoomListing]] = {}
+        self._migrated: dict[Key, tuple[int, RoomListing]] = {}
 
-    def told(self, realm: str, room: str, session: str, message: Message) -> None:
+    def receive(self, realm: str, room: str, session: str, message: Message) -> None:
         """Pass a session's input or connection state to its room.
 
         While the room is migrating, the message is dropped. No harm is done, because inputs and connection states are
@@ -87,54 +87,54 @@ class RoomHost:
             if received.seq > occupant.seq and not occupant.member.spectator:
                 occupant.seq, occupant.value = received.seq, received.value
         else:
-            runner.present(occupant, message.name == messages.BACK)
+            runner.set_connected(occupant, message.name == messages.BACK)
 
     def find(self, realm: str, find: FindRequest) -> FindResponse:
         """Return this node's rooms that match the request, and the node's load."""
-        wish, limits = find.wish, self._environment.hub.config.rooms
-        if wish.room.rpartition(".")[0] + ".*" not in self._room_types.by_pattern:
+        criteria, limits = find.wish, self._environment.hub.config.rooms
+        if criteria.room.rpartition(".")[0] + ".*" not in self._room_types.by_pattern:
             return FindResponse([], None)
-        if wish.room in self._room_types.by_pattern:
+        if criteria.room in self._room_types.by_pattern:
             runners = [each for each in self.runners.values() if each.realm == realm and _fits(each, find)]
             found = sorted(map(_listed, runners), key=lambda each: -each.players)[: limits.listed_max]
-        elif (realm, wish.room) in self.runners:
-            found = [_listed(self.runners[realm, wish.room])]
+        elif (realm, criteria.room) in self.runners:
+            found = [_listed(self.runners[realm, criteria.room])]
         else:
-            found = [self._gone[realm, wish.room][1]] if (realm, wish.room) in self._gone else []
+            found = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
         return FindResponse(found, len(self.runners) if self._has_capacity() else None)
 
-    async def answer(self, realm: str, question: JoinRequest | MemberCall | LeaveRequest) -> object:
+    async def answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
-        key = realm, question.room
+        key = realm, request.room
         while key in self._leaving:
             self._leaving[key].append(Deferred())
             await self._leaving[key][-1]
         runner = self.runners.get(key)
-        if runner is not None and runner.closing and isinstance(question, JoinRequest):
+        if runner is not None and runner.closing and isinstance(request, JoinRequest):
             runner.step()  # run its final step now, to free the name
-        if isinstance(question, JoinRequest) and question.new:
-            return self._create(realm, question)
-        if runner is None and key in self._gone:
-            return await self._environment.nodes.ask(self._gone[key][0], realm, question, ANSWERS[type(question)])
+        if isinstance(request, JoinRequest) and request.new:
+            return self._create(realm, request)
+        if runner is None and key in self._migrated:
+            return await self._environment.nodes.request(self._migrated[key][0], realm, request, ANSWERS[type(request)])
         if runner is None or runner.closing:
-            raise errors.NotFound(f"there is no room {question.room}")
-        if isinstance(question, JoinRequest):
-            return runner.enter(question.match)
-        occupant = runner.occupants.get(question.session)
-        if isinstance(question, LeaveRequest):
-            if occupant is not None and occupant.member.id == question.member:
+            raise errors.NotFound(f"there is no room {request.room}")
+        if isinstance(request, JoinRequest):
+            return runner.enter(request.match)
+        occupant = runner.occupants.get(request.session)
+        if isinstance(request, LeaveRequest):
+            if occupant is not None and occupant.member.id == request.member:
                 runner.remove(occupant, "left")
             return None
         if occupant is None:
-            raise errors.NotFound(f"this session is not in {question.room}")
+            raise errors.NotFound(f"this session is not in {request.room}")
         if not runner.kind.answers:
-            raise errors.NoProvider(f"{question.room} does not handle requests", temporary=False)
-        value, room = msgspec.json.decode(question.value), runner.room
+            raise errors.NoProvider(f"{request.room} does not handle requests", temporary=False)
+        value, room = msgspec.json.decode(request.value), runner.room
         return runner.call(
-            "asked", function=lambda: msgspec.json.encode(room.asked(occupant.member, question.name, value))
+            "asked", function=lambda: msgspec.json.encode(room.asked(occupant.member, request.name, value))
         )
 
-    def beat(self, all_of_them: bool) -> None:
+    def send_heartbeats(self, include_all: bool) -> None:
         """Send heartbeats to the nodes that have the sessions of the rooms' members.
 
         A heartbeat says whether the room considers the member connected. The session's node replies if that is wrong,
@@ -142,12 +142,16 @@ class RoomHost:
         disconnected.
 
         Args:
-            all_of_them: Whether to send a heartbeat for every member, rather than only for the disconnected ones.
+            include_all: Whether to send a heartbeat for every member, rather than only for the disconnected ones.
         """
         for key, runner in list(self.runners.items()):
             for occupant in list(runner.occupants.values()):
-                if (occupant.member.away or all_of_them) and not runner.beat(occupant) and key not in self._leaving:
-                    runner.present(occupant, False)
+                if (
+                    (occupant.member.away or include_all)
+                    and not runner.send_heartbeat(occupant)
+                    and key not in self._leaving
+                ):
+                    runner.set_connected(occupant, False)
 
     def end(self) -> None:
         """Close all rooms."""
@@ -170,12 +174,12 @@ class RoomHost:
             if others is None:
                 find = FindRequest(JoinCriteria(key[1]))
                 found = await survey(self._environment.nodes, key[0], find, require_all=False)
-                others = {node: each.load for node, each in found.items() if node != HERE and each.load is not None}
+                others = {node: each.load for node, each in found.items() if node != LOCAL and each.load is not None}
                 loads[runner.kind.pattern] = others
             if others and self.runners.get(key) is runner and not runner.closing:
                 await self._move(key, runner, others)
 
-    def arrive(self, realm: str, arrive: PrepareMigration) -> None:
+    def prepare_migration(self, realm: str, arrive: PrepareMigration) -> None:
         """Restore a migrating room without starting it. Raises ``RelayError``."""
         key = realm, arrive.room
         runner = self._new_runner(*key)
@@ -183,14 +187,14 @@ class RoomHost:
         self._arrived[key] = runner
         self._expire_later(self._arrived, key)
 
-    def go(self, realm: str, go: CommitMigration) -> None:
-        """Start a room that was restored by ``arrive``. Raises ``RelayError``."""
-        runner = self._arrived.pop((realm, go.room), None)
-        if runner is None or (realm, go.room) in self.runners:
-            raise errors.Gone(f"no migration of {go.room} is pending on this node")
+    def commit_migration(self, realm: str, request: CommitMigration) -> None:
+        """Start a room that was restored by ``prepare_migration``. Raises ``RelayError``."""
+        runner = self._arrived.pop((realm, request.room), None)
+        if runner is None or (realm, request.room) in self.runners:
+            raise errors.Gone(f"no migration of {request.room} is pending on this node")
         self._run(runner)
         for occupant in list(runner.occupants.values()):
-            runner.beat(occupant)
+            runner.send_heartbeat(occupant)
 
     async def _move(self, key: Key, runner: RoomRunner, others: dict[int, int]) -> None:
         runner.stop()
@@ -199,9 +203,11 @@ class RoomHost:
             node = await self._offer(runner, others)
             await self._hand_over(key, runner, node)
         except errors.RelayError as error:
-            if runner.stays != str(error):
-                runner.stays = str(error)
-                log.warn("room {room} cannot move to another node: {error}", room=runner.name, error=runner.stays)
+            if runner.migration_error != str(error):
+                runner.migration_error = str(error)
+                log.warn(
+                    "room {room} cannot move to another node: {error}", room=runner.name, error=runner.migration_error
+                )
         finally:
             if self.runners.get(key) is runner:
                 runner.start()
@@ -220,7 +226,7 @@ class RoomHost:
         emptiest = sorted(others, key=others.__getitem__)
         for node in emptiest:
             try:
-                await self._environment.nodes.ask(node, runner.realm, arrive, type(None))
+                await self._environment.nodes.request(node, runner.realm, arrive, type(None))
             except errors.RelayError as error:
                 if isinstance(error, errors.DeadlineExceeded | errors.NoReceiver | errors.Unavailable):
                     del others[node]
@@ -234,9 +240,9 @@ class RoomHost:
     async def _hand_over(self, key: Key, runner: RoomRunner, node: int) -> None:
         if self.runners.pop(key, None) is None:
             return  # this node was stopped in the meantime
-        self._gone[key] = node, _listed(runner)
-        self._expire_later(self._gone, key)
-        await self._environment.nodes.ask(node, key[0], CommitMigration(key[1]), type(None))
+        self._migrated[key] = node, _listed(runner)
+        self._expire_later(self._migrated, key)
+        await self._environment.nodes.request(node, key[0], CommitMigration(key[1]), type(None))
         self.moved += 1
 
     # --- helpers ----------------------------------------------------------------------------------------------------
@@ -255,7 +261,7 @@ class RoomHost:
         )
 
     def _run(self, runner: RoomRunner) -> None:
-        self._gone.pop((runner.realm, runner.name), None)
+        self._migrated.pop((runner.realm, runner.name), None)
         self.runners[runner.realm, runner.name] = runner
         runner.start()
 
@@ -264,15 +270,15 @@ class RoomHost:
         most = self._environment.hub.config.rooms.rooms_per_creator_max
         if sum(each.creator == creator and each.realm == realm for each in self.runners.values()) >= most:
             raise errors.LimitExceeded(f"a user may create at most {most} rooms per node (rooms.rooms_per_creator_max)")
-        runner, wish = self._new_runner(realm, enter.room), enter.match.wish
+        runner, criteria = self._new_runner(realm, enter.room), enter.match.wish
         runner.creator = creator
-        runner.room.properties = dict(wish.properties)
-        runner.code = self._environment.word(9) if wish.private else ""
+        runner.room.properties = dict(criteria.properties)
+        runner.code = self._environment.random_id(9) if criteria.private else ""
         runner.call("created")
         self._run(runner)
         try:
-            knowing = msgspec.structs.replace(wish, code=runner.code)
-            return runner.enter(msgspec.structs.replace(enter.match, wish=knowing))
+            with_code = msgspec.structs.replace(criteria, code=runner.code)
+            return runner.enter(msgspec.structs.replace(enter.match, wish=with_code))
         except errors.RelayError:
             runner.end()
             raise
@@ -280,7 +286,7 @@ class RoomHost:
     def _expire_later(self, table: dict[Key, Any], key: Key) -> None:
         hub, value = self._environment.hub, table[key]
         hub.wheel.after(
-            TRACE_TURNS * hub.config.rooms.nodes_timeout_s, lambda: table.get(key) is value and table.pop(key)
+            MIGRATED_TTL_FACTOR * hub.config.rooms.nodes_timeout_s, lambda: table.get(key) is value and table.pop(key)
         )
 
 
@@ -292,11 +298,13 @@ def _listed(runner: RoomRunner) -> RoomListing:
 
 
 def _fits(runner: RoomRunner, find: FindRequest) -> bool:
-    room, wish = runner.room, find.wish
-    if runner.kind.pattern != wish.room or runner.code or runner.closing or find.session in runner.occupants:
+    room, criteria = runner.room, find.wish
+    if runner.kind.pattern != criteria.room or runner.code or runner.closing or find.session in runner.occupants:
         return False
-    if any(name not in room.properties or room.properties[name] != value for name, value in wish.properties.items()):
+    if any(
+        name not in room.properties or room.properties[name] != value for name, value in criteria.properties.items()
+    ):
         return False
-    if wish.spectator:
+    if criteria.spectator:
         return len(room.watchers) < room.spectators
     return not find.session or (not room.locked and len(room.players) < room.seats)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.rooms")
 
-BEATS_PER_S: Final = 4
+HEARTBEATS_PER_S: Final = 4
 """How many heartbeats per second a room sends for each disconnected member.
 
 If the member's session resumes on another node, these heartbeats tell that node where the room is.
@@ -59,7 +59,7 @@ class RoomManager:
         draining: Callable[[], bool],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        def word(size: int) -> str:
+        def random_id(size: int) -> str:
             return base64.urlsafe_b64encode(random_bytes(size)).decode().rstrip("=")
 
         operations = CallTimer(hub.clock, hub.config.handlers.slow_operation_ms)
@@ -67,10 +67,10 @@ class RoomManager:
         self._hub = hub
         self._draining = draining
         self._nodes = nodes = RoomTransport(hub, self)
-        self._matching = Matchmaker(hub, nodes, word)
+        self._matching = Matchmaker(hub, nodes, random_id)
         self._moving = DeferredLock()
         self._next: IDelayedCall | None = None
-        self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, word), classes, draining)
+        self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, random_id), classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
         hub.guards[rooms.PREFIX] = _check_access
@@ -79,11 +79,11 @@ class RoomManager:
 
     def start(self, count: int = 0) -> None:
         """Send heartbeats and check whether the node is draining. Reschedules itself until ``stop``."""
-        self._next = self._hub.clock.callLater(1 / BEATS_PER_S, self.start, count + 1)
-        whole = not count % BEATS_PER_S
-        self.host.beat(whole)
+        self._next = self._hub.clock.callLater(1 / HEARTBEATS_PER_S, self.start, count + 1)
+        whole = not count % HEARTBEATS_PER_S
+        self.host.send_heartbeats(whole)
         if whole:
-            self.gateway.look()
+            self.gateway.check_heartbeats()
             if self.host.runners and not self._moving.locked and self._draining():
                 self.move().addErrback(lambda failure: log.failure("moving rooms", failure))
 
@@ -98,18 +98,18 @@ class RoomManager:
             self._next = None
         self.host.end()
 
-    async def answer(self, realm: str, question: messages.Question) -> object:
+    async def answer(self, realm: str, request: messages.NodeRequest) -> object:
         """Dispatch a request to the matchmaker or the host, and return the response."""
-        if isinstance(question, messages.MatchRequest):
-            return await self._matching.match(realm, question)
-        if isinstance(question, messages.FindRequest):
-            return self.host.find(realm, question)
-        if isinstance(question, messages.PrepareMigration):
-            self.host.arrive(realm, question)
-        elif isinstance(question, messages.CommitMigration):
-            self.host.go(realm, question)
+        if isinstance(request, messages.MatchRequest):
+            return await self._matching.match(realm, request)
+        if isinstance(request, messages.FindRequest):
+            return self.host.find(realm, request)
+        if isinstance(request, messages.PrepareMigration):
+            self.host.prepare_migration(realm, request)
+        elif isinstance(request, messages.CommitMigration):
+            self.host.commit_migration(realm, request)
         else:
-            return await self.host.answer(realm, question)
+            return await self.host.answer(realm, request)
         return None
 
     # --- IRooms -----------------------------------------------------------------------------------------------------
@@ -117,9 +117,9 @@ class RoomManager:
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
         """Dispatch a one-way message to the host (for a room) or the gateway (for a session)."""
         if message.name in FOR_ROOMS:
-            self.host.told(realm, target.name, target.text, message)
+            self.host.receive(realm, target.name, target.text, message)
         else:
-            self.gateway.told(node, realm, target, message)
+            self.gateway.receive(node, realm, target, message)
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle an encoded request from another node."""

@@ -33,9 +33,9 @@ async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_al
     Nodes that do not respond are normally left out. If ``require_all`` is true, a connected node that times out causes
     an error instead, because it may be running the requested room.
     """
-    asked = {node: Deferred.fromCoroutine(nodes.ask(node, realm, find, FindResponse)) for node in nodes.all()}
+    requests = {node: Deferred.fromCoroutine(nodes.request(node, realm, find, FindResponse)) for node in nodes.all()}
     found = {}
-    for node, (_, answer) in zip(asked, await DeferredList(asked.values(), consumeErrors=True), strict=True):
+    for node, (_, answer) in zip(requests, await DeferredList(requests.values(), consumeErrors=True), strict=True):
         if not isinstance(answer, Failure):
             found[node] = answer
         elif not isinstance(answer.value, errors.RelayError) or (
@@ -45,7 +45,7 @@ async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_al
     return found
 
 
-def emptiest(found: dict[int, FindResponse]) -> list[int]:
+def least_loaded(found: dict[int, FindResponse]) -> list[int]:
     """Return the nodes that accept new rooms, least loaded first."""
     return sorted(
         (node for node, each in found.items() if each.load is not None), key=lambda node: found[node].load or 0
@@ -53,12 +53,12 @@ def emptiest(found: dict[int, FindResponse]) -> list[int]:
 
 
 class Matchmaker:
-    """Assigns sessions to rooms, one request at a time. ``word(size)`` returns ``size`` random bytes as text."""
+    """Assigns sessions to rooms, one request at a time. ``random_id(size)`` returns ``size`` random bytes as text."""
 
-    def __init__(self, hub: Hub, nodes: RoomTransport, word: Callable[[int], str]) -> None:
+    def __init__(self, hub: Hub, nodes: RoomTransport, random_id: Callable[[int], str]) -> None:
         self._hub = hub
         self._nodes = nodes
-        self._word = word
+        self._random_id = random_id
         self._locks: dict[tuple[str, str], DeferredLock] = {}
         self._waiting = 0
 
@@ -70,43 +70,45 @@ class Matchmaker:
         if self._waiting >= self._hub.config.rooms.joins_waiting_max:
             raise errors.LimitExceeded("too many joins are waiting (rooms.joins_waiting_max)", temporary=True)
         key = realm, match.wish.room.rpartition(".")[0]
-        turn = self._locks.setdefault(key, DeferredLock())
+        lock = self._locks.setdefault(key, DeferredLock())
         self._waiting += 1
         try:
-            async with turn:
+            async with lock:
                 # Yield to the reactor, or a thousand waiting joins would run nested on the stack.
-                if turn.waiting:
+                if lock.waiting:
                     await deferLater(self._hub.clock, 0)
                 return await self._match(realm, match)
         finally:
             self._waiting -= 1
-            if not turn.locked and self._locks.get(key) is turn:
+            if not lock.locked and self._locks.get(key) is lock:
                 del self._locks[key]
 
     async def _match(self, realm: str, match: MatchRequest) -> Seat:
-        wish = match.wish
-        named = not wish.room.endswith("*")
-        found = await survey(self._nodes, realm, FindRequest(wish, match.session), require_all=named)
-        there = sorted(
+        criteria = match.wish
+        named = not criteria.room.endswith("*")
+        found = await survey(self._nodes, realm, FindRequest(criteria, match.session), require_all=named)
+        candidates = sorted(
             ((each, node) for node in found for each in found[node].rooms), key=lambda each: -each[0].players
         )
-        if named and there and not wish.join:
-            raise errors.Conflict(f"the room {wish.room} exists already")
-        for listed, node in there[:TRIED_MAX] if wish.join else ():
+        if named and candidates and not criteria.join:
+            raise errors.Conflict(f"the room {criteria.room} exists already")
+        for listed, node in candidates[:TRIED_MAX] if criteria.join else ():
             try:
-                return await self._nodes.ask(node, realm, JoinRequest(listed.room, match), Seat)
+                return await self._nodes.request(node, realm, JoinRequest(listed.room, match), Seat)
             except errors.NotFound:
                 continue
             except errors.Full:
                 if named:
                     raise
-        if not wish.create:
-            raise errors.NotFound(f"there is no room {wish.room}" + ("" if named else " that fits and has a free seat"))
+        if not criteria.create:
+            raise errors.NotFound(
+                f"there is no room {criteria.room}" + ("" if named else " that fits and has a free seat")
+            )
         refusal = errors.Unavailable("no node can host another room: all are draining or have reached rooms.rooms_max")
-        for node in emptiest(found):
-            name = wish.room if named else wish.room[:-1] + self._word(6)
+        for node in least_loaded(found):
+            name = criteria.room if named else criteria.room[:-1] + self._random_id(6)
             try:
-                return await self._nodes.ask(node, realm, JoinRequest(name, match, new=True), Seat)
+                return await self._nodes.request(node, realm, JoinRequest(name, match, new=True), Seat)
             except errors.Unavailable as error:
                 refusal = error  # the node started draining or filled up after the survey
         raise refusal

@@ -14,10 +14,10 @@ from relay.wire.rooms import JoinCriteria, Properties, RoomListing
 AWAY: Final = "away"
 BACK: Final = "back"
 """Sent to a room when a member's session disconnects (``AWAY``) or reconnects (``BACK``)."""
-AGAIN: Final = "again"
+REPEAT: Final = "again"
 """A second copy of a state snapshot, in case the first is lost. It is sent to the gateway on the session's node."""
-BEAT: Final = "beat"
-BEAT_AWAY: Final = "beat.away"
+HEARTBEAT: Final = "beat"
+HEARTBEAT_AWAY: Final = "beat.away"
 """Heartbeats to a gateway, showing whether the room considers the session connected or disconnected."""
 
 
@@ -113,4 +113,4 @@ class CommitMigration(RoomRequest, frozen=True, tag="Go"):
     room: str
 
 
-Question = MatchRequest | FindRequest | JoinRequest | MemberCall | LeaveRequest | PrepareMigration | CommitMigration
+NodeRequest = MatchRequest | FindRequest | JoinRequest | MemberCall | LeaveRequest | PrepareMigration | CommitMigration

@@ -16,25 +16,25 @@ def packed(runner: RoomRunner) -> PrepareMigration:
     members = [
         MigratingMember(
             each.member.id, each.member.user, each.member.spectator, each.member.info, each.session, each.key,
-            now - each.since if each.member.away else None, each.taken,
+            now - each.since if each.member.away else None, each.applied_seq,
         )
         for each in runner.occupants.values()
     ]  # fmt: skip
     return PrepareMigration(
-        runner.name, runner.code, room.properties, room.locked, runner.tick, now - runner.began, members, saved
+        runner.name, runner.code, room.properties, room.locked, runner.tick, now - runner.started_at, members, saved
     )
 
 
 def unpack(runner: RoomRunner, arrive: PrepareMigration) -> None:
     """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails."""
     room, now = runner.room, runner.environment.hub.clock.seconds()
-    runner.code, runner.tick, runner.began = arrive.code, arrive.tick, now - arrive.now
+    runner.code, runner.tick, runner.started_at = arrive.code, arrive.tick, now - arrive.now
     room.properties, room.locked = arrive.properties, arrive.locked
-    for each in arrive.members:
-        member = Member(each.id, each.user, each.spectator, each.info, each.away_s is not None)
-        occupant = runner.seat(member, each.session, each.key)
-        occupant.since = now - (each.away_s or 0.0)
-        occupant.seq = occupant.taken = each.taken
+    for record in arrive.members:
+        member = Member(record.id, record.user, record.spectator, record.info, record.away_s is not None)
+        occupant = runner.seat(member, record.session, record.key)
+        occupant.since = now - (record.away_s or 0.0)
+        occupant.seq = occupant.applied_seq = record.taken
 
     def restore() -> None:
         state, saved = msgspec.json.decode(arrive.saved)

@@ -19,9 +19,9 @@ CALLED: Final = (
 )  # fmt: skip
 
 # Room names replace ``{room}`` in permission patterns, so they must not contain special characters.
-_WORD: Final = r"[A-Za-z0-9_-]{1,64}"
-_PATTERN: Final = re.compile(rf"(?:{_WORD}\.){{1,2}}\*")
-_LAST: Final = re.compile(_WORD)
+_SEGMENT: Final = r"[A-Za-z0-9_-]{1,64}"
+_PATTERN: Final = re.compile(rf"(?:{_SEGMENT}\.){{1,2}}\*")
+_LAST: Final = re.compile(_SEGMENT)
 
 
 class RoomType:
@@ -32,27 +32,29 @@ class RoomType:
         state: The annotated type of the state.
     """
 
-    def __init__(self, made: Any) -> None:
-        if not (isinstance(made, type) and issubclass(made, Room)):
-            raise errors.ConfigError(f"rooms.classes: {made!r} is not a subclass of relay.rooms.Room")
-        self.made: type[Room] = made
-        self.pattern = made.pattern
-        self.views = made.view is not Room.view
-        self.answers = made.asked is not Room.asked
-        problem = _problem(made)
+    def __init__(self, room_class: Any) -> None:
+        if not (isinstance(room_class, type) and issubclass(room_class, Room)):
+            raise errors.ConfigError(f"rooms.classes: {room_class!r} is not a subclass of relay.rooms.Room")
+        self.room_class: type[Room] = room_class
+        self.pattern = room_class.pattern
+        self.views = room_class.view is not Room.view
+        self.answers = room_class.asked is not Room.asked
+        problem = _problem(room_class)
         if problem:
-            raise errors.ConfigError(f"the room {made.__name__}: {problem}")
+            raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")
         try:
-            parameter = list(inspect.signature(made.input).parameters)[2]
-            self.input = get_type_hints(made.input, include_extras=True).get(parameter, Any)
-            own = next(each for each in made.__mro__ if "state" in inspect.get_annotations(each))
+            parameter = list(inspect.signature(room_class.input).parameters)[2]
+            self.input = get_type_hints(room_class.input, include_extras=True).get(parameter, Any)
+            own = next(each for each in room_class.__mro__ if "state" in inspect.get_annotations(each))
             written = inspect.get_annotations(own)["state"]
             holder = type("Holder", (), {"__annotations__": {"state": written}, "__module__": own.__module__})
             self.state = get_type_hints(holder)["state"]
             for each in (self.input, self.state):
                 msgspec.inspect.type_info(each)
         except (NameError, TypeError, IndexError) as error:
-            raise errors.ConfigError(f"the room {made.__name__}: the types of `input` and `state`: {error}") from None
+            raise errors.ConfigError(
+                f"the room {room_class.__name__}: the types of `input` and `state`: {error}"
+            ) from None
 
 
 class RoomTypes:
@@ -66,8 +68,8 @@ class RoomTypes:
 
     def of(self, room: str) -> RoomType:
         """Return the class for a room name or pattern. Raises ``NotFound`` or ``BadName``."""
-        begin, _, last = room.rpartition(".")
-        kind = self.by_pattern.get(begin + ".*")
+        prefix, _, last = room.rpartition(".")
+        kind = self.by_pattern.get(prefix + ".*")
         if kind is None:
             raise errors.NotFound(f"no room class matches {room!r}; the patterns are {', '.join(self.by_pattern)}")
         if last != "*" and not _LAST.fullmatch(last):
@@ -75,15 +77,15 @@ class RoomTypes:
         return kind
 
 
-def _problem(made: type[Room]) -> str:
-    if not _PATTERN.fullmatch(made.pattern):
-        return f"pattern must be one or two segments and a final *, such as arena.*, not {made.pattern!r}"
+def _problem(room_class: type[Room]) -> str:
+    if not _PATTERN.fullmatch(room_class.pattern):
+        return f"pattern must be one or two segments and a final *, such as arena.*, not {room_class.pattern!r}"
     for name in ("rate", "spectator_rate"):
-        if not RATE_MIN <= getattr(made, name) <= RATE_MAX:
-            return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(made, name)!r}"
-    if made.seats < 1 or min(made.spectators, made.hold_s, made.empty_s) < 0:
+        if not RATE_MIN <= getattr(room_class, name) <= RATE_MAX:
+            return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
+    if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
     for name in CALLED:
-        if inspect.iscoroutinefunction(getattr(made, name)):
+        if inspect.iscoroutinefunction(getattr(room_class, name)):
             return f"{name} must not wait: write def, not async def"
     return ""

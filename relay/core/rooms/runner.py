@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import INode
 
-AGAIN_S: Final = 0.01
+REPEAT_S: Final = 0.01
 """The delay before a snapshot is sent a second time.
 
 A room can send each snapshot of its state twice, in case an unreliable transport loses one copy. The delay is long
@@ -45,13 +45,13 @@ BAD_INPUT: Final = "$bad_input"
 
 @attrs.frozen
 class RoomEnvironment:
-    """The dependencies that all of a node's rooms share. ``word(size)`` returns ``size`` random bytes as text."""
+    """The dependencies that all of a node's rooms share. ``random_id(size)`` returns ``size`` random bytes as text."""
 
     hub: Hub
     node: INode
     nodes: RoomTransport
     operations: CallTimer
-    word: Callable[[int], str]
+    random_id: Callable[[int], str]
 
 
 class RoomRunner:
@@ -63,7 +63,7 @@ class RoomRunner:
     Attributes:
         code: The access code of a private room, or "".
         occupants: The members, by session ID.
-        stays: The reason why the last migration failed.
+        migration_error: The reason why the last migration failed.
         creator: The user who created the room on this node, or the session ID if the creator had no user.
     """
 
@@ -77,22 +77,22 @@ class RoomRunner:
         self.name = name
         self.code = ""
         self.tick = 0
-        self.began = environment.hub.clock.seconds()
+        self.started_at = environment.hub.clock.seconds()
         self.occupants: dict[str, MemberState] = {}
         self.grids: dict[tuple[int, float], Grid] = {}
         self.closing = False
-        self.stays = self.creator = ""
+        self.migration_error = self.creator = ""
         self._ended = ended
         self._next: IDelayedCall | None = None
-        self._due = 0
-        self._last_occupied = self.began
-        room: Room = self.call("__init__", function=kind.made)
+        self._next_tick = 0
+        self._last_occupied = self.started_at
+        room: Room = self.call("__init__", function=kind.room_class)
         self.room = room
         room.name, room.realm, room.node, room.runner = name, realm, environment.node, self
         room.properties, room.players, room.watchers = {}, {}, {}
         room.state = vars(room).get("state", {})
 
-    def call(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> Any:
+    def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
         """Call a method of the room, and measure how long it takes.
 
         If ``function`` is given, it is called instead and reported under the method's name.
@@ -100,22 +100,22 @@ class RoomRunner:
         If the room's ``created``, ``admit`` or ``asked`` method raises a ``RelayError``, the error propagates. Any
         other exception is logged and raised as ``InternalError``.
         """
-        operations, label = self.environment.operations, f"{self.kind.made.__name__}.{method}"
-        began = operations.now()
+        operations, label = self.environment.operations, f"{self.kind.room_class.__name__}.{method}"
+        started = operations.now()
         try:
-            return (function or getattr(self.room, method))(*given)
+            return (function or getattr(self.room, method))(*argument)
         except APPLICATION_EXCEPTIONS as error:
             if isinstance(error, errors.RelayError) and method in ("created", "admit", "asked"):
                 raise
             operations.failed(label, "the room's")
             raise errors.InternalError("the room failed") from None
         finally:
-            operations.spent(label, operations.now() - began)
+            operations.spent(label, operations.now() - started)
 
-    def tell(self, method: str, *given: object, function: Callable[..., Any] | None = None) -> None:
+    def notify(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> None:
         """Call a method of the room like ``call``, but ignore its result and only log its failure."""
         try:
-            self.call(method, *given, function=function)
+            self.call(method, *argument, function=function)
         except errors.InternalError:
             return  # already logged
 
@@ -127,26 +127,26 @@ class RoomRunner:
         If the request contains the key of a reserved seat, the session takes over that seat. Otherwise it becomes a new
         member.
         """
-        wish, room, made = match.wish, self.room, self.kind.made
+        criteria, room, room_class = match.wish, self.room, self.kind.room_class
         if match.session in self.occupants:
             raise errors.Conflict(f"this session is in {self.name} already")
-        if wish.key:
+        if criteria.key:
             occupant = self._reclaim_seat(match)
         else:
-            if self.code and not _same(self.code, wish.code):
+            if self.code and not _same(self.code, criteria.code):
                 raise errors.Denied(f"{self.name} is private, and the code is missing or wrong")
-            if wish.spectator and len(room.watchers) >= made.spectators:
-                raise errors.Full(f"{self.name} has reached its limit of {made.spectators} spectators")
-            if not wish.spectator and (room.locked or len(room.players) >= made.seats):
+            if criteria.spectator and len(room.watchers) >= room_class.spectators:
+                raise errors.Full(f"{self.name} has reached its limit of {room_class.spectators} spectators")
+            if not criteria.spectator and (room.locked or len(room.players) >= room_class.seats):
                 raise errors.Full(f"{self.name} is {'locked' if room.locked else 'full'}")
-            member = Member(self.environment.word(6), match.user, wish.spectator, wish.info)
+            member = Member(self.environment.random_id(6), match.user, criteria.spectator, criteria.info)
             self.call("admit", member)
-            occupant = self.seat(member, match.session, self.environment.word(16))
+            occupant = self.seat(member, match.session, self.environment.random_id(16))
             if not member.spectator:
-                self.tell("joined", member)
+                self.notify("joined", member)
         member = occupant.member
-        self.beat(occupant)  # so that the gateway counts the seat now, not at the first snapshot
-        rate = min(made.rate, made.spectator_rate) if member.spectator else made.rate
+        self.send_heartbeat(occupant)  # so that the gateway counts the seat now, not at the first snapshot
+        rate = min(room_class.rate, room_class.spectator_rate) if member.spectator else room_class.rate
         return Seat(self.name, member.id, occupant.key, self.code, member.spectator, rate, dict(room.properties))
 
     def seat(self, member: Member, session: str, key: str) -> MemberState:
@@ -155,23 +155,23 @@ class RoomRunner:
         occupant = self.occupants[session] = MemberState(member, session, key)
         return occupant
 
-    def present(self, occupant: MemberState, there: bool) -> None:
+    def set_connected(self, occupant: MemberState, connected: bool) -> None:
         """Record whether a member is connected. If a player's status changed, call the room's ``away`` or ``back``."""
         member = occupant.member
-        if member.away == there:
-            member.away, occupant.since = not there, self.environment.hub.clock.seconds()
+        if member.away == connected:
+            member.away, occupant.since = not connected, self.environment.hub.clock.seconds()
             if not member.spectator:
-                self.tell("back" if there else "away", member)
+                self.notify("back" if connected else "away", member)
 
-    def beat(self, occupant: MemberState) -> bool:
+    def send_heartbeat(self, occupant: MemberState) -> bool:
         """Send a heartbeat to the node that has a member's session, unless the member has left.
 
         Return False if no node has the session.
         """
         if self.occupants.get(occupant.session) is not occupant:
             return True
-        beat = Message(kinds.PUSH, messages.BEAT_AWAY if occupant.member.away else messages.BEAT)
-        return self.environment.nodes.to_session(self.realm, self.name, occupant.session, beat)
+        heartbeat = Message(kinds.PUSH, messages.HEARTBEAT_AWAY if occupant.member.away else messages.HEARTBEAT)
+        return self.environment.nodes.to_session(self.realm, self.name, occupant.session, heartbeat)
 
     def remove(self, occupant: MemberState, reason: str) -> None:
         """Free a member's seat, and notify its client and the room."""
@@ -180,7 +180,7 @@ class RoomRunner:
         (self.room.watchers if member.spectator else self.room.players).pop(member.id, None)
         self._send_event(occupant, rooms.LEFT, reason)
         if not member.spectator and reason != "closed":
-            self.tell("left", member, reason)
+            self.notify("left", member, reason)
 
     def send(self, name: str, value: object, to: Member | None) -> None:
         """Send an event to one member, or to all if ``to`` is None."""
@@ -202,22 +202,22 @@ class RoomRunner:
 
     def start(self) -> None:
         """Schedule the next step, keeping a fixed rate from the room's creation."""
-        clock, rate = self.environment.hub.clock, self.kind.made.rate
-        now = clock.seconds() - self.began
-        self._due = max(self._due + 1, math.floor(now * rate) + 1)
-        self._next = clock.callLater(self._due / rate - now, self.step)
+        clock, rate = self.environment.hub.clock, self.kind.room_class.rate
+        now = clock.seconds() - self.started_at
+        self._next_tick = max(self._next_tick + 1, math.floor(now * rate) + 1)
+        self._next = clock.callLater(self._next_tick / rate - now, self.step)
 
     def stop(self) -> None:
         """Cancel the scheduled step."""
         if self._next is not None and self._next.active():
             self._next.cancel()
-            self._due -= 1
+            self._next_tick -= 1
 
     def end(self) -> None:
         """Close the room immediately."""
         self.stop()
         self.closing = True
-        self.tell("closed")
+        self.notify("closed")
         for occupant in list(self.occupants.values()):
             self.remove(occupant, "closed")
         self._ended()
@@ -226,28 +226,28 @@ class RoomRunner:
         """Run one step and schedule the next. It may be called early to finish a room that is closing."""
         self.stop()
         self.start()
-        made, now = self.kind.made, self.environment.hub.clock.seconds()
+        room_class, now = self.kind.room_class, self.environment.hub.clock.seconds()
         for occupant in list(self.occupants.values()):
             if occupant.session not in self.occupants:
                 continue  # kicked by an earlier callback in this loop
-            if occupant.member.away and now - occupant.since >= made.hold_s:
+            if occupant.member.away and now - occupant.since >= room_class.hold_s:
                 self.remove(occupant, "expired")
-            elif occupant.seq > occupant.taken:
-                self.tell("input", occupant, function=self._input)
+            elif occupant.seq > occupant.applied_seq:
+                self.notify("input", occupant, function=self._input)
         if self.room.players:
             self._last_occupied = now
-        elif now - self._last_occupied >= made.empty_s:
+        elif now - self._last_occupied >= room_class.empty_s:
             self.closing = True
         self.tick += 1
         if not self.closing:
-            self.tell("step", self.tick, now - self.began)
-        self.tell("view", function=lambda: self._send_snapshots(now - self.began))
+            self.notify("step", self.tick, now - self.started_at)
+        self.notify("view", function=lambda: self._send_snapshots(now - self.started_at))
         if self.closing:
             self.end()
 
     def _input(self, occupant: MemberState) -> None:
         """Validate a player's latest input and pass it to the room. The application's exceptions propagate."""
-        occupant.taken = occupant.seq
+        occupant.applied_seq = occupant.seq
         try:
             value = msgspec.convert(occupant.value, self.kind.input)
         except msgspec.ValidationError as error:
@@ -261,12 +261,12 @@ class RoomRunner:
         If the room's ``view`` method raises an exception for one member, the other members still get their snapshots.
         The exception is then raised again.
         """
-        room, made, hub = self.room, self.kind.made, self.environment.hub
-        watching = self.closing or not self.tick % math.ceil(made.rate / made.spectator_rate)
-        snapshots = SnapshotEncoder(self.name, self.tick, now, not made.changes)
+        room, room_class, hub = self.room, self.kind.room_class, self.environment.hub
+        watching = self.closing or not self.tick % math.ceil(room_class.rate / room_class.spectator_rate)
+        snapshots = SnapshotEncoder(self.name, self.tick, now, not room_class.changes)
         common = None if self.kind.views else plain(room.state)
         self.grids.clear()
-        again: list[tuple[str, Message]] = []
+        repeats: list[tuple[str, Message]] = []
         failure: Exception | None = None
         for occupant in list(self.occupants.values()):
             member = occupant.member
@@ -277,14 +277,14 @@ class RoomRunner:
                 if message is not None and occupant.session in self.occupants:
                     if self.closing:
                         message.flags = 0  # the final snapshot must be sent reliably
-                    self.environment.nodes.to_session(self.realm, self.name, occupant.session, hub.check_made(message))
-                    if made.twice and not member.spectator and _may_lose(hub.sessions.get(occupant.session)):
-                        again.append((occupant.session, message))
+                    self.environment.nodes.to_session(self.realm, self.name, occupant.session, hub.check_size(message))
+                    if room_class.twice and not member.spectator and _may_lose(hub.sessions.get(occupant.session)):
+                        repeats.append((occupant.session, message))
             except Exception as error:  # noqa: BLE001 - raised below
                 failure = error
         self.grids.clear()
-        if again and not self.closing:
-            hub.clock.callLater(min(AGAIN_S, 0.5 / made.rate), repeat, self, again)
+        if repeats and not self.closing:
+            hub.clock.callLater(min(REPEAT_S, 0.5 / room_class.rate), repeat, self, repeats)
         if failure is not None:
             raise failure
 
@@ -296,13 +296,13 @@ class RoomRunner:
                 del self.occupants[old.session]
                 self._send_event(old, rooms.LEFT, "replaced")
                 occupant = self.seat(old.member, match.session, old.key)
-                self.present(occupant, True)
+                self.set_connected(occupant, True)
                 return occupant
         raise errors.Gone(f"{self.name} holds no seat with this key for this user")
 
-    def _send_event(self, occupant: MemberState, what: str, name: str, value: object = None) -> None:
+    def _send_event(self, occupant: MemberState, event_name: str, name: str, value: object = None) -> None:
         body = msgspec.json.encode(RoomEvent(self.name, occupant.member.id, name, value))
-        message = self.environment.hub.check_made(Message(kinds.PUSH, what, body, kinds.JSON))
+        message = self.environment.hub.check_size(Message(kinds.PUSH, event_name, body, kinds.JSON))
         self.environment.nodes.to_session(self.realm, self.name, occupant.session, message)
 
 
@@ -313,7 +313,7 @@ def repeat(runner: RoomRunner, snapshots: list[tuple[str, Message]]) -> None:
     """
     for session, message in snapshots:
         if session in runner.occupants:
-            copy = msgspec.structs.replace(message, name=messages.AGAIN)
+            copy = msgspec.structs.replace(message, name=messages.REPEAT)
             runner.environment.nodes.to_session(runner.realm, runner.name, session, copy)
 
 

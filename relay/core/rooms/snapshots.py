@@ -26,12 +26,14 @@ class MemberState:
 
     Attributes:
         seq: The sequence number of the member's latest input. The input itself is in ``value``.
-        taken: The sequence number of the last input passed to the room.
+        applied_seq: The sequence number of the last input passed to the room.
         since: When the member disconnected.
         base: The tick of the latest snapshot that the member's client has acknowledged.
     """
 
-    __slots__ = ("base", "key", "member", "news", "sent", "seq", "session", "since", "taken", "told", "value")
+    __slots__ = (
+        "applied_seq", "base", "changed_tick", "key", "last_sent", "member", "sent", "seq", "session", "since", "value",
+    )  # fmt: skip
 
     def __init__(self, member: Member, session: str, key: str) -> None:
         self.member = member
@@ -39,15 +41,15 @@ class MemberState:
         self.key = key
         self.since = 0.0
         self.value: Any = None
-        self.seq = self.taken = self.base = 0
+        self.seq = self.applied_seq = self.base = 0
         self.sent: dict[int, State] = {}
         """The acknowledged snapshot and all later ones, by tick."""
-        self.told: tuple[int, State] | None = None
-        """The value of ``taken`` and the room state that were sent in the latest snapshot.
+        self.last_sent: tuple[int, State] | None = None
+        """The value of ``applied_seq`` and the room state that were sent in the latest snapshot.
 
-        ``news`` is the tick at which this pair last changed.
+        ``changed_tick`` is the tick at which this pair last changed.
         """
-        self.news = 0
+        self.changed_tick = 0
 
     def confirmed(self, tick: int) -> None:
         """Record that the client has received the snapshot for ``tick``."""
@@ -75,29 +77,36 @@ class SnapshotEncoder:
         self._tick = tick
         self._now = round(now, 4)
         self._whole = whole
-        self._made: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], object]] = {}
+        self._cache: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], object]] = {}
 
     def of(self, occupant: MemberState, view: State) -> Message | None:
         """Return the snapshot message for a member, or None if its client is up to date."""
         sent = occupant.sent
         old = sent.get(occupant.base)
-        if occupant.told != (occupant.taken, view):
-            occupant.told, occupant.news = (occupant.taken, view), self._tick
-        elif occupant.base >= occupant.news:
+        if occupant.last_sent != (occupant.applied_seq, view):
+            occupant.last_sent, occupant.changed_tick = (occupant.applied_seq, view), self._tick
+        elif occupant.base >= occupant.changed_tick:
             return None
         if len(sent) > UNCONFIRMED_MAX:
             sent.clear()
             old = None
         if self._whole:
             old = None
-        made = self._made.get((id(old), id(view)))
-        if made is None:
-            gone: list[tuple[str, ...]] = []
-            state = msgspec.Raw(_encode(view if old is None else changes(old, view, gone)))
-            made = self._made[id(old), id(view)] = state, gone, (old, view)  # references prevent id() reuse
+        encoded = self._cache.get((id(old), id(view)))
+        if encoded is None:
+            removed: list[tuple[str, ...]] = []
+            state = msgspec.Raw(_encode(view if old is None else changes(old, view, removed)))
+            encoded = self._cache[id(old), id(view)] = state, removed, (old, view)  # references prevent id() reuse
         sent[self._tick] = view
         base = 0 if old is None else occupant.base
         snapshot = StateUpdate(
-            self._room, occupant.member.id, self._tick, self._now, made[0], base, made[1] or (), occupant.taken
+            self._room,
+            occupant.member.id,
+            self._tick,
+            self._now,
+            encoded[0],
+            base,
+            encoded[1] or (),
+            occupant.applied_seq,
         )
         return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, {kinds.CONFLATION_KEY: self._room})

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.hub import error_message
-from relay.core.rooms.messages import Question
+from relay.core.rooms.messages import NodeRequest
 from relay.core.rpc.pending_calls import error_of
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.rooms")
 
 T = TypeVar("T")
-HERE: Final = 0
+LOCAL: Final = 0
 
-_question: Final = msgspec.msgpack.Decoder(Question).decode
+_decode_request: Final = msgspec.msgpack.Decoder(NodeRequest).decode
 
 
 class RoomComponents(Protocol):
@@ -41,7 +41,7 @@ class RoomComponents(Protocol):
     def told(self, node: int, realm: str, target: Target, message: Message) -> None:
         """Handle a one-way message from ``node`` for a local room or session."""
 
-    def answer(self, realm: str, question: Question) -> Coroutine[Any, Any, object]:
+    def answer(self, realm: str, request: NodeRequest) -> Coroutine[Any, Any, object]:
         """Handle a request and return the response. Raises ``RelayError``."""
 
 
@@ -56,9 +56,9 @@ class RoomTransport:
         """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None:
-            return {HERE: 0}
+            return {LOCAL: 0}
         others = {each.bit: each.node for each in remote_nodes.others() if each.bit and internode.ROOMS in each.knows}
-        return {HERE: remote_nodes.node, **others}
+        return {LOCAL: remote_nodes.node, **others}
 
     def ranked(self, key: str) -> list[int]:
         """Order the nodes by rendezvous hashing of ``key``. Nodes that see the same cluster get the same order."""
@@ -67,55 +67,55 @@ class RoomTransport:
 
     def to_room(self, node: int, session: Session, room: str, message: Message) -> None:
         """Send a message from ``session`` to a room on ``node``."""
-        self.tell(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
+        self.send(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
 
     def to_session(self, realm: str, room: str, session: str, message: Message) -> bool:
         """Send a message from a room to ``session``, through the room gateway on the node that has the session.
 
         Return False if no node has the session.
         """
-        hub, node = self._hub, HERE
+        hub, node = self._hub, LOCAL
         if session not in hub.sessions:
             node = (
-                HERE if hub.remote_nodes is None else hub.remote_nodes.find(realm, Target(internode.SESSION, session))
+                LOCAL if hub.remote_nodes is None else hub.remote_nodes.find(realm, Target(internode.SESSION, session))
             )
-            if node == HERE:
+            if node == LOCAL:
                 return False
-        self.tell(node, realm, Target(internode.ROOM, room, text=session, node=node), message)
+        self.send(node, realm, Target(internode.ROOM, room, text=session, node=node), message)
         return True
 
-    def tell(self, node: int, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
+    def send(self, node: int, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""
-        if node == HERE:
-            self._parts.told(HERE, realm, target, message)
+        if node == LOCAL:
+            self._parts.told(LOCAL, realm, target, message)
         elif self._hub.remote_nodes is not None:
             self._hub.remote_nodes.tell(realm, target, message, sender, None)
 
-    async def ask(self, node: int, realm: str, question: Question, answer: type[T], turns: int = 1) -> T:
+    async def request(self, node: int, realm: str, request: NodeRequest, answer: type[T], timeout_factor: int = 1) -> T:
         """Send a request to ``node``, and return its response as type ``answer``.
 
         Raises:
             NoReceiver: The node is unreachable or was lost.
-            DeadlineExceeded: There was no response within ``turns`` times ``nodes_timeout_s``.
+            DeadlineExceeded: There was no response within ``timeout_factor`` times ``nodes_timeout_s``.
             RelayError: The node responded with this error.
         """
-        if node == HERE:
-            found: T = await self._parts.answer(realm, question)  # type: ignore[assignment]  # depends on the request
+        if node == LOCAL:
+            found: T = await self._parts.answer(realm, request)  # type: ignore[assignment]  # depends on the request
             return found
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None or node not in self.all():
             raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
-        asked = Message(kinds.PULL, "room", msgspec.msgpack.encode(question), kinds.MSGPACK)
+        message = Message(kinds.PULL, "room", msgspec.msgpack.encode(request), kinds.MSGPACK)
         reply: Deferred[Message | None] = Deferred()
-        timeout_s = self._hub.config.rooms.nodes_timeout_s * turns
+        timeout_s = self._hub.config.rooms.nodes_timeout_s * timeout_factor
 
-        def heard(result: Message | Failure | None) -> None:
+        def on_reply(result: Message | Failure | None) -> None:
             if not reply.called:
                 reply.callback(result)
 
         silent = errors.DeadlineExceeded(f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)")
-        late = self._hub.wheel.after(timeout_s, lambda: heard(Failure(silent)))
-        forget = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), asked, None, heard)
+        late = self._hub.wheel.after(timeout_s, lambda: on_reply(Failure(silent)))
+        forget = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), message, None, on_reply)
         try:
             received = await reply
         finally:
@@ -131,7 +131,7 @@ class RoomTransport:
         """Handle a request from another node. It runs to completion even if cancelled, to avoid partial changes."""
         async def work() -> None:
             try:
-                found = await self._parts.answer(realm, _question(message.body))
+                found = await self._parts.answer(realm, _decode_request(message.body))
             except errors.RelayError as error:
                 reply(error_message(error, 0))
             else:

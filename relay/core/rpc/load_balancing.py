@@ -61,33 +61,33 @@ def choose(
         only = procedure.providers[0]
         if only.session in passed:
             return None
-        there = only.session.peer is not None or only.session.awaited
-        return only if there and only.pending < only.pending_max else None
+        reachable = only.session.peer is not None or only.session.awaited
+        return only if reachable and only.pending < only.pending_max else None
     key, providers = (procedure.key, procedure.providers) if message.fields is None else narrowed(procedure, message)
-    wanted = message.get(kinds.PROVIDER)
-    here = [
+    provider_id = message.get(kinds.PROVIDER)
+    available = [
         each for each in present(providers)
-        if each.pending < each.pending_max and (wanted is None or each.session.id == wanted)
+        if each.pending < each.pending_max and (provider_id is None or each.session.id == provider_id)
         and each.session not in passed
     ]  # fmt: skip
-    if not here and not passed and key.startswith(f"\n{BOUND}"):
+    if not available and not passed and key.startswith(f"\n{BOUND}"):
         raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is disconnected or busy")
-    if len(here) < 2:
-        return here[0] if here else None
+    if len(available) < 2:
+        return available[0] if available else None
     match procedure.policy:
         case "round_robin" | "single":
             procedure.cursor += 1
-            return here[procedure.cursor % len(here)]
+            return available[procedure.cursor % len(available)]
         case "random":
-            return here[int(random() * len(here))]
+            return available[int(random() * len(available))]
         case "first" | "last":
-            return here[0 if procedure.policy == "first" else -1]
+            return available[0 if procedure.policy == "first" else -1]
         case "least_pending":
-            return min(here, key=lambda each: each.pending)
+            return min(available, key=lambda each: each.pending)
         case "weighted":
-            return _smooth(here)
+            return _smooth(available)
         case _:
-            return _sticky(here, message.get(kinds.ORDERING_KEY, ""))
+            return _sticky(available, message.get(kinds.ORDERING_KEY, ""))
 
 
 def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
@@ -105,18 +105,18 @@ def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Regi
 
 def present(providers: Sequence[Registration]) -> Sequence[Registration]:
     """Return the connected providers or, if there are none, those that are about to reconnect."""
-    here = [each for each in providers if each.session.peer is not None]
-    return here or [each for each in providers if each.session.awaited]
+    available = [each for each in providers if each.session.peer is not None]
+    return available or [each for each in providers if each.session.awaited]
 
 
-def _smooth(here: Sequence[Registration]) -> Registration:
+def _smooth(available: Sequence[Registration]) -> Registration:
     """Choose by smooth weighted round robin.
 
     Each provider's score grows by its weight. The highest score wins, and is then reduced by the total weight.
     """
-    best = here[0]
+    best = available[0]
     total = 0
-    for each in here:
+    for each in available:
         each.current += each.weight
         total += each.weight
         if each.current > best.current:
@@ -125,13 +125,13 @@ def _smooth(here: Sequence[Registration]) -> Registration:
     return best
 
 
-def _sticky(here: Sequence[Registration], key: str) -> Registration:
+def _sticky(available: Sequence[Registration], key: str) -> Registration:
     """Choose by rendezvous hashing, so that adding or removing a provider reassigns only that provider's keys."""
 
     def score(each: Registration) -> bytes:
         return hashlib.blake2b(f"{each.session.id}\0{key}".encode(), digest_size=8).digest()
 
-    return max(here, key=score)
+    return max(available, key=score)
 
 
 def share(policy: str, providers: Sequence[Registration]) -> int:
@@ -145,12 +145,12 @@ def share(policy: str, providers: Sequence[Registration]) -> int:
     return sum(each.weight for each in providers) if policy == "weighted" else len(providers)
 
 
-def check_policy(name: str, held: str, wanted: str) -> None:
-    """Raise ``Conflict`` if a provider with the policy ``wanted`` cannot join a procedure.
+def check_policy(name: str, held: str, requested: str) -> None:
+    """Raise ``Conflict`` if a provider with the policy ``requested`` cannot join a procedure.
 
     ``held`` is the procedure's current policy, or "" if it has none.
     """
     if held == "single":
         raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other")
-    if held and held != wanted:
+    if held and held != requested:
         raise errors.Conflict(f"{name} has providers that {OTHER_POLICY} {held}")

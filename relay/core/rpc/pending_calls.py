@@ -38,7 +38,7 @@ A reply of up to this size is within any limit, so the configured limit need not
 lookups per reply.
 """
 REPLY_FLAGS: Final = kinds.MORE | kinds.UNORDERED | kinds.INDEPENDENT
-ASKED_FLAGS: Final = kinds.MORE | FORWARDED_FLAGS
+REQUEST_FLAGS: Final = kinds.MORE | FORWARDED_FLAGS
 
 
 class PendingCall(TimerEntry):
@@ -166,40 +166,40 @@ class RoutedCall(PendingCall):
         if registration is not None:
             registration.pending += 1
 
-    def keep(self, asked: Message, until: float) -> None:
+    def keep_request(self, request: Message, until: float) -> None:
         """Keep the request so that it can go to another provider if this one declines."""
         if self.caller is not None:
-            self.caller.asked_bytes += len(asked.body)
-        self.asked = asked
+            self.caller.asked_bytes += len(request.body)
+        self.asked = request
         self.passed: tuple[Session, ...] = ()
         self.nodes = 0
         self.until = until
 
-    def let_go(self) -> None:
+    def release_request(self) -> None:
         """Release the kept request, because the call will not go to another provider."""
         if self.asked is not None and self.caller is not None:
             self.caller.asked_bytes -= len(self.asked.body)
         self.asked = None
 
-    def hand_on(self, registration: Registration) -> None:
+    def reroute(self, registration: Registration) -> None:
         """Pass the call to another provider. Raises ``RelayError`` if that provider cannot take it."""
         assert self.asked is not None
         provider = registration.session
-        asked = self.hub.fit(structs.replace(self.asked), provider)
-        if asked.fields is not None and kinds.METADATA in asked.fields:
-            check_able(provider, asked)
+        request = self.hub.fit(structs.replace(self.asked), provider)
+        if request.fields is not None and kinds.METADATA in request.fields:
+            check_supported(provider, request)
         if len(provider.pending) >= self.hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded("the provider has too many unanswered calls", temporary=True)
-        self._leave()
+        self._detach_provider()
         self.provider = provider
-        self.provider_seq = asked.seq = provider.new_seq()
+        self.provider_seq = request.seq = provider.new_seq()
         self.registration = registration
         self.index = provider.sent + 1
         provider.pending[self.provider_seq] = self
         registration.pending += 1
-        provider.send(asked)
+        provider.send(request)
 
-    def _leave(self) -> None:
+    def _detach_provider(self) -> None:
         """Remove the call from the current provider's table."""
         self.provider.pending.pop(self.provider_seq, None)
         if self.registration is not None:
@@ -215,7 +215,7 @@ class RoutedCall(PendingCall):
         hub = self.hub
         fields = hub.forwarded(message.fields, by=self.caller)
         sender = message.sender if self.caller is None else self.caller.sender
-        flags = message.flags & ASKED_FLAGS
+        flags = message.flags & REQUEST_FLAGS
         part = Message(kinds.PULL, self.open, message.body, message.codec, flags, self.provider_seq, fields, sender)
         if not flags & kinds.MORE:
             self.open = ""
@@ -235,7 +235,7 @@ class RoutedCall(PendingCall):
         if registration is not None:
             registration.pending -= 1
         if self.asked is not None:
-            self.let_go()
+            self.release_request()
 
     def stop_provider(self) -> None:
         """Send ``cancel`` to the provider, unless its session has ended."""
@@ -357,13 +357,15 @@ def may_decline(provider: Session) -> bool:
     return peer is not None and peer.machine is not None and peer.machine.declines
 
 
-def check_able(provider: Session, message: Message) -> None:
+def check_supported(provider: Session, message: Message) -> None:
     """Raise ``Unsupported`` if the provider's protocol cannot handle a call like ``message``."""
     peer = provider.peer
     machine = None if peer is None else peer.machine
-    why = machine.unable(message) if machine is not None else message.flags & kinds.MORE and "takes no streamed calls"
-    if why:
-        raise errors.Unsupported(f"the provider of {message.name} {why}")
+    reason = (
+        machine.unable(message) if machine is not None else message.flags & kinds.MORE and "takes no streamed calls"
+    )
+    if reason:
+        raise errors.Unsupported(f"the provider of {message.name} {reason}")
 
 
 def error_of(message: Message) -> errors.RelayError:

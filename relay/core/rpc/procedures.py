@@ -15,10 +15,17 @@ from msgspec import structs
 
 from relay import errors
 from relay.core.authorization import authorize
-from relay.core.internode.outbound import NOBODY_THERE, targets
+from relay.core.internode.outbound import NOT_CONNECTED, targets
 from relay.core.realm import Procedure, Registration, key_of
 from relay.core.rpc.load_balancing import BOUND, POLICIES, check_policy, choose, narrowed, present, share
-from relay.core.rpc.pending_calls import ASKED_FLAGS, HandlerCall, ObservedCall, PendingCall, RoutedCall, check_able
+from relay.core.rpc.pending_calls import (
+    REQUEST_FLAGS,
+    HandlerCall,
+    ObservedCall,
+    PendingCall,
+    RoutedCall,
+    check_supported,
+)
 from relay.core.rpc.remote_calls import RemoteCallRouter
 from relay.core.rpc.sticky_routes import StickyRoutes
 from relay.core.rpc.system_access import check_provider
@@ -46,40 +53,40 @@ A declined call is normally passed to another provider. These fields turn that o
 
 
 def _try_next_provider(
-    hub: Hub, far: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, asked: Message
+    hub: Hub, remote: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, request: Message
 ) -> None:
     """Pass a declined call to another local provider, or failing that to another node."""
     registration, caller, remote_nodes = pending.registration, pending.caller, hub.remote_nodes
     assert registration is not None
     pending.passed += (pending.provider,)
     while True:
-        following = choose(registration.procedure, asked, random, pending.passed)
+        following = choose(registration.procedure, request, random, pending.passed)
         if following is None:
             break
         try:
-            pending.hand_on(following)
+            pending.reroute(following)
         except errors.RelayError:
             pending.passed += (following.session,)
         else:
             return
     if caller is not None and remote_nodes is not None:
-        message = structs.replace(asked, seq=pending.seq)
+        message = structs.replace(request, seq=pending.seq)
         left_s = pending.until - hub.clock.seconds()
-        if far.pull(caller, message, asked.name, left_s, pending.nodes, False):
+        if remote.pull(caller, message, request.name, left_s, pending.nodes, False):
             pending.finish()
             return
-    pending.refuse(errors.NoProvider(f"procedure {asked.name}: {ALL_DECLINED}"))
+    pending.refuse(errors.NoProvider(f"procedure {request.name}: {ALL_DECLINED}"))
 
 
 class ProcedureRouter:
     """Handles call (``pull``), reply, error, cancel, register and unregister frames for the router."""
 
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
-        self.far = RemoteCallRouter(hub, self)
+        self.remote = RemoteCallRouter(hub, self)
         self.routes = StickyRoutes(hub)
         self._hub = hub
         self.random = random
-        self.answering: Counter[Session] = Counter()
+        self.running_handlers: Counter[Session] = Counter()
         """For each session, the number of register requests that are waiting for other nodes."""
         self._registered: Counter[str] = Counter()
         """The number of registrations of each name in all realms. Patterns are counted under ``ANY_PATTERN``."""
@@ -93,13 +100,13 @@ class ProcedureRouter:
     def pull(self, session: Session, message: Message) -> None:
         """Route a call to a provider, a user's session or a handler in this node."""
         hub = self._hub
-        wanted = message.name
+        name = message.name
         fields = message.fields
         # Fast path: a local handler and no other call in flight. A known name needs no validation.
         if fields is None and not session.calls and message.seq and not message.flags:
-            local = hub.local.get(wanted)
-            if local is not None and wanted[0] != "$":
-                authorize(session, "call", "procedure", wanted)
+            local = hub.local.get(name)
+            if local is not None and name[0] != "$":
+                authorize(session, "call", "procedure", name)
                 self.call_local(session, message, local, hub.config.limits.deadline_s_default)
                 return
         if not message.seq:
@@ -120,10 +127,10 @@ class ProcedureRouter:
                 "(limits.pending_bytes_max)",
                 temporary=True,
             )
-        if wanted.startswith("$"):
+        if name.startswith("$"):
             self._call_builtin(session, message)
             return
-        hub.rule(wanted)
+        hub.rule(name)
         deadline_s = limits.deadline_s_default
         if fields is not None:
             if kinds.DEADLINE_MS in fields:
@@ -131,23 +138,23 @@ class ProcedureRouter:
             if kinds.USER in fields or kinds.SESSION in fields:
                 self.pull_session(session, message, deadline_s)
                 return
-            wanted = fields.get(kinds.PROCEDURE, wanted)
-            hub.rule(wanted)
-        authorize(session, "call", "procedure", wanted)
-        if wanted != message.name:
+            name = fields.get(kinds.PROCEDURE, name)
+            hub.rule(name)
+        authorize(session, "call", "procedure", name)
+        if name != message.name:
             authorize(session, "call", "procedure", message.name)  # the provider chooses its handler by this name
-        if hub.remote_nodes is not None and self.far.pull(session, message, wanted, deadline_s):
+        if hub.remote_nodes is not None and self.remote.pull(session, message, name, deadline_s):
             return
-        local, registration = self.find(session.realm, wanted, message)
+        local, registration = self.find(session.realm, name, message)
         if local is not None:
             self.call_local(session, hub.for_handler(message), local, deadline_s)
         elif registration is not None:
-            self.ask(session, message, registration.session, registration, deadline_s)
-        elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, wanted, message) is not None:
-            raise errors.LimitExceeded(f"procedure {wanted}: {ALL_BUSY}", temporary=True)
+            self.send_call(session, message, registration.session, registration, deadline_s)
+        elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, name, message) is not None:
+            raise errors.LimitExceeded(f"procedure {name}: {ALL_BUSY}", temporary=True)
         else:
             label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
-            raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
+            raise errors.NoProvider(f"no provider{label} is registered for procedure {name}")
 
     def name_chunk(self, session: Session, message: Message) -> None:
         """If ``message`` is a later part of a streamed call, set its name to the name of that call.
@@ -183,8 +190,10 @@ class ProcedureRouter:
         if local is None:
             raise errors.NoProvider(f"there is no procedure {name}", temporary=False)
         limits = hub.config.limits
-        wanted_ms = message.get(kinds.DEADLINE_MS)
-        deadline_s = limits.deadline_s_default if wanted_ms is None else min(wanted_ms / 1000, limits.deadline_s_max)
+        requested_ms = message.get(kinds.DEADLINE_MS)
+        deadline_s = (
+            limits.deadline_s_default if requested_ms is None else min(requested_ms / 1000, limits.deadline_s_max)
+        )
         self.call_local(session, hub.for_handler(message), local, deadline_s)
 
     def find(
@@ -224,23 +233,23 @@ class ProcedureRouter:
             key, providers = narrowed(procedure, message)
             if key.startswith(f"\n{BOUND}"):
                 return key, providers[0].keys[message.get(kinds.ORDERING_KEY)], 0
-            here = present(providers)
-            if here:
-                return key, share(procedure.policy, here), sum(each.pending for each in here)
+            available = present(providers)
+            if available:
+                return key, share(procedure.policy, available), sum(each.pending for each in available)
         return None
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
         """Call the user or session that ``message`` names. Raises ``RelayError``."""
-        if self._hub.remote_nodes is not None and self.far.pull_session(session, message, deadline_s):
+        if self._hub.remote_nodes is not None and self.remote.pull_session(session, message, deadline_s):
             return
-        there = targets(session, message.fields or {}, "call", message.name)
-        if not there:
-            raise errors.NoReceiver(NOBODY_THERE)
+        sessions = targets(session, message.fields or {}, "call", message.name)
+        if not sessions:
+            raise errors.NoReceiver(NOT_CONNECTED)
         # Prefer the newest connected session, and use a disconnected one only if there is no other.
-        target = next((each for each in there if each.peer is not None), there[0])
-        self.ask(session, message, target, None, deadline_s)
+        target = next((each for each in sessions if each.peer is not None), sessions[0])
+        self.send_call(session, message, target, None, deadline_s)
 
-    def ask(
+    def send_call(
         self,
         session: Session,
         message: Message,
@@ -255,12 +264,14 @@ class ProcedureRouter:
                 temporary=True,
             )
         fields = None if message.fields is None else self._hub.forwarded(message.fields, by=session)
-        flags = message.flags & ASKED_FLAGS
-        bare = asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
+        flags = message.flags & REQUEST_FLAGS
+        unfitted = request = Message(
+            kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender
+        )
         if fields is not None and kinds.FILTERS in fields:
-            asked = self._hub.fit(asked, provider)
+            request = self._hub.fit(request, provider)
         if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
-            check_able(provider, asked)
+            check_supported(provider, request)
         call = RoutedCall if self._hub.on_accepted is None else ObservedCall
         pending = call(self._hub, session, message.seq, provider, registration)
         if flags & kinds.MORE:
@@ -270,11 +281,11 @@ class ProcedureRouter:
             and provider.peer.machine.declines and NAMED.isdisjoint(message.fields or ())
         ):  # fmt: skip
             # The provider may decline, so keep the request for the next one.
-            pending.keep(bare, self._hub.clock.seconds() + deadline_s)
-        asked.seq = pending.provider_seq
+            pending.keep_request(unfitted, self._hub.clock.seconds() + deadline_s)
+        request.seq = pending.provider_seq
         self._hub.wheel.add(pending, deadline_s)
         try:
-            provider.send(asked)
+            provider.send(request)
         except Exception:
             pending.finish()  # the call was never sent, so the exception is the only response
             raise
@@ -305,10 +316,10 @@ class ProcedureRouter:
             # Fast path: most replies are final and have no fields.
             if (message.fields is not None or message.flags) and isinstance(pending, RoutedCall) and pending.asked:
                 if message.get(kinds.BEYOND):
-                    _try_next_provider(self._hub, self.far, self.random, pending, pending.asked)
+                    _try_next_provider(self._hub, self.remote, self.random, pending, pending.asked)
                     return
                 if message.flags & kinds.MORE:
-                    pending.let_go()  # the provider has started replying, so it can no longer decline
+                    pending.release_request()  # the provider has started replying, so it can no longer decline
             pending.answer(message)
         except errors.RelayError as error:
             # The reply is invalid, so fail the call rather than leave the caller waiting.
@@ -352,10 +363,10 @@ class ProcedureRouter:
         if self._hub.remote_nodes is None:
             self._hub.answer(session, message.seq)
         else:
-            self.answering[session] += 1
+            self.running_handlers[session] += 1
             self._hub.remote_nodes.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
 
-    def revoke(self, session: Session, key: str, why: str) -> bool:
+    def revoke(self, session: Session, key: str, reason: str) -> bool:
         """Remove a registration and notify its client.
 
         Return False if the registration does not exist or the client cannot be notified.
@@ -364,7 +375,7 @@ class ProcedureRouter:
             return False
         name, _, prefix = key.partition("\n")
         fields: Fields = {kinds.BEYOND: prefix}
-        session.send(Message(kinds.UNREGISTER, name, why.encode(), kinds.TEXT, fields=fields))
+        session.send(Message(kinds.UNREGISTER, name, reason.encode(), kinds.TEXT, fields=fields))
         return True
 
     def provide(
@@ -436,7 +447,7 @@ class ProcedureRouter:
 
     # --- disconnects ----------------------------------------------------------------------------------------------
 
-    def vanished(self, provider: Session, unsent: int) -> None:
+    def provider_disconnected(self, provider: Session, unsent: int) -> None:
         """Fail the calls that never reached a provider before it disconnected.
 
         These are the calls among the last ``unsent`` frames queued for the provider. Each caller receives an error
@@ -475,9 +486,9 @@ def _registered(procedures: ProcedureRouter, session: Session, message: Message,
 
     The request fails if the policy is ``single`` and a simultaneous registration on another node takes precedence.
     """
-    procedures.answering[session] -= 1
-    if not procedures.answering[session]:
-        del procedures.answering[session]
+    procedures.running_handlers[session] -= 1
+    if not procedures.running_handlers[session]:
+        del procedures.running_handlers[session]
     hub, registration = session.hub, session.registrations.get(key)
     single = registration is not None and registration.procedure.policy == "single"
     if single and hub.remote_nodes is not None and hub.remote_nodes.prevails(session.realm.name, key):

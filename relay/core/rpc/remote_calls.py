@@ -21,8 +21,8 @@ import msgspec
 
 from relay import errors
 from relay.core.hub import FORWARDED
-from relay.core.internode.outbound import NOBODY_THERE, addressed, sessions_of, target_of, targets
-from relay.core.rpc.pending_calls import ASKED_FLAGS, PendingCall, RoutedCall, check_able, may_decline
+from relay.core.internode.outbound import NOT_CONNECTED, addressed, sessions_of, target_of, targets
+from relay.core.rpc.pending_calls import REQUEST_FLAGS, PendingCall, RoutedCall, check_supported, may_decline
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -44,13 +44,13 @@ class CallPlan(msgspec.Struct, frozen=True, gc=False):
     Several calls can share one plan.
 
     Attributes:
-        here: Whether to consider this node's providers.
+        include_local: Whether to consider this node's providers.
     """
 
     router: RemoteCallRouter
     target: Target
     deadline_s: float
-    here: bool = True
+    include_local: bool = True
 
 
 class OutboundRemoteCall(PendingCall):
@@ -77,15 +77,15 @@ class OutboundRemoteCall(PendingCall):
         self._stop: Callable[..., None] | None = None
         session.asked_bytes += len(message.body)
 
-    def ask(self, node: int) -> None:
+    def send_to(self, node: int) -> None:
         """Send the call to ``node``. Raises ``RelayError`` if its fields cannot be forwarded."""
         remote_nodes, caller, message = self.hub.remote_nodes, self.caller, self.message
         assert remote_nodes is not None
         fields = self.hub.forwarded(message.fields, FORWARDED_TO_NODES, caller)
-        flags = message.flags & ASKED_FLAGS
-        asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, caller.sender)
+        flags = message.flags & REQUEST_FLAGS
+        request = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, caller.sender)
         self.tried |= node
-        self._stop = remote_nodes.pull(node, caller.realm.name, self.plan.target, asked, caller, self)
+        self._stop = remote_nodes.pull(node, caller.realm.name, self.plan.target, request, caller, self)
 
     def stream_name(self) -> str:
         return self.message.name if self._open else ""
@@ -95,7 +95,7 @@ class OutboundRemoteCall(PendingCall):
         if not self._open:
             super().further(message)
         fields = self.hub.forwarded(message.fields, by=self.caller)
-        flags = message.flags & ASKED_FLAGS
+        flags = message.flags & REQUEST_FLAGS
         self._open = bool(flags & kinds.MORE)
         self._started = True
         assert self._stop is not None
@@ -190,31 +190,37 @@ class RemoteCallRouter:
         self._procedures = procedures
 
     def pull(
-        self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int = 0, here: bool = True
+        self,
+        session: Session,
+        message: Message,
+        name: str,
+        deadline_s: float,
+        passed: int = 0,
+        include_local: bool = True,
     ) -> bool:
         """Send a call to a provider on another node. Return False if it should be handled locally.
 
         Args:
             passed: A bitmask of nodes that turned out to have no provider.
-            here: Whether to consider this node's providers.
+            include_local: Whether to consider this node's providers.
         """
         remote_nodes, realm = self._hub.remote_nodes, session.realm
         assert remote_nodes is not None
-        if wanted in self._hub.local:
+        if name in self._hub.local:
             return False
-        own = self._procedures.offer(realm, wanted, message) if here else None
+        own = self._procedures.offer(realm, name, message) if include_local else None
         if message.flags & kinds.MORE and own is not None and not remote_nodes.knows(internode.PARTS):
             return False
-        first = remote_nodes.choose(realm.name, wanted, own, message, passed)
+        first = remote_nodes.choose(realm.name, name, own, message, passed)
         if not first:
             return False
-        self._begin(session, message, self.plan(wanted, deadline_s, here), first, passed)
+        self._start_call(session, message, self.plan(name, deadline_s, include_local), first, passed)
         return True
 
-    def plan(self, procedure: str, deadline_s: float, here: bool = True) -> CallPlan:
+    def plan(self, procedure: str, deadline_s: float, include_local: bool = True) -> CallPlan:
         """Return the plan for calls to ``procedure``."""
         target = Target(internode.PROCEDURE, procedure, deadline_ms=int(deadline_s * 1000))
-        return CallPlan(self, target, deadline_s, here)
+        return CallPlan(self, target, deadline_s, include_local)
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> bool:
         """Call a user or session on another node. Return False if the target is local or cannot be found."""
@@ -230,7 +236,7 @@ class RemoteCallRouter:
         if not nodes:
             return False
         target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
-        self._begin(session, message, CallPlan(self, target, deadline_s), nodes & -nodes)
+        self._start_call(session, message, CallPlan(self, target, deadline_s), nodes & -nodes)
         return True
 
     def retry(self, call: OutboundRemoteCall) -> bool:
@@ -242,23 +248,23 @@ class RemoteCallRouter:
     def _retry_procedure(self, call: OutboundRemoteCall) -> bool:
         remote_nodes, realm, plan, message = self._hub.remote_nodes, call.caller.realm, call.plan, call.message
         assert remote_nodes is not None
-        wanted = plan.target.name
-        own = self._procedures.offer(realm, wanted, message) if plan.here else None
-        node = remote_nodes.choose(realm.name, wanted, own, message, call.tried)
+        name = plan.target.name
+        own = self._procedures.offer(realm, name, message) if plan.include_local else None
+        node = remote_nodes.choose(realm.name, name, own, message, call.tried)
         if node:
-            call.ask(node)
-        elif own is None and not (plan.here and self._hub.local_unknown is not None):
+            call.send_to(node)
+        elif own is None and not (plan.include_local and self._hub.local_unknown is not None):
             return False
         else:
             call.finish()
-            self._call_locally(call.caller, message, wanted, plan.deadline_s, call.tried)
+            self._call_locally(call.caller, message, name, plan.deadline_s, call.tried)
         return True
 
     def _retry_session(self, call: OutboundRemoteCall) -> bool:
         """Look for the target again, since its session may have just migrated."""
         remote_nodes, session, target = self._hub.remote_nodes, call.caller, call.plan.target
         assert remote_nodes is not None
-        if self._is_here(session, target):
+        if self._is_local(session, target):
             call.finish()
             try:
                 self._procedures.pull_session(session, call.message, call.plan.deadline_s)
@@ -267,35 +273,37 @@ class RemoteCallRouter:
             return True
         nodes = remote_nodes.find(session.realm.name, target, call.tried)
         if nodes:
-            call.ask(nodes & -nodes)
+            call.send_to(nodes & -nodes)
         return bool(nodes)
 
-    def _is_here(self, caller: Session, target: Target) -> bool:
+    def _is_local(self, caller: Session, target: Target) -> bool:
         if target.what == internode.SESSION:
             return target.name in self._hub.sessions
         return bool(sessions_of(self._hub, caller.realm, target))
 
-    def _call_locally(self, session: Session, message: Message, wanted: str, deadline_s: float, passed: int) -> None:
+    def _call_locally(self, session: Session, message: Message, name: str, deadline_s: float, passed: int) -> None:
         """Fall back to a local provider after a remote node turned out to have none."""
         try:
-            local, registration = self._procedures.find(session.realm, wanted, message)
+            local, registration = self._procedures.find(session.realm, name, message)
             if local is not None:
                 self._procedures.call_local(session, self._hub.for_handler(message), local, deadline_s)
             elif registration is not None:
-                self._procedures.ask(session, message, registration.session, registration, deadline_s).nodes = passed
+                self._procedures.send_call(
+                    session, message, registration.session, registration, deadline_s
+                ).nodes = passed
             else:
-                raise errors.NoProvider(f"no provider is registered for procedure {wanted}")
+                raise errors.NoProvider(f"no provider is registered for procedure {name}")
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
 
-    def _begin(self, session: Session, message: Message, plan: CallPlan, node: int, passed: int = 0) -> None:
+    def _start_call(self, session: Session, message: Message, plan: CallPlan, node: int, passed: int = 0) -> None:
         remote_nodes = self._hub.remote_nodes
         if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.knows(internode.PARTS):
             raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
         kind = OutboundRemoteCall if self._hub.on_accepted is None else ObservedOutboundCall
         call = kind(session, message, plan, passed)
         try:
-            call.ask(node)
+            call.send_to(node)
         except Exception:
             call.finish()  # the call was never sent, so the exception is the only response
             raise
@@ -313,10 +321,10 @@ class RemoteCallRouter:
                 raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
             provider = registration.session
         else:
-            there = addressed(hub, realm, target, "call", message.name)
-            if not there:
-                raise errors.NoReceiver(NOBODY_THERE)
-            provider = next((each for each in there if each.peer is not None), there[0])
+            sessions = addressed(hub, realm, target, "call", message.name)
+            if not sessions:
+                raise errors.NoReceiver(NOT_CONNECTED)
+            provider = next((each for each in sessions if each.peer is not None), sessions[0])
         if len(provider.pending) >= hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
                 f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
@@ -326,20 +334,20 @@ class RemoteCallRouter:
         named = fields is not None and kinds.PROVIDER in fields
         if fields is not None and named:
             fields = {number: value for number, value in fields.items() if number != kinds.PROVIDER} or None
-        bare = msgspec.structs.replace(message, fields=fields)
-        asked = hub.fit(bare, provider)
+        unfitted = msgspec.structs.replace(message, fields=fields)
+        request = hub.fit(unfitted, provider)
         if message.flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
-            check_able(provider, asked)
+            check_supported(provider, request)
         kind = InboundRemoteCall if hub.on_accepted is None else ObservedInboundCall
         pending = kind(hub, provider, registration, reply)
         if message.flags & kinds.MORE:
             pending.open = message.name
         elif registration is not None and not named and may_decline(provider):
-            pending.keep(bare, 0.0)
-        asked.seq = pending.provider_seq
+            pending.keep_request(unfitted, 0.0)
+        request.seq = pending.provider_seq
         hub.wheel.add(pending, target.deadline_ms / 1000 + CANCEL_S)
         try:
-            provider.send(asked)
+            provider.send(request)
         except Exception:
             pending.finish()  # the call was never sent, so the exception is the only response
             raise

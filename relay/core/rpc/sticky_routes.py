@@ -70,10 +70,10 @@ class StickyRoutes:
     def _bind(self, registration: Registration, key: str, answer: IResponder) -> None:
         hub, procedure, session = self._hub, registration.procedure, registration.session
         name, realm = variant(BOUND, key, procedure.key), session.realm.name
-        taken = errors.Conflict(f"another provider of {procedure.name} has bound the key {key}")
+        conflict = errors.Conflict(f"another provider of {procedure.name} has bound the key {key}")
         if key not in registration.keys:
             if key in procedure.bound or (hub.remote_nodes is not None and hub.remote_nodes.policy(realm, name)):
-                raise taken
+                raise conflict
             limit = hub.config.limits.routes_max
             if sum(len(each.keys) for each in session.registrations.values()) >= limit:
                 raise errors.LimitExceeded(f"at most {limit} bound keys per session (limits.routes_max)")
@@ -82,7 +82,7 @@ class StickyRoutes:
         def confirm() -> None:
             if hub.remote_nodes is not None and hub.remote_nodes.prevails(realm, name):
                 self.unbind(registration, key)
-                answer.fail(taken)
+                answer.fail(conflict)
             else:
                 answer.reply(b"", kinds.RAW)
 

@@ -153,15 +153,15 @@ class ConnectionAdmission:
 
     # --- for connections ------------------------------------------------------------------------------------------
 
-    def gone(self, connection: Connection) -> None:
+    def remove(self, connection: Connection) -> None:
         """Remove a connection whose transport has closed."""
         self.connections.pop(connection, None)
-        self.draining.spared.discard(connection)
+        self.draining.exempt.discard(connection)
 
-    def turned_down(self, peer: IPeer, error: errors.RelayError) -> None:
+    def handshake_failed(self, peer: IPeer, error: errors.RelayError) -> None:
         """Count a failed handshake and log it, at most once a second for each kind of error."""
         self.metrics.refused[error.label] += 1
-        others = self._log_throttle.due(error.label)
+        others = self._log_throttle.check(error.label)
         if others is not None:
             log.warn("refused a session from {address} on {listener}: {error}{others}", address=peer.address or "local",
                      listener=peer.listener, error=str(error), others=and_others(others))  # fmt: skip
@@ -261,7 +261,7 @@ class ConnectionAdmission:
 
     # --- shutdown -------------------------------------------------------------------------------------------------
 
-    def greeted(self) -> list[Connection]:
+    def active_connections(self) -> list[Connection]:
         """Return the connections that have a session or are being authenticated."""
         return [each for each in self.connections if each.state in (CHECKING, OPEN)]
 
@@ -296,18 +296,18 @@ class ConnectionAdmission:
         while waiting for its session to arrive.
         """
         clock, moves, timing = self.hub.clock, self.hub.migrations, self.hub.config.timing
-        if moves is not None and not (timing.handover_s and moves.has_heirs()):
+        if moves is not None and not (timing.handover_s and moves.has_successors()):
             moves = None
-        over_s = longest_s = timing.drain_s or 0.0
+        duration_s = longest_s = timing.drain_s or 0.0
         if timing.drain_s is None:
             longest_s = max(GOODBYES_S_MAX, 0.0 if moves is None else timing.handover_max_s - timing.handover_s)
-            over_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
+            duration_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
 
-        def leave(connection: Connection, left_s: float) -> None:
+        def disconnect(connection: Connection, left_s: float) -> None:
             self.disconnect(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
 
-        disconnects = GradualDisconnect(clock, self.connections, over_s, leave)
+        disconnects = GradualDisconnect(clock, self.connections, duration_s, disconnect)
         if moves is None:
-            return over_s
-        disconnects.pause_while(moves.jam(), longest_s - over_s)
+            return duration_s
+        disconnects.pause_while(moves.congestion_check(), longest_s - duration_s)
         return longest_s

@@ -22,14 +22,14 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
-from relay.core.channels.presence_grace import away_for
+from relay.core.channels.presence_grace import away_s_for
 from relay.core.identity import Identity
 from relay.core.sessions import stale_hellos
 from relay.core.sessions.manager import hash_of
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.outbox import CONTROL
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
-from relay.core.sessions.session import NOTHING_KEPT, Session
+from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
@@ -121,7 +121,7 @@ class Connection(TimerEntry):
         session = self.session
         # Fast path: a session frame of an open connection.
         if kind >= kinds.SESSION_KIND_MIN and session is not None and self.state == OPEN:
-            if self._pace is not None and not self._pace.keeps(message):
+            if self._pace is not None and not self._pace.charge_message(message):
                 self.close(kinds.RATE, TOO_FAST)  # the frame is neither counted nor handled
                 return
             session.received += 1
@@ -160,10 +160,10 @@ class Connection(TimerEntry):
         if self.state != CLOSED:
             self._gate.metrics.closes["lost"] += 1
             session = self.session
-            self._leave(text, resumable=True)
+            self._shut_down(text, resumable=True)
             if session is not None:
                 self._gate.sessions.cut(session)
-        self._gate.gone(self)
+        self._gate.remove(self)
 
     # --- closing --------------------------------------------------------------------------------------------------
 
@@ -186,10 +186,10 @@ class Connection(TimerEntry):
         peer = self.peer
         peer.send(peer.encode(write(kinds.GOODBYE, goodbye)), None, CONTROL)
         awaited = reason == kinds.DRAIN and self._gate.hub.migrations is not None
-        self._leave(f"{name}: {text}" if text else name, reconnect, away_for(reason), awaited)
+        self._shut_down(f"{name}: {text}" if text else name, reconnect, away_s_for(reason), awaited)
         peer.close(reason, text)
 
-    def take(self, session: Session) -> None:
+    def attach(self, session: Session) -> None:
         """Attach ``session`` and enter the open state."""
         self.session = session
         self.opened_s = self._gate.hub.clock.seconds()
@@ -200,7 +200,7 @@ class Connection(TimerEntry):
         self.session = None
         self.close(kinds.REPLACED, "the session was resumed on another connection")
 
-    def _leave(self, text: str, resumable: bool, away_s: float = math.inf, awaited: bool = False) -> None:
+    def _shut_down(self, text: str, resumable: bool, away_s: float = math.inf, awaited: bool = False) -> None:
         self.cancel()
         self.state = CLOSED
         self._early = None
@@ -237,7 +237,7 @@ class Connection(TimerEntry):
         else:
             self._counted, self.idle_s = session.received, 0.0
         if session.unacked is not None and not session.unacked:
-            session.unacked = NOTHING_KEPT
+            session.unacked = NO_RESUME_BUFFER
         # The pong also acknowledges received frames, which frees the resume buffer.
         if session.unacked or (self._silent and self._silent % PERIODS_TO_PING == 0):
             session.report(kinds.PING)
@@ -260,7 +260,7 @@ class Connection(TimerEntry):
             self.close(kinds.VERSION_MISMATCH, f"this server speaks protocol version {kinds.VERSION}")
             return
         try:
-            self._gate.draining.greet(self, hello)
+            self._gate.draining.check_hello(self, hello)
         except errors.Unavailable as error:
             self.refuse(error)
             return
@@ -272,7 +272,7 @@ class Connection(TimerEntry):
                 return
             session = self._gate.sessions.resumable(hello.resume, self.peer)
             if session is not None:
-                if self._gate.draining.turns_away(self, session.identity):
+                if self._gate.draining.rejects(self, session.identity):
                     return
                 self._gate.sessions.resume(session, self, hello)
                 if self._gate.hub.migrations is not None:
@@ -319,7 +319,7 @@ class Connection(TimerEntry):
         """Fail the handshake with the close reason that corresponds to ``error``."""
         if not isinstance(error, errors.RelayError):
             error = errors.InternalError()
-        self._gate.turned_down(self.peer, error)
+        self._gate.handshake_failed(self.peer, error)
         if self.peer.machine is not None:
             self.peer.machine.refused = error
         reason = kinds.UNAVAILABLE if error.temporary else kinds.UNAUTHORIZED
@@ -342,16 +342,16 @@ class Connection(TimerEntry):
             error: The error with which another node objected to the login, or None.
             fetched: Whether this node has already tried to fetch the client's earlier session from another node.
         """
-        if self._gate.draining.turns_away(self, identity):
+        if self._gate.draining.rejects(self, identity):
             return
-        if stale_hellos.endangers_device(self._gate.hub, self.peer, identity, hello):
+        if stale_hellos.is_stale_device_hello(self._gate.hub, self.peer, identity, hello):
             self.refuse(errors.Unavailable(stale_hellos.STALE))
             return
         remote_nodes = self._gate.hub.remote_nodes
         if remote_nodes is not None and not fetched and not expected and _fetch_device_session(self, identity, hello):
             return
-        placed = isinstance(hello, Login) and hello.device  # such a device ID is unique even without a user
-        if remote_nodes is not None and (identity.user or placed) and not expected:
+        has_unique_device = isinstance(hello, Login) and hello.device  # such a device ID is unique even without a user
+        if remote_nodes is not None and (identity.user or has_unique_device) and not expected:
             # The user must be reachable from every node by the time the client gets its welcome.
             self.peer.pause("cluster")
             device = identity.device or hello.device
@@ -416,8 +416,8 @@ class Connection(TimerEntry):
         elif kind in kinds.KINDS:
             self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
         elif message.seq:
-            what = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
-            self._gate.hub.refuse(session, message, errors.Unsupported(what))
+            reason = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
+            self._gate.hub.refuse(session, message, errors.Unsupported(reason))
 
     def set_pace(self) -> None:
         """Apply the configured rate limits."""
@@ -453,13 +453,13 @@ class LossyConnection(Connection):
             metrics = self._gate.metrics
             metrics.frames_in[message.kind] += 1
             metrics.bytes_in[message.kind] += len(message.body)
-            if self._pace is not None and not self._pace.keeps(message):
+            if self._pace is not None and not self._pace.charge_message(message):
                 self.close(kinds.RATE, TOO_FAST)
                 return
             self._gate.router.route(self.session, message)
 
 
-def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool:
+def _fetch_session(connection: Connection, hello: Hello, resume: Resume) -> bool:
     """Ask another node for the session that the client wants to resume. Return False if no request was made."""
     gate, peer = connection._gate, connection.peer
     if gate.hub.migrations is None or peer.machine is not None:
@@ -469,15 +469,15 @@ def _fetch_session(connection: Connection, hello: Hello, wanted: Resume) -> bool
         if connection.state != CHECKING:
             return  # the session stays here for the client's next connection
         peer.resume("cluster")
-        session = None if found is None else gate.sessions.resumable(wanted, peer)
+        session = None if found is None else gate.sessions.resumable(resume, peer)
         if session is None:
             connection._identify(hello)
-        elif not gate.draining.turns_away(connection, session.identity):
+        elif not gate.draining.rejects(connection, session.identity):
             gate.sessions.resume(session, connection, hello)
             connection._opened(session, hello)
 
     if not gate.hub.migrations.fetch(
-        TakeoverRequest(wanted.session, hash_of(wanted.secret), wanted.received), done, connection
+        TakeoverRequest(resume.session, hash_of(resume.secret), resume.received), done, connection
     ):
         return False
     peer.pause("cluster")
@@ -503,12 +503,12 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
         else:
             connection._identified(identity, hello, fetched=True)
 
-    goes_on = isinstance(hello, Login) and hello.go_on
-    wanted, replicated = (identity.realm, identity.user, device), gate.sessions.stored.replicated
+    continues = isinstance(hello, Login) and hello.go_on
+    device_key, replicated = (identity.realm, identity.user, device), gate.sessions.stored.replicated
     if replicated is not None:
-        if not replicated.find(wanted, goes_on, done):
+        if not replicated.find(device_key, continues, done):
             return False
-    elif not goes_on or not gate.hub.migrations.fetch(TakeoverRequest(device=wanted), done, connection):
+    elif not continues or not gate.hub.migrations.fetch(TakeoverRequest(device=device_key), done, connection):
         return False
     peer.pause("cluster")
     return True
@@ -520,9 +520,9 @@ def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) 
     gate.metrics.closes["client"] += 1
     text = f"the client left: {goodbye.text}" if goodbye.text else "the client left"
     if not goodbye.reconnect and goodbye.reason == kinds.NORMAL:
-        gate.sessions.farewell(session)
+        gate.sessions.discard_will(session)
     if connection.session is session:
-        connection._leave(text, goodbye.reconnect, away_for(goodbye.reason))
+        connection._shut_down(text, goodbye.reconnect, away_s_for(goodbye.reason))
         connection.peer.close(kinds.NORMAL)
     elif session.peer is None and not goodbye.reconnect:
         gate.sessions.end(session, text)

@@ -27,43 +27,43 @@ OPERATE: Final = "operate"
 """The hello feature that marks an operator session."""
 OPERATOR_NAMESPACES: Final = ("$admin", "$raft")
 """Access to either of these procedure namespaces qualifies a client as an operator."""
-TURN_MAX: Final = 100
+BATCH_MAX: Final = 100
 """The maximum number of connections closed in one reactor iteration."""
 STEP_S_MIN: Final = 0.01
-ELSEWHERE: Final = "the node is draining; connect to another node"
+DRAINING: Final = "the node is draining; connect to another node"
 
 
 class GradualDisconnect:
-    """Disconnects a set of connections at an even rate over ``over_s`` seconds.
+    """Disconnects a set of connections at an even rate over ``duration_s`` seconds.
 
     Args:
-        leave: Disconnects one connection. It is called with the connection and the number of seconds left.
+        disconnect: Disconnects one connection. It is called with the connection and the number of seconds left.
 
     Attributes:
-        asked: The number of connections disconnected so far.
+        disconnected: The number of connections disconnected so far.
     """
 
     def __init__(
         self,
         clock: IReactorTime,
         connections: Iterable[Connection],
-        over_s: float,
-        leave: Callable[[Connection, float], None],
+        duration_s: float,
+        disconnect: Callable[[Connection, float], None],
     ) -> None:
         self._clock = clock
         self._waiting = list(connections)
-        self._over_s = over_s
-        self._leave = leave
-        self._began_s = clock.seconds()
+        self._duration_s = duration_s
+        self._disconnect = disconnect
+        self._started_s = clock.seconds()
         self._next: IDelayedCall | None = None
-        self._jammed: Callable[[], bool] = lambda: False
-        self._spare_s = 0.0
-        self.asked = 0
+        self._is_congested: Callable[[], bool] = lambda: False
+        self._pause_budget_s = 0.0
+        self.disconnected = 0
         self._disconnect_due()
 
-    def pause_while(self, jammed: Callable[[], bool], spare_s: float) -> None:
-        """Pause whenever ``jammed()`` is true, for at most ``spare_s`` seconds in total."""
-        self._jammed, self._spare_s = jammed, spare_s
+    def pause_while(self, is_congested: Callable[[], bool], budget_s: float) -> None:
+        """Pause whenever ``is_congested()`` is true, for at most ``budget_s`` seconds in total."""
+        self._is_congested, self._pause_budget_s = is_congested, budget_s
 
     def cancel(self) -> None:
         """Stop, leaving the remaining connections open."""
@@ -72,25 +72,25 @@ class GradualDisconnect:
             self._next.cancel()
 
     def _disconnect_due(self) -> None:
-        if self._spare_s > 0 and self._jammed():
+        if self._pause_budget_s > 0 and self._is_congested():
             self._next = self._clock.callLater(STEP_S_MIN, self._paused, self._clock.seconds())
             return
-        waiting, over_s = self._waiting, self._over_s
-        step_s = over_s / len(waiting) if waiting else 0.0
-        now_s = self._clock.seconds() - self._began_s
-        until = min(len(waiting), self.asked + TURN_MAX)
-        while self.asked < until and self.asked * step_s <= now_s:
-            connection = waiting[self.asked]
-            self.asked += 1
-            self._leave(connection, over_s - (self.asked - 1) * step_s)
-        if self.asked < len(self._waiting):
-            due_s = self.asked * step_s - now_s
+        waiting, duration_s = self._waiting, self._duration_s
+        step_s = duration_s / len(waiting) if waiting else 0.0
+        now_s = self._clock.seconds() - self._started_s
+        until = min(len(waiting), self.disconnected + BATCH_MAX)
+        while self.disconnected < until and self.disconnected * step_s <= now_s:
+            connection = waiting[self.disconnected]
+            self.disconnected += 1
+            self._disconnect(connection, duration_s - (self.disconnected - 1) * step_s)
+        if self.disconnected < len(self._waiting):
+            due_s = self.disconnected * step_s - now_s
             self._next = self._clock.callLater(max(due_s, STEP_S_MIN) if due_s > 0 else 0, self._disconnect_due)
 
     def _paused(self, since_s: float) -> None:
         paused_s = self._clock.seconds() - since_s
-        self._began_s += paused_s
-        self._spare_s -= paused_s
+        self._started_s += paused_s
+        self._pause_budget_s -= paused_s
         self._disconnect_due()
 
 
@@ -106,7 +106,7 @@ class Drain:
     def __init__(self, gate: ConnectionAdmission) -> None:
         self._admission = gate
         self._disconnects: GradualDisconnect | None = None
-        self.spared: set[Connection] = set()
+        self.exempt: set[Connection] = set()
         """The operator connections, which the drain leaves open.
 
         This includes connections that have requested the ``operate`` feature but are not authenticated yet.
@@ -115,8 +115,8 @@ class Drain:
         self.total = 0
         self.began_at = self.ends_at = 0.0
 
-    def start(self, over_s: float, to: str = "") -> None:
-        """Start draining over ``over_s`` seconds, or reschedule a running drain.
+    def start(self, duration_s: float, to: str = "") -> None:
+        """Start draining over ``duration_s`` seconds, or reschedule a running drain.
 
         Clients are asked to reconnect to the address ``to``, if one is given.
         """
@@ -125,20 +125,20 @@ class Drain:
         now = gate.hub.wall()
         if not self.on:
             self.on, self.total, self.began_at = True, len(remaining), now
-        self.ends_at = now + (over_s if remaining else 0.0)
+        self.ends_at = now + (duration_s if remaining else 0.0)
         if self._disconnects is not None:
             self._disconnects.cancel()
         self._disconnects = GradualDisconnect(
-            gate.hub.clock, remaining, over_s, lambda each, _: gate.disconnect(each, ELSEWHERE, to)
+            gate.hub.clock, remaining, duration_s, lambda each, _: gate.disconnect(each, DRAINING, to)
         )
 
-    def disconnect_clients(self, over_s: float, text: str) -> None:
+    def disconnect_clients(self, duration_s: float, text: str) -> None:
         """Ask the connected clients to reconnect, but keep admitting new ones. Do nothing during a drain."""
         if not self.on:
             gate = self._admission
             self.cancel()
             self._disconnects = GradualDisconnect(
-                gate.hub.clock, self._remaining(), over_s, lambda each, _: gate.disconnect(each, text)
+                gate.hub.clock, self._remaining(), duration_s, lambda each, _: gate.disconnect(each, text)
             )
 
     def cancel(self) -> None:
@@ -155,28 +155,28 @@ class Drain:
         """The number of clients still to be disconnected."""
         return len(self._remaining())
 
-    def greet(self, connection: Connection, hello: Hello) -> None:
+    def check_hello(self, connection: Connection, hello: Hello) -> None:
         """Check a new hello. Raises ``Unavailable`` during a drain, unless the client claims to be an operator."""
         if OPERATE in hello.features:
-            self.spared.add(connection)
+            self.exempt.add(connection)
         elif self.on:
-            raise Unavailable(ELSEWHERE)
+            raise Unavailable(DRAINING)
 
-    def turns_away(self, connection: Connection, identity: Identity) -> bool:
+    def rejects(self, connection: Connection, identity: Identity) -> bool:
         """Check that a client which requested the ``operate`` feature really has admin access.
 
         If it does not, it is treated as an ordinary client, and is rejected during a drain. Return True if it was
         rejected.
         """
-        if connection not in self.spared:
+        if connection not in self.exempt:
             return False
         guards = map(self._admission.hub.guards.get, OPERATOR_NAMESPACES)
         if any(isinstance(each, SystemProcedureGuard) and each.opens_to(identity, connection.peer) for each in guards):
             return False
-        self.spared.remove(connection)
+        self.exempt.remove(connection)
         if self.on:
-            connection.refuse(Unavailable(ELSEWHERE))
+            connection.refuse(Unavailable(DRAINING))
         return self.on
 
     def _remaining(self) -> list[Connection]:
-        return [each for each in self._admission.greeted() if each not in self.spared]
+        return [each for each in self._admission.active_connections() if each not in self.exempt]

@@ -24,7 +24,7 @@ from relay.core.channels.continuity import continue_from
 from relay.core.channels.event_filters import is_from
 from relay.core.channels.histories import event_of
 from relay.core.sessions.positions import is_durable, receives
-from relay.core.sessions.session import kept_bytes
+from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import kinds, names
 from relay.wire.message import Message
@@ -113,7 +113,7 @@ class GapFill:
             return None
         gap.newest = message
         if self._live_bytes < self._hub.config.history.session_live_bytes_max:  # otherwise it is read later
-            self._live_bytes += kept_bytes(message)
+            self._live_bytes += buffered_bytes(message)
             gap.live.append(message)
         return True
 
@@ -127,7 +127,7 @@ class GapFill:
         if self._session.ended:
             return
         limits = self._hub.config.history
-        wanted = HistoryQuery(
+        query = HistoryQuery(
             self._session.realm.name, gap.channel, gap.offset or 0, 0, gap.since_ms if gap.offset is None else 0,
             limits.page_messages_max, limits.page_bytes_max,
         )  # fmt: skip
@@ -139,7 +139,7 @@ class GapFill:
         except errors.RelayError as error:
             self._retry(gap, error)
         else:
-            store.read(wanted, partial(self._page, gap))
+            store.read(query, partial(self._page, gap))
 
     def _page(self, gap: _Gap, page: HistoryResult) -> None:
         if self._session.ended:
@@ -204,7 +204,7 @@ class GapFill:
             self._done()
 
     def _pop(self, gap: _Gap) -> Message:
-        self._live_bytes -= kept_bytes(gap.live[0])
+        self._live_bytes -= buffered_bytes(gap.live[0])
         return gap.live.popleft()
 
     def _add(self, event: Message) -> None:

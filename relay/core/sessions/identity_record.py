@@ -23,11 +23,11 @@ class IdentityRecord(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, identity: Identity) -> IdentityRecord:
         """Serialize ``identity``."""
-        said = {name: getattr(identity, name) for name in FIELDS if name != "permissions"}
-        return cls(identity.permissions.permit, said)
+        fields = {name: getattr(identity, name) for name in FIELDS if name != "permissions"}
+        return cls(identity.permissions.permit, fields)
 
     def identity(self) -> Identity:
         """Rebuild the identity, tolerating extra or missing fields from a node of another version."""
-        said = {name: value for name, value in self.said.items() if name in FIELDS}
-        said["subscriptions"] = tuple(said.get("subscriptions", ()))
-        return Identity(permissions=permissions_for(self.permit, said["user"]), **said)
+        fields = {name: value for name, value in self.said.items() if name in FIELDS}
+        fields["subscriptions"] = tuple(fields.get("subscriptions", ()))
+        return Identity(permissions=permissions_for(self.permit, fields["user"]), **fields)

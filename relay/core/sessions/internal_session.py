@@ -1,6 +1,6 @@
 """A session without a client, through which code in the node makes requests with the same checks as a client.
 
-    HTTP, gRPC, in-process code ──▶ InternalSession.ask(handle, message) ──▶ channels, rpc, queues ──▶ the reply
+    HTTP, gRPC, in-process code ──▶ InternalSession.request(handle, message) ──▶ channels, rpc, queues ──▶ the reply
 
 All callers thus share one implementation of publish, push and call, with the same permissions, histories and replies.
 An internal session does not appear in the node's session tables or counts. It receives only the replies to its own
@@ -42,7 +42,7 @@ class InternalSession(Session):
         self._parts: list[Message] | None = None
         self._waiting: Deferred[Message] | None = None
 
-    def ask(
+    def request(
         self,
         handle: Callable[[Session, Message], object],
         message: Message,
@@ -62,9 +62,9 @@ class InternalSession(Session):
         self._parts = parts
         self.free = False
         self._answer = None
-        self.hub.check_made(message)
+        self.hub.check_size(message)
         hub = self.hub
-        if hub.on_accepted is None or not (hub.wanted is None or hub.wanted(message)):
+        if hub.on_accepted is None or not (hub.is_observed is None or hub.is_observed(message)):
             handle(self, message)
         else:
             hub.on_accepted(self, message, handle)

@@ -5,7 +5,7 @@
                 └────── end ◀─────┘        (end: goodbye, kicked, replaced, expired, revoked)
 
 Until it ends, a session is indexed by ID in ``Hub.sessions``, by user and device in its realm, and by token ID in
-``SessionManager.proofs``.
+``SessionManager.tokens``.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.auth.grant import check_login, check_user
 from relay.core.channels.memberships import Memberships
-from relay.core.channels.presence_grace import away_for
+from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.realm import Realm
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.rights import SessionRights
-from relay.core.sessions.session import NOTHING_KEPT, Session, kept_bytes, skip_frame
+from relay.core.sessions.session import NO_RESUME_BUFFER, Session, buffered_bytes, skip_frame
 from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import filters_of, welcome
 from relay.core.sessions.wills import Wills
@@ -70,7 +70,7 @@ class SessionManager:
         self._prefix = prefix
         self._random_bytes = random_bytes
         self._count = 0
-        self.proofs = TokenIndex(hub)
+        self.tokens = TokenIndex(hub)
         self.rights = SessionRights(hub, router, self)
         self.memberships = Memberships(hub, router.channels)
         self.detached = 0
@@ -110,18 +110,18 @@ class SessionManager:
         if "resume" in hello.features and timing.resume_window_s > 0:
             secret = base64.urlsafe_b64encode(self._random_bytes(SECRET_BYTES)).decode().rstrip("=")
             session.secret_hash = hash_of(secret)
-            session.unacked = NOTHING_KEPT
+            session.unacked = NO_RESUME_BUFFER
         session.filters = filters_of(hello)
         session.placed = isinstance(hello, Login)
         hub.sessions[session.id] = session
         _emit_event(hub, "session_started", session)
         if realm.enter(session):
-            self._router.presence.users.came(realm, session.user)
+            self._router.presence.users.user_connected(realm, session.user)
         hub.metrics.sessions_started += 1
         self._attach(session, connection)
         subscriptions = self.server_subscriptions(session)
         session.control(write(kinds.WELCOME, welcome(hub, self._node, session, hello, secret, tuple(subscriptions))))
-        self.proofs.watch(session)
+        self.tokens.watch(session)
         try:
             for name, role in subscriptions.items():
                 self._router.channels.join(session, name, SubscribeOptions(role=role))
@@ -162,22 +162,22 @@ class SessionManager:
         The channels have three sources: the ``subscriptions`` in the session's identity, the channel rules that list
         the user in ``subscribe_for``, and the user's channel memberships.
         """
-        wanted = dict.fromkeys(session.identity.subscriptions, "")
+        subscriptions = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:
             if session.user and session.user in rule.subscribe_for:
-                wanted[rule.pattern] = ""
-        wanted.update(self.memberships.of(session))
-        return wanted
+                subscriptions[rule.pattern] = ""
+        subscriptions.update(self.memberships.of(session))
+        return subscriptions
 
     # --- detach and resume ----------------------------------------------------------------------------------------
 
     def _attach(self, session: Session, connection: Connection) -> None:
-        connection.take(session)
+        connection.attach(session)
         session.peer = connection.peer
         session.awaited = False
         self.connections[session] = connection
         peer = connection.peer
-        self._hub.apart |= bool(peer.apart)
+        self._hub.has_out_of_band |= bool(peer.apart)
         # A bound method takes 190 bytes less per connection than a partial.
         peer.watch(connection.overflowed, MethodType(self._skip_frame, peer))
         if peer.machine is not None:
@@ -188,7 +188,7 @@ class SessionManager:
             elif session.unacked is None:
                 session.unacked = deque()
         if self._hub.migrations is not None and session.memory is not None:
-            self._hub.migrations.lasts(session, peer.dialect)
+            self._hub.migrations.announce_persistent(session, peer.dialect)
         self.stored.attached(session)
         if self.stored.replicated is not None:
             self.stored.replicated.attached(session)
@@ -196,18 +196,18 @@ class SessionManager:
             peer.pause("hook")
         self._router.behind.attached(session)
 
-    def resumable(self, wanted: Resume, peer: IPeer) -> Session | None:
-        """Return the session that the resume request ``wanted`` may resume, or None.
+    def resumable(self, resume: Resume, peer: IPeer) -> Session | None:
+        """Return the session that the resume request ``resume`` may resume, or None.
 
         If the secret is right but frames that the client needs have been dropped, the session is closed. If it stayed
         open, its registrations and subscriptions would conflict with those of the client's new session.
         """
-        session = self._hub.sessions.get(wanted.session)
+        session = self._hub.sessions.get(resume.session)
         if session is None or not session.secret_hash or session.moving is not None:
             return None
-        if not hmac.compare_digest(session.secret_hash, hash_of(wanted.secret)):
+        if not hmac.compare_digest(session.secret_hash, hash_of(resume.secret)):
             return None
-        received = wanted.received
+        received = resume.received
         if peer.machine is not None:
             if session.memory is None or not peer.machine.knows(session.memory):
                 return None
@@ -224,10 +224,10 @@ class SessionManager:
 
     def resume(self, session: Session, connection: Connection, hello: Hello) -> None:
         """Resume ``session`` on a new connection: send the welcome, then the frames that the client missed."""
-        self.loosen(session)
-        self.wills.back(session)
+        self.release_connection(session)
+        self.wills.cancel_waiting(session)
         if session.asleep:
-            self._router.presence.wakes(session)
+            self._router.presence.unhide(session)
         if hello.resume is not None and session.memory is None:
             session.acknowledge(hello.resume.received)
         session.settle()
@@ -242,7 +242,7 @@ class SessionManager:
         if self._hub.hooks.session_resumed is not None:
             self._hub.hooks.session_resumed(session)
 
-    def loosen(self, session: Session) -> None:
+    def release_connection(self, session: Session) -> None:
         """Prepare a session for a new connection, by closing its old connection or cancelling its resume timer."""
         old = self.connections.pop(session, None)
         if old is not None:
@@ -255,7 +255,7 @@ class SessionManager:
             session.window.cancel()
             session.window = None
 
-    def farewell(self, session: Session) -> None:
+    def discard_will(self, session: Session) -> None:
         """Discard the will (last-will message) of a client that disconnected normally."""
         self.wills.left(session)
 
@@ -285,7 +285,7 @@ class SessionManager:
         if peer.machine is not None and peer.machine.window_s is not None:
             window_s = peer.machine.window_s
         if session.unacked is None or window_s <= 0:
-            self._router.procedures.vanished(session, unsent)
+            self._router.procedures.provider_disconnected(session, unsent)
             self.end(session, text)
             return
         if self.detached >= hub.config.limits.detached_sessions_max:
@@ -298,16 +298,16 @@ class SessionManager:
         self.stored.detached(session, window_s)
         session.awaited = awaited
         if not awaited:
-            self._router.procedures.vanished(session, unsent)
+            self._router.procedures.provider_disconnected(session, unsent)
         if hub.hooks.session_lost is not None:
             hub.hooks.session_lost(session, text)
         if not (awaited or session.pending):
             return
         grace_s = self.grace_s(session)
         if grace_s <= 0:
-            self.grace_over(session, window)
+            self.grace_expired(session, window)
         else:
-            hub.wheel.after(grace_s, lambda: self.grace_over(session, window))
+            hub.wheel.after(grace_s, lambda: self.grace_expired(session, window))
 
     def restore(
         self, identity: Identity, device: str, memory: SessionState | None, sent: int, waiting: deque[Message],
@@ -324,7 +324,7 @@ class SessionManager:
         session.placed = session.asleep = True
         session.memory, session.sent, session.unacked = memory, sent, waiting
         session.handed = sent
-        session.unacked_bytes = sum(map(kept_bytes, waiting))
+        session.unacked_bytes = sum(map(buffered_bytes, waiting))
         hub.sessions[session.id] = session
         realm.enter(session)
         self.detached += 1
@@ -336,7 +336,7 @@ class SessionManager:
         config = self._hub.config
         return max(config.limits.provider_grace_s, config.timing.handover_s if session.awaited else 0.0)
 
-    def grace_over(self, session: Session, window: TimerEntry) -> None:
+    def grace_expired(self, session: Session, window: TimerEntry) -> None:
         """Fail the session's pending calls now that the grace period has ended.
 
         This does nothing if the session has reconnected since the period started.
@@ -355,7 +355,7 @@ class SessionManager:
         if connection is not None:
             connection.close(reason, text)
         if not session.ended:
-            self.end(session, f"{kinds.CLOSE_REASONS[reason][0]}: {text}", away_for(reason))
+            self.end(session, f"{kinds.CLOSE_REASONS[reason][0]}: {text}", away_s_for(reason))
 
     def end(self, session: Session, text: str, away_s: float = 0.0) -> None:
         """Remove a session from all tables and fail its pending calls. See ``Presence.left`` for ``away_s``."""
@@ -408,7 +408,7 @@ class SessionManager:
         """Remove a session that has already left its realm from the node's remaining indexes."""
         _drop_realm(self._hub, session.realm)
         del self._hub.sessions[session.id]
-        self.proofs.unwatch(session)
+        self.tokens.unwatch(session)
         if self._hub.migrations is not None:
             self._hub.migrations.forgotten(session)
 
@@ -454,23 +454,23 @@ class SessionManager:
             self._router.queues.sessions.rebound(session)
         presence = self._router.presence
         other = identity.user != session.user
-        known = presence.told(session) if other else []
-        was, sender = session.user, session.sender
+        known = presence.member_entries(session) if other else []
+        old_user, sender = session.user, session.sender
         previous, before = session.identity, self.server_subscriptions(session)
-        self.proofs.unwatch(session)
+        self.tokens.unwatch(session)
         last = session.realm.leave(session)
         if session.identity.permissions.rooms:
             permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
             identity = attrs.evolve(identity, permissions=permissions)
         session.bind(identity)
         first = session.realm.enter(session)
-        self.proofs.watch(session)
+        self.tokens.watch(session)
         if other:
             presence.bound(session, known, sender)
             if last:
-                presence.users.went(session.realm, was)
+                presence.users.went(session.realm, old_user)
             if first:
-                presence.users.came(session.realm, identity.user)
+                presence.users.user_connected(session.realm, identity.user)
         after = self.server_subscriptions(session)
         for name in before.keys() - after.keys():
             self._router.channels.part(session, name)
@@ -483,7 +483,7 @@ class SessionManager:
 
     def revoke(self, realm: str, token_id: str) -> int:
         """Close all sessions that logged in with a token, and return their number."""
-        sessions = self.proofs.of_token(realm, token_id)
+        sessions = self.tokens.of_token(realm, token_id)
         for session in sessions:
             self.rights.close(session, "the token was revoked")
         return len(sessions)
@@ -492,9 +492,9 @@ class SessionManager:
         """Return the subscriptions that were made with a token. See ``SubscriptionGrants.of_token``."""
         return self._router.channels.permits.of_token(realm, token_id)
 
-    def end_subscription(self, session: Session, name: str, why: errors.RelayError) -> None:
+    def end_subscription(self, session: Session, name: str, reason: errors.RelayError) -> None:
         """End a subscription, if the session still has it, and notify the client."""
-        self._router.channels.revoke(session, name, why)
+        self._router.channels.revoke(session, name, reason)
 
 
 def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:

@@ -66,15 +66,15 @@ AHEAD: Final = PACED
 The sender of such a frame waits for the client to keep up (see ``relay.core.sessions.pacing``).
 """
 
-EACH: Final = 0x100
+HAS_HISTORY: Final = 0x100
 """Marks an event of a channel that has a history.
 
 While the transport is paused, a droppable frame normally replaces an older one with the same key. A frame with this
 flag does so only if the slow-consumer policy is ``latest``.
 """
 
-LOOSE_SHIFT: Final = 7
-LOOSE: Final = UNRELIABLE << LOOSE_SHIFT
+LOSSY_SHIFT: Final = 7
+LOSSY: Final = UNRELIABLE << LOSSY_SHIFT
 """Marks an unreliable message. It is dropped even if the policy is to disconnect slow consumers."""
 
 UNTIL_SHIFT: Final = 16
@@ -132,13 +132,13 @@ class Flusher:
     def sweep(self, now: float) -> None:
         """Report the outboxes of stalled peers as overflowed, so that the peers are disconnected.
 
-        A peer is stalled if at least ``patient_bytes`` are queued for it and it has made no progress for
+        A peer is stalled if at least ``stall_bytes`` are queued for it and it has made no progress for
         ``stalled_s_max``. Call this once a second.
         """
         for outbox, since in list(self.stalled.items()):
-            if since < 0 or outbox.moves():
+            if since < 0 or outbox.has_progressed():
                 self.stalled[outbox] = now
-            elif now - since > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.patient_bytes:
+            elif now - since > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.stall_bytes:
                 self.stalled.pop(outbox, None)
                 outbox.overflow()
 
@@ -166,7 +166,7 @@ class Outbox:
 
     __slots__ = (
         "_ahead", "_dirty", "_flusher", "_frames", "_held", "_large", "_latest", "_left", "_overflowed", "_skips",
-        "_unsent", "_write", "on_overflow", "patient_bytes", "paused", "queued_bytes", "skip_frame", "skipped", "slow",
+        "_unsent", "_write", "on_overflow", "paused", "queued_bytes", "skip_frame", "skipped", "slow", "stall_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -178,7 +178,7 @@ class Outbox:
         self.on_overflow: Callable[[], None] | None = on_overflow
         self.skip_frame: Callable[[int], bytes] | None = None
         self.paused = False
-        self.patient_bytes = 0
+        self.stall_bytes = 0
         """With fewer bytes than this queued, a stalled peer is disconnected only by the heartbeat timeout."""
         self.queued_bytes = 0
         self.skipped = 0
@@ -194,7 +194,7 @@ class Outbox:
         self._unsent = 0
 
     @property
-    def straight(self) -> Callable[[bytes], object] | None:
+    def direct_write(self) -> Callable[[bytes], object] | None:
         """A function that can be called instead of ``send`` while the outbox is not paused, or None."""
         return None
 
@@ -222,7 +222,7 @@ class Outbox:
             self.queued_bytes = 0
             self._write(frames[0] if len(frames) == 1 else b"".join(frames))
 
-    def moves(self) -> bool:
+    def has_progressed(self) -> bool:
         """Return whether the paused transport has sent anything since the last call.
 
         A large frame can keep a slow link paused for a long time even though it is making progress.
@@ -300,7 +300,7 @@ class Outbox:
         if self._held is None:
             self._held = deque()
         held = _Held(frame, key, flags)
-        if flags & DROPPABLE and key is not None and (not flags & EACH or self._policy(flags) == LATEST):
+        if flags & DROPPABLE and key is not None and (not flags & HAS_HISTORY or self._policy(flags) == LATEST):
             if self._latest is None:
                 self._latest = {}
             older = self._latest.get(key)
@@ -319,7 +319,7 @@ class Outbox:
 
     def _policy(self, flags: int) -> int:
         policy = flags & POLICY_MASK or POLICIES[self.slow.policy]
-        return DROP_OLDEST if policy == DISCONNECT and flags & LOOSE else policy
+        return DROP_OLDEST if policy == DISCONNECT and flags & LOSSY else policy
 
     def _skip(self, held: _Held) -> None:
         """Drop a buffered frame, leaving an entry that reports it as skipped."""
@@ -401,7 +401,7 @@ class WriteThroughOutbox(Outbox):
     __slots__ = ()
 
     @property
-    def straight(self) -> Callable[[bytes], object] | None:
+    def direct_write(self) -> Callable[[bytes], object] | None:
         """The transport's write function, which can be called directly while the outbox is not paused."""
         return self._write
 

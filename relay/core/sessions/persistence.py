@@ -105,13 +105,13 @@ core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
 class WriteBarrier:
     """Holds back a connection's output until the state that it depends on has been stored."""
 
-    __slots__ = ("_frames", "_open", "_stored", "bytes", "line", "until")
+    __slots__ = ("_frames", "_open", "_stored", "bytes", "output", "until")
 
-    def __init__(self, stored: SessionPersistence, line: Any) -> None:
+    def __init__(self, stored: SessionPersistence, output: Any) -> None:
         self._stored = stored
         self._frames: deque[tuple[int, tuple[Any, ...]]] = deque()
         self._open = False
-        self.line = line
+        self.output = output
         self.until = 0
         self.bytes = 0
         """The size of the buffered frames."""
@@ -129,12 +129,12 @@ class WriteBarrier:
         self._open = True
         # Waiting for the store has turned these frames into a burst. If the client was keeping up, the burst must not
         # count towards the slow-consumer limit.
-        ahead = 0 if self.line.outbox.paused else AHEAD
+        ahead = 0 if self.output.outbox.paused else AHEAD
         try:
             while self._frames and self._frames[0][0] <= self._stored.done:
                 head, body, key, flags = self._frames.popleft()[1]
                 self.bytes -= len(head) + len(body)
-                self.line.write(head, body, key, flags | ahead)
+                self.output.write(head, body, key, flags | ahead)
         finally:
             self._open = False
 
@@ -184,7 +184,7 @@ class PersistentSession:
         if not found.ends_ms:
             self.names_changed()
 
-    def kept(self) -> None:
+    def frame_buffered(self) -> None:
         """Record a new frame in the resume buffer, trimming the buffer if it is over its limit."""
         session = self.session
         if self.positions is not None and session.unacked:
@@ -280,7 +280,7 @@ class SessionPersistence:
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
         self._held: dict[WriteBarrier, None] = {}
-        self._then: list[Callable[[], object]] = []
+        self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
         """Set if the store is shared by a cluster."""
         self._batch = 1
@@ -310,17 +310,17 @@ class SessionPersistence:
         away_s = self._hub.config.timing.resume_window_s if machine.window_s is None else machine.window_s
         row = ROWS.get(peer.dialect)
         can = row is not None and row.restored is not None and isinstance(session.memory, PersistentSessionState)
-        lasts = can and away_s >= options.away_s_min
+        persistent = can and away_s >= options.away_s_min
         stored = session.stored
         if stored is not None and session.memory is None:
             self.ended(session)  # the session now ends with its connection
             session.stored = None
             return
         if stored is None:
-            if not lasts:
+            if not persistent:
                 return
             if self._count >= options.sessions_max:
-                if self._log_throttle.due("full") is not None:
+                if self._log_throttle.check("full") is not None:
                     log.warn("{count} sessions are stored, the limit (stored_sessions.sessions_max): further ones will"
                              " not survive a restart", count=self._count)  # fmt: skip
                 return
@@ -342,7 +342,7 @@ class SessionPersistence:
 
             def sleep() -> None:
                 if session.window is window and not session.asleep:
-                    self._router.presence.sleeps(session, others_s)
+                    self._router.presence.hide(session, others_s)
 
             self._hub.wheel.after(others_s, sleep)
         if session.stored is not None:
@@ -401,7 +401,7 @@ class SessionPersistence:
             if self._store is not None:
                 self._hub.on_sent += (self._sent,)
                 if self._hub.migrations is not None:
-                    self._hub.migrations.source.when_stored = self._then.append
+                    self._hub.migrations.source.when_stored = self._after_write.append
         self._changed[stored] = None
         if stored.session.peer is not None:
             self._hold(stored.session)
@@ -409,7 +409,7 @@ class SessionPersistence:
     def write_then(self, stored: PersistentSession, then: Callable[[], object]) -> None:
         """Write a session even if it has not changed, and call ``then`` once that has succeeded or failed."""
         self.changed(stored)
-        self._then.append(then)
+        self._after_write.append(then)
 
     def _sent(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""
@@ -420,11 +420,11 @@ class SessionPersistence:
         peer = session.peer
         if peer is None or peer.machine is None:
             return
-        line = peer.machine.line
-        if line.gate is None:
-            line.gate = WriteBarrier(self, line)
-        line.gate.until = self._batch
-        self._held[line.gate] = None
+        output = peer.machine.line
+        if output.gate is None:
+            output.gate = WriteBarrier(self, output)
+        output.gate.until = self._batch
+        self._held[output.gate] = None
 
     def submit(self) -> None:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
@@ -433,7 +433,7 @@ class SessionPersistence:
         self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._sent)
         changed, self._changed = self._changed, {}
         held, self._held = self._held, {}
-        then, self._then = self._then, []
+        callbacks, self._after_write = self._after_write, []
         if self._hub.migrations is not None:
             self._hub.migrations.source.when_stored = None
         number = self._batch
@@ -446,13 +446,13 @@ class SessionPersistence:
             if error is not None:
                 for each in changed:
                     each.known = False  # rewrite the whole session on its next change
-                if self._log_throttle.due("store") is not None:
+                if self._log_throttle.check("store") is not None:
                     log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
             if self.replicated is not None:
                 self.replicated.stored(changed, error)
             for gate in held:
                 gate.release()
-            for function in then:
+            for function in callbacks:
                 function()
 
         self._store.change(batch, done)
@@ -466,7 +466,7 @@ class SessionPersistence:
         try:
             return encode_frame(message)
         except RelayError as error:
-            if self._log_throttle.due("form") is not None:
+            if self._log_throttle.check("form") is not None:
                 name = message.name
                 log.warn("a message on {name} is in memory but could not be stored: {error}", name=name, error=error)
             return b""
@@ -477,9 +477,9 @@ class SessionPersistence:
         """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
         self._store = store
         self._number = first
-        for each in store.take():
-            self._number = max(self._number, each.number)
-            self.restore(each)
+        for stored in store.take():
+            self._number = max(self._number, stored.number)
+            self.restore(stored)
 
     def restore(self, found: StoredSession) -> Session | None:
         """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None."""
@@ -524,7 +524,7 @@ class SessionPersistence:
         self._count += 1
         session.stored = PersistentSession(self, session, found.dialect, found.number)
         if self._hub.migrations is not None:
-            self._hub.migrations.lasts(session, found.dialect)
+            self._hub.migrations.announce_persistent(session, found.dialect)
         session.stored.restored(found, state.away_s, int(now_ms + left_s * 1000))
-        self._sessions.proofs.watch(session)
+        self._sessions.tokens.watch(session)
         return session if self._sessions.rights.review(session) else None

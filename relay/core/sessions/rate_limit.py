@@ -40,7 +40,7 @@ class ConnectionRateLimiter:
         self._bytes = TokenBucket(size, size * limits.rate_burst_s, now) if size else None
         self._delay_s_max = limits.rate_delay_s_max
 
-    def keeps(self, message: Message) -> bool:
+    def charge_message(self, message: Message) -> bool:
         """Charge one message against the rate limit. Return False if the required pause is too long; see ``charge``."""
         return self.charge(1, len(message.body) + len(message.name))
 

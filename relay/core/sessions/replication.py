@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.replicated_sessions")
 
-AGAIN_S: Final = 2.0
+RETRY_S: Final = 2.0
 """The delay before retrying a write that the cluster rejected."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
 WILLS: Final = ""
 """The protocol name that marks a stored record which contains only wills, rather than a whole session."""
@@ -98,8 +98,8 @@ class ReplicatedSessions:
         if machine is None:
             return
         if machine.wills_change:
-            line: Any = machine.line
-            line.told = partial(self.will_changed, session)
+            output: Any = machine.line
+            output.told = partial(self.will_changed, session)
         if session in self._wills or any(machine.will_messages()):
             self.will_changed(session)
 
@@ -132,7 +132,7 @@ class ReplicatedSessions:
 
     def _submit(self) -> None:
         changed, self._changed = self._changed, {}
-        batch, told = [], []
+        batch, submitted = [], []
         for session in changed:
             number, known = self._wills.get(session, (0, b""))
             state = self._state(session)
@@ -142,16 +142,16 @@ class ReplicatedSessions:
             self._wills[session], self._held[number] = (number, state), session
             owner = WILLS, session.realm.name, session.user, session.device
             batch.append(SessionChange(number, owner, {CORE: state}) if state else SessionChange(number, ended=True))
-            told.append((session, number))
+            submitted.append((session, number))
             if not state:
                 del self._wills[session], self._held[number]
 
         def done(error: RelayError | None) -> None:
             if error is not None:
-                for session, number in told:
+                for session, number in submitted:
                     if self._wills.setdefault(session, (number, b""))[0] == number:
                         self._wills[session] = number, b""
-                self._retry([session for session, _ in told])
+                self._retry([session for session, _ in submitted])
 
         if batch:
             self._store.change(batch, done)
@@ -172,8 +172,8 @@ class ReplicatedSessions:
         state = PersistedState(identity.permissions.permit, away_s, {}, (), wills, credential_of(identity))
         return msgspec.msgpack.encode(state)
 
-    def _retry(self, some: Iterable[PersistentSession | Session]) -> None:
-        def again() -> None:
+    def _retry(self, sessions: Iterable[PersistentSession | Session]) -> None:
+        def retry() -> None:
             failed, self._failed = self._failed, {}
             for each in failed:
                 if isinstance(each, PersistentSession):
@@ -183,9 +183,9 @@ class ReplicatedSessions:
                     self.will_changed(each)
 
         waits = bool(self._failed)
-        self._failed.update(dict.fromkeys(some))
+        self._failed.update(dict.fromkeys(sessions))
         if self._failed and not waits:
-            self._hub.wheel.after(AGAIN_S, again)
+            self._hub.wheel.after(RETRY_S, retry)
 
     def release(self, session: Session) -> None:
         """Stop updating the stored copy of a session that has left for another node, but do not delete it.
@@ -207,37 +207,44 @@ class ReplicatedSessions:
         def check() -> None:
             if number in self._released:
                 assert self._hub.remote_nodes is not None
-                alive = self._here(device) or self._hub.remote_nodes.find("-", Target(SESSION, name_of(*device)))
+                alive = self._find_local(device) or self._hub.remote_nodes.find("-", Target(SESSION, name_of(*device)))
                 self._store.claim(device, checked, 0 if alive else number)
 
         def checked(found: OwnedSession | RelayError | None) -> None:
             if isinstance(found, RelayError) or (found is not None and found.number == number):
-                self._hub.wheel.after(AGAIN_S, check)
+                self._hub.wheel.after(RETRY_S, check)
             elif number in self._released:
                 self._released.remove(number)
                 self._store.change([SessionChange(number, ended=True)], lambda error: None)  # frees the number
 
-        self._hub.wheel.after(AGAIN_S, check)
+        self._hub.wheel.after(RETRY_S, check)
 
     # --- clients that come back -------------------------------------------------------------------------------------
 
-    def find(self, device: Device, goes_on: bool, done: Found) -> bool:
+    def find(self, device: Device, continues: bool, done: Found) -> bool:
         """Fetch a device's session from another node, if that is necessary.
 
-        It is necessary if the client wants to continue the session (``goes_on``), or if the session's node has failed.
+        It is necessary if the client wants to continue the session (``continues``), or if the session's node has
+        failed.
 
         Returns:
             True if ``done`` will be called later, or False if no lookup is needed.
         """
-        here = self._here(device)
-        if goes_on and here is not None and here.moving is None and here.stored is not None and here.stored.adoptable:
+        local = self._find_local(device)
+        if (
+            continues
+            and local is not None
+            and local.moving is None
+            and local.stored is not None
+            and local.stored.adoptable
+        ):
             # Another node may have adopted the session during a partition, and resuming the local copy would end the
             # adopted one. A write to the cluster reveals whether that has happened.
-            self._sessions.stored.write_then(here.stored, partial(self._confirmed, device, done))
+            self._sessions.stored.write_then(local.stored, partial(self._confirmed, device, done))
             return True
-        if (here is not None and here.moving is None) or not (goes_on or self._store.troubled):
+        if (local is not None and local.moving is None) or not (continues or self._store.troubled):
             return False
-        if goes_on:
+        if continues:
             self._hub.clock.callLater(0, self._poll, device, done, self._hub.clock.seconds() + FETCH_S)
         else:
             self._hub.clock.callLater(0, self._store.claim, device, lambda found: done(None))
@@ -248,30 +255,30 @@ class ReplicatedSessions:
 
         The purpose of that write is to find out whether another node has adopted the session.
         """
-        here = self._here(device)
-        if here is None or here.moving is not None:
+        local = self._find_local(device)
+        if local is None or local.moving is not None:
             self._poll(device, done, self._hub.clock.seconds() + FETCH_S)
         else:
             done(Unavailable(UNSTORED) if self._unreachable else None)
 
-    def _here(self, device: Device) -> Session | None:
+    def _find_local(self, device: Device) -> Session | None:
         realm = self._hub.realms.get(device[0])
         return None if realm is None else realm.devices.get(device[1:])
 
     def _poll(self, device: Device, done: Found, until_s: float) -> None:
         def claimed(found: OwnedSession | RelayError | None) -> None:
-            here = self._here(device)
+            local = self._find_local(device)
             if (
                 found is None
-                or (here and here.moving is None)
+                or (local and local.moving is None)
                 or (isinstance(found, OwnedSession) and found.dialect == WILLS)
             ):
                 done(None)
             elif self._hub.clock.seconds() < until_s:
-                self._hub.wheel.after(LOOK_S, partial(self._poll, device, done, until_s))
+                self._hub.wheel.after(POLL_S, partial(self._poll, device, done, until_s))
             else:  # fail, because a new session would overwrite the existing one
-                why = "its node has not handed it over" if isinstance(found, OwnedSession) else found
-                done(Unavailable(f"the device's session is currently unavailable: {why}"))
+                reason = "its node has not handed it over" if isinstance(found, OwnedSession) else found
+                done(Unavailable(f"the device's session is currently unavailable: {reason}"))
 
         def fetched(session: Session | None) -> None:
             if session is None:
@@ -281,15 +288,15 @@ class ReplicatedSessions:
 
         assert self._hub.migrations is not None
         if not self._hub.migrations.fetch(TakeoverRequest(device=device), fetched):
-            here = self._here(device)
-            fetched(here if here is not None and here.moving is None else None)
+            local = self._find_local(device)
+            fetched(local if local is not None and local.moving is None else None)
 
     # --- ISessionHolder ---------------------------------------------------------------------------------------------
 
     def adopt(self, found: StoredSession) -> None:
         """Adopt a failed node's session, unless its device has already started a new one here."""
         self.lost(found.number)  # discard any stale copy from when it was last here
-        if found.device and self._here((found.realm, found.user, found.device)) is not None:
+        if found.device and self._find_local((found.realm, found.user, found.device)) is not None:
             self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
             return
         session = self._placeholder(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
@@ -307,8 +314,8 @@ class ReplicatedSessions:
         session = self._sessions.restore(state.identity(found), found.device, None, 0, deque(), state.away_s)
         self._wills[session] = found.number, found.parts[CORE]
         waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
-        self._sessions.wills.take_over(session, None, waiting)
-        self._sessions.proofs.watch(session)
+        self._sessions.wills.import_wills(session, None, waiting)
+        self._sessions.tokens.watch(session)
         return session
 
     def lost(self, number: int) -> None:
@@ -331,5 +338,5 @@ class ReplicatedSessions:
         if connection is not None:
             connection.session = session.peer = None
             connection.close(kinds.UNAVAILABLE, "this node was disconnected from the cluster; reconnect")
-        sessions.wills.hand_over(session)
+        sessions.wills.export_wills(session)
         sessions.end(session, "another node has taken it over")

@@ -31,7 +31,7 @@ from relay.core.queues.registry import INBOX
 from relay.core.rpc.pending_calls import HandlerCall
 from relay.core.rpc.system_access import check_provider
 from relay.core.sessions.persistence import FILLER
-from relay.core.sessions.session import kept_bytes
+from relay.core.sessions.session import buffered_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
 from relay.wire.names import matches
@@ -48,7 +48,7 @@ Review = Callable[["Identity"], "Identity"]
 
 BATCH_SIZE: Final = 200
 """The number of sessions to review after a reload before yielding to the reactor."""
-NOTHING: Final = Permissions(Permit())
+NO_PERMISSIONS: Final = Permissions(Permit())
 
 
 class SessionRights:
@@ -84,7 +84,7 @@ class SessionRights:
             warning_s = self._hub.config.auth.expiry_warning_s
             if isinstance(error, KeyReplaced) and session.peer is not None and warning_s:
                 # Treat it as an expiry, so that replacing a key does not disconnect the clients that can refresh.
-                self._sessions.proofs.expire(session, warning_s)
+                self._sessions.tokens.expire(session, warning_s)
                 self._recheck_grants(session)
                 return True
             self.close(session, str(error))
@@ -126,7 +126,7 @@ class SessionRights:
         Its permissions are removed first, so that its last will is not published.
         """
         if session.moving is None:
-            session.identity = attrs.evolve(session.identity, permissions=NOTHING)
+            session.identity = attrs.evolve(session.identity, permissions=NO_PERMISSIONS)
             for name in list(session.grants or ()):
                 self._router.channels.permits.forget(session, name)
         self._sessions.close(session, kinds.REVOKED, text)
@@ -161,7 +161,7 @@ class SessionRights:
         for number in range(session.sent - len(buffered) + 1, session.sent + 1):
             message = buffered.popleft()
             if number > state.seen and message.kind == kinds.EVENT and not _may_read(session, message.name):
-                session.unacked_bytes += kept_bytes(FILLER) - kept_bytes(message)
+                session.unacked_bytes += buffered_bytes(FILLER) - buffered_bytes(message)
                 message = FILLER
             buffered.append(message)
 
@@ -176,8 +176,8 @@ class SessionRights:
             return
         for name, user in {(rule.pattern, user) for rule in before for user in rule.subscribe_for}:
             for session in [each for realm in self._hub.realms.values() for each in realm.users.get(user, ())]:
-                stays = name in self._sessions.server_subscriptions(session) or name in (session.grants or ())
-                if not stays and (action := _missing(session, session.identity.permissions, name)):
+                still_allowed = name in self._sessions.server_subscriptions(session) or name in (session.grants or ())
+                if not still_allowed and (action := _missing(session, session.identity.permissions, name)):
                     self._router.channels.revoke(session, name, _lost(action, name))
 
     def _recheck_grants(self, session: Session) -> None:
@@ -239,12 +239,12 @@ class SessionRights:
                 call.abort(error)
 
 
-def notify(session: Session, kind: int, name: str, why: errors.RelayError, prefix: str = "") -> None:
+def notify(session: Session, kind: int, name: str, reason: errors.RelayError, prefix: str = "") -> None:
     """Tell a client that the server ended one of its subscriptions, registrations or consumers.
 
     ``kind`` is the frame kind with which the client would have ended it, such as ``unsubscribe``.
     """
-    message = error_message(why, 0, name)
+    message = error_message(reason, 0, name)
     message.kind = kind
     if prefix:
         message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}

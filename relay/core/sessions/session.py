@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from relay import errors
 from relay.core.fastpath.extension import release
 from relay.core.sessions.outbox import AHEAD, CONTROL, BufferedPeer
-from relay.core.sessions.stale_messages import GONE, thin_out
+from relay.core.sessions.stale_messages import PLACEHOLDER, replace_stale
 from relay.dialects.base import PersistentSessionState
 from relay.interfaces import IPeer
 from relay.wire import kinds
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
     from relay.wire.contracts import Frame
 
-KEPT_OVERHEAD = 128
+MESSAGE_OVERHEAD_BYTES = 128
 """The estimated memory cost of a buffered message in bytes, excluding its body and fields."""
-KEPT_ENTRY = 160
+MAP_ENTRY_BYTES = 160
 """The estimated memory overhead of one metadata or tag entry: two string objects and a dict slot."""
-GONE_BYTES = 8
+PLACEHOLDER_BYTES = 8
 """The memory cost of the placeholder for a dropped message."""
 THINNED_AFTER = 64
 """If a scan for stale messages frees little space, at least this many frames must be sent before the next scan."""
@@ -61,23 +61,23 @@ class EmptyResumeBuffer(deque[Message]):
         raise AssertionError("messages are kept by Session.keep")
 
 
-NOTHING_KEPT: Final = EmptyResumeBuffer()
+NO_RESUME_BUFFER: Final = EmptyResumeBuffer()
 
 
-def kept_bytes(message: Message) -> int:
+def buffered_bytes(message: Message) -> int:
     """Estimate the memory cost of buffering ``message``. Even a small frame can hold thousands of metadata entries."""
-    size = KEPT_OVERHEAD + len(message.body)
+    size = MESSAGE_OVERHEAD_BYTES + len(message.body)
     if message.fields is not None:
         for value in message.fields.values():
             if isinstance(value, dict):
-                size += KEPT_ENTRY * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
+                size += MAP_ENTRY_BYTES * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
             elif isinstance(value, _SIZED):
                 size += len(value)
     return size
 
 
 def _entry_bytes(message: Message) -> int:
-    return GONE_BYTES if message is GONE else kept_bytes(message)
+    return PLACEHOLDER_BYTES if message is PLACEHOLDER else buffered_bytes(message)
 
 
 class MigrationBuffer(Protocol):
@@ -259,13 +259,13 @@ class Session:
             else:
                 peer.send(frame)
 
-    def send_alike(self, replies: list[Message]) -> None:
+    def send_batch(self, replies: list[Message]) -> None:
         """Send several small replies of equal size and without flags, in one write if possible."""
         peer, unacked, hub = self.peer, self.unacked, self.hub
-        cost = kept_bytes(replies[0]) * len(replies)
+        cost = buffered_bytes(replies[0]) * len(replies)
         if (
             not isinstance(peer, BufferedPeer) or peer.encoding not in _JOINED or peer.outbox.paused or self.ended
-            or hub.on_sent or self.stored is not None or unacked is NOTHING_KEPT
+            or hub.on_sent or self.stored is not None or unacked is NO_RESUME_BUFFER
             or self.unacked_bytes + cost > hub.config.timing.resume_bytes_max
         ):  # fmt: skip
             for reply in replies:
@@ -320,12 +320,12 @@ class Session:
         """
         unacked = self.unacked
         assert unacked is not None
-        if unacked is NOTHING_KEPT:
+        if unacked is NO_RESUME_BUFFER:
             unacked = self.unacked = deque()
         unacked.append(message)
-        self.unacked_bytes += kept_bytes(message)
+        self.unacked_bytes += buffered_bytes(message)
         if self.stored is not None:
-            self.stored.kept()
+            self.stored.frame_buffered()
             return
         if self.unacked_bytes > self.hub.config.timing.resume_bytes_max:
             self.settle(1)
@@ -333,17 +333,18 @@ class Session:
                 shorten(self, self.memory)
                 return
             if self.sent >= self.thinned:
-                _thin_out(self)
+                _drop_stale(self)
             while self.unacked_bytes > self.hub.config.timing.resume_bytes_max:
                 oldest = unacked.popleft()
-                self.unacked_bytes -= GONE_BYTES if oldest is GONE else kept_bytes(oldest)
+                self.unacked_bytes -= PLACEHOLDER_BYTES if oldest is PLACEHOLDER else buffered_bytes(oldest)
 
-    def acknowledge(self, received: int, coming: int = 0) -> bool:
+    def acknowledge(self, received: int, uncounted: int = 0) -> bool:
         """Release the frames that the client has acknowledged.
 
         Args:
             received: The total number of session frames that the client has received.
-            coming: The number of frames that have been added to the resume buffer but are not yet counted in ``sent``.
+            uncounted: The number of frames that have been added to the resume buffer but are not yet counted in
+                ``sent``.
 
         Returns:
             False if the client claims more frames than were sent.
@@ -353,13 +354,13 @@ class Session:
         self.acked = received
         unacked = self.unacked
         if unacked:
-            count = received - (self.sent + coming - len(unacked))
+            count = received - (self.sent + uncounted - len(unacked))
             if release is not None and count > 0:
                 self.unacked_bytes -= release(unacked, count, _entry_bytes)
                 return True
             for _ in range(count):
                 message = unacked.popleft()
-                self.unacked_bytes -= GONE_BYTES if message is GONE else kept_bytes(message)
+                self.unacked_bytes -= PLACEHOLDER_BYTES if message is PLACEHOLDER else buffered_bytes(message)
         return True
 
     def is_past(self, received: int | None) -> bool:
@@ -369,22 +370,22 @@ class Session:
         """
         return self.peer is not None and self.memory is None and received is not None and received < self.acked
 
-    def settle(self, coming: int = 0) -> None:
-        """Release the frames acknowledged through a third-party protocol. See ``acknowledge`` for ``coming``."""
+    def settle(self, uncounted: int = 0) -> None:
+        """Release the frames acknowledged through a third-party protocol. See ``acknowledge`` for ``uncounted``."""
         if self.memory is not None:
-            self.acknowledge(self.memory.received, coming)
+            self.acknowledge(self.memory.received, uncounted)
 
     def resend(self) -> None:
         """Replay the resume buffer to a peer that has just resumed."""
         peer = self.peer
         assert peer is not None and self.unacked is not None
-        _thin_out(self)
+        _drop_stale(self)
         encode = peer.encode
         if isinstance(self.memory, PersistentSessionState):
             self.memory.expect(len(self.unacked))
         skipped = 0
         for message in self.unacked:
-            if message is not GONE:
+            if message is not PLACEHOLDER:
                 try:
                     # Clear any out-of-band flag: the message was numbered when buffered, so it must be counted.
                     frame = encode(counted(message, peer.apart))
@@ -411,7 +412,7 @@ class Session:
             if position >= 0:
                 message = self.unacked[position]
                 assert message.kind == kinds.PULL and message.seq == seq
-                self.unacked_bytes -= kept_bytes(message) - KEPT_OVERHEAD
+                self.unacked_bytes -= buffered_bytes(message) - MESSAGE_OVERHEAD_BYTES
                 self.unacked[position] = Message(kinds.CANCEL, seq=seq)
 
     def new_seq(self) -> int:
@@ -427,7 +428,7 @@ class Session:
 
     def count_bytes(self, size: int) -> None:
         """Count a received frame's size, and send an acknowledgement once ``resume_ack_bytes`` have arrived."""
-        self.received_bytes += size + KEPT_OVERHEAD
+        self.received_bytes += size + MESSAGE_OVERHEAD_BYTES
         if self.received_bytes >= self.hub.config.timing.resume_ack_bytes:
             self.report()
 
@@ -458,7 +459,7 @@ def shorten(session: Session, memory: PersistentSessionState) -> None:
     if session.unacked_bytes <= limit:
         return
     while session.unacked_bytes > limit:
-        session.unacked_bytes -= kept_bytes(unacked.popleft())
+        session.unacked_bytes -= buffered_bytes(unacked.popleft())
         session.hub.metrics.drops += 1
     memory.skip(session.sent + 1 - len(unacked))
     if session.sent >= session.thinned:
@@ -467,13 +468,13 @@ def shorten(session: Session, memory: PersistentSessionState) -> None:
         session.report_drop(errors.Full(text))
 
 
-def _thin_out(session: Session) -> None:
+def _drop_stale(session: Session) -> None:
     """Remove stale messages from the resume buffer."""
-    kept = session.unacked
-    assert kept is not None
+    buffer = session.unacked
+    assert buffer is not None
     resume_bytes_max = session.hub.config.timing.resume_bytes_max
     if session.memory is None:  # third-party protocols acknowledge every message, so none can be skipped
-        for gone in thin_out(kept, session.hub.clock.seconds()):
-            session.unacked_bytes -= kept_bytes(gone) - GONE_BYTES
-    much = session.unacked_bytes * 4 <= resume_bytes_max * 3
-    session.thinned = 0 if much else session.sent + max(THINNED_AFTER, len(kept) // 4)
+        for dropped in replace_stale(buffer, session.hub.clock.seconds()):
+            session.unacked_bytes -= buffered_bytes(dropped) - PLACEHOLDER_BYTES
+    freed_enough = session.unacked_bytes * 4 <= resume_bytes_max * 3
+    session.thinned = 0 if freed_enough else session.sent + max(THINNED_AFTER, len(buffer) // 4)

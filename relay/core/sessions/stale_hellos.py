@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 STALE: Final = "the handshake was delayed, and the client may have connected again since; reconnect"
 
 
-def is_stale_resume(hub: Hub, peer: IPeer, wanted: Resume) -> bool:
+def is_stale_resume(hub: Hub, peer: IPeer, resume: Resume) -> bool:
     """Return whether a request to resume a session is stale."""
-    session = hub.sessions.get(wanted.session)
-    if session is not None and session.is_past(wanted.received):
-        return hmac.compare_digest(session.secret_hash, hash_of(wanted.secret))
+    session = hub.sessions.get(resume.session)
+    if session is not None and session.is_past(resume.received):
+        return hmac.compare_digest(session.secret_hash, hash_of(resume.secret))
     return peer.hung_up() or _was_paused(hub)
 
 
-def endangers_device(hub: Hub, peer: IPeer, identity: Identity, hello: Hello) -> bool:
+def is_stale_device_hello(hub: Hub, peer: IPeer, identity: Identity, hello: Hello) -> bool:
     """Return whether a hello is stale and could replace a connected session of the same device.
 
     Some clients send a hello and a few messages, and then close the connection without waiting for a reply. Their

@@ -3,7 +3,7 @@
 An event or push is stale if its ``ttl_ms`` has expired, or if a newer message has the same conflation key. An event
 from a history is never replaced by a newer one. Replies, calls, queue deliveries and presence events are never stale.
 
-A stale message is replaced by ``GONE``, which keeps its frame number. The client is told that the frame was
+A stale message is replaced by ``PLACEHOLDER``, which keeps its frame number. The client is told that the frame was
 ``skipped``, so its count stays correct (``docs/reference/protocol.md`` section 6).
 """
 
@@ -16,33 +16,33 @@ from typing import Final
 from relay.wire import kinds
 from relay.wire.message import Message, place_of
 
-GONE: Final = Message(kinds.PONG)
+PLACEHOLDER: Final = Message(kinds.PONG)
 """The placeholder for a dropped message. No real session frame has this kind."""
 
 _DROPPABLE_KINDS: Final = frozenset((kinds.EVENT, kinds.PUSH))
 """The frame kinds that may be dropped, unless they are requests or queue messages."""
 
 
-def thin_out(kept: deque[Message], now: float) -> list[Message]:
-    """Replace stale messages with the placeholder ``GONE``, and return the replaced messages.
+def replace_stale(buffer: deque[Message], now: float) -> list[Message]:
+    """Replace stale messages with ``PLACEHOLDER``, and return the replaced messages.
 
     ``now`` is the current time on the clock used for message expiry (``WORTH_UNTIL``).
     """
     newer: set[str] = set()
-    gone: list[Message] = []
+    replaced: list[Message] = []
     left: list[Message] = []
-    for message in reversed(kept):
+    for message in reversed(buffer):
         fields = message.fields
         # Fast path: most messages have neither a TTL nor a conflation key.
         if (fields is not None or message.flags & kinds.LATEST) and _is_stale(message, now, newer):
-            gone.append(message)
-            left.append(GONE)
+            replaced.append(message)
+            left.append(PLACEHOLDER)
         else:
             left.append(message)
-    if gone:
-        kept.clear()
-        kept.extend(reversed(left))
-    return gone
+    if replaced:
+        buffer.clear()
+        buffer.extend(reversed(left))
+    return replaced
 
 
 def _is_stale(message: Message, now: float, newer: set[str]) -> bool:

@@ -30,7 +30,7 @@ class TokenIndex:
 
         The key is the realm and the user that the session originally logged in as.
         """
-        hub.clock_watch.tell.append(self._clock_set)
+        hub.clock_watch.listeners.append(self._clock_set)
 
     def of_token(self, realm: str, token_id: str) -> list[Session]:
         """Return the sessions that authenticated with a token."""

@@ -66,8 +66,8 @@ def _shared(numbers: frozenset[int]) -> frozenset[int]:
 
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:
     """Return the features that both client and server support (``docs/reference/protocol.md`` section 5)."""
-    asked = tuple(name for name in ("renew", OPERATE) if name in hello.features)
-    return asked if session.unacked is None else ("resume", *asked)
+    requested = tuple(name for name in ("renew", OPERATE) if name in hello.features)
+    return requested if session.unacked is None else ("resume", *requested)
 
 
 def _frame_bytes_max(config: Config, peer: IPeer | None) -> int:

@@ -24,7 +24,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.authorization import authorize, require
-from relay.core.sessions.session import kept_bytes
+from relay.core.sessions.session import buffered_bytes
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -59,7 +59,7 @@ class Will(TimerEntry):
 
     def expire(self) -> None:
         """Publish the will, because its delay has expired."""
-        self._wills.due(self)
+        self._wills.publish_due(self)
 
 
 class Wills:
@@ -77,12 +77,12 @@ class Wills:
         self._waiting: dict[Session, list[Will]] = {}
         self._left: dict[Session, Left] = {}
         self.changed = changed
-        router.table[kinds.WILL] = self.leave
+        router.table[kinds.WILL] = self.set_will
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def leave(self, session: Session, message: Message) -> None:
+    def set_will(self, session: Session, message: Message) -> None:
         """Handle a ``will`` frame: set or replace the session's will, or clear it if the frame has no name."""
         self.changed(session)
         if not message.name:
@@ -92,7 +92,7 @@ class Wills:
         self._hub.rule(message.name)
         authorize(session, "publish", "channel", message.name)
         limit = self._hub.config.limits.will_bytes_max
-        if kept_bytes(message) > limit:
+        if buffered_bytes(message) > limit:
             raise errors.LimitExceeded(f"a will may have at most {limit} bytes (limits.will_bytes_max)")
         fields = dict(message.fields or ())
         delay_ms = fields.pop(kinds.DELAY_MS, None)
@@ -103,7 +103,7 @@ class Wills:
     def left(self, session: Session) -> None:
         """Discard the will of a relay-protocol client that said goodbye."""
         if self._left.pop(session, None) is not None:
-            self.back(session)
+            self.cancel_waiting(session)
 
     def check(self, identity: Identity, peer: IPeer) -> None:
         """Raise ``Denied`` if the client may not publish to the channel of one of its wills.
@@ -152,13 +152,13 @@ class Wills:
         else:
             self._wait(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
 
-    def back(self, session: Session) -> None:
+    def cancel_waiting(self, session: Session) -> None:
         """Cancel the session's waiting wills, because its client has returned."""
         self.changed(session)
         for will in self._waiting.pop(session, ()):
             will.cancel()
 
-    def hand_over(self, session: Session) -> tuple[Left | None, list[Left]]:
+    def export_wills(self, session: Session) -> tuple[Left | None, list[Left]]:
         """Remove and return the wills of a migrating session.
 
         Returns:
@@ -171,8 +171,8 @@ class Wills:
             will.cancel()
         return self._left.pop(session, None), [(will.due_at, will.message) for will in waiting]
 
-    def take_over(self, session: Session, left: Left | None, waiting: Iterable[Left]) -> None:
-        """Install the wills that ``hand_over`` returned on another node."""
+    def import_wills(self, session: Session, left: Left | None, waiting: Iterable[Left]) -> None:
+        """Install the wills that ``export_wills`` returned on another node."""
         if left is not None:
             self._left[session] = left
         for due_at, message in waiting:
@@ -186,7 +186,7 @@ class Wills:
             will.cancel()
             self._publish(session, will.message)
 
-    def due(self, will: Will) -> None:
+    def publish_due(self, will: Will) -> None:
         """Publish a will whose delay has expired."""
         waiting = self._waiting[will.session]
         waiting.remove(will)
@@ -211,7 +211,7 @@ class Wills:
             for hook in (hub.hooks.before_message, hub.hooks.before_publish):
                 if hook is not None:
                     result = hook(session, message)
-                    message = hub.check_made(result if isinstance(result, Message) else await result)
+                    message = hub.check_size(result if isinstance(result, Message) else await result)
             if session.ended:
                 session.realm = hub.realms.get(session.realm.name, session.realm)  # it may have been recreated
             self._router.channels.publish(session, message)

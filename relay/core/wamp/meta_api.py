@@ -20,7 +20,7 @@ from relay.core.wamp.meta_events import MetaEventPublisher
 from relay.core.wamp.meta_objects import (  # fmt: skip
     Answer,
     MetaObject,
-    about,
+    object_details,
     registrations,
     session_details,
     sessions_of,
@@ -54,13 +54,15 @@ class _Unknown(errors.ApplicationError):
         super().__init__(uri, data={"error": ERROR + uri, "args": [uri.replace("_", " ")]})
 
 
-def door(session: Session, name: str) -> None:
+def check_access(session: Session, name: str) -> None:
     """Raise ``Denied`` unless ``session`` may call the meta procedure ``name``."""
-    wanted = name[1:]
+    meta_name = name[1:]
     if not (name.startswith(KILL) or name in REMOVE):
-        authorize(session, "call", "procedure", wanted)
-    elif not is_explicitly_allowed(session.identity.permissions, "call", wanted, "wamp."):
-        raise errors.Denied(f"no permission `call` for procedure {wanted}; it needs a pattern that starts with wamp.")
+        authorize(session, "call", "procedure", meta_name)
+    elif not is_explicitly_allowed(session.identity.permissions, "call", meta_name, "wamp."):
+        raise errors.Denied(
+            f"no permission `call` for procedure {meta_name}; it needs a pattern that starts with wamp."
+        )
 
 
 @implementer(ILocalProvider)
@@ -90,8 +92,8 @@ class MetaProcedure:
 
 def add_procedures(hub: Hub, router: Router) -> None:
     """Register the meta procedures, their access check and the meta event topics."""
-    hub.guards[OWN] = door
-    asked: dict[str, Callable[..., Answer]] = {
+    hub.guards[OWN] = check_access
+    handlers: dict[str, Callable[..., Answer]] = {
         "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
         "session.list": lambda caller, roles=None: [number(each.id) for each in sessions_of(caller.realm, roles)],
         "session.get": lambda caller, id_: session_details(session_of(caller.realm, id_)),
@@ -103,24 +105,24 @@ def add_procedures(hub: Hub, router: Router) -> None:
         "session.kill_all": lambda caller, text="": kill(caller, list(caller.realm.sessions), text),
     }
 
-    def revoke_procedure(session: Session, thing: MetaObject, text: str) -> bool:
-        return router.procedures.revoke(session, key_of(thing.what.name, thing.prefix), text)
+    def revoke_procedure(session: Session, meta_object: MetaObject, text: str) -> bool:
+        return router.procedures.revoke(session, key_of(meta_object.target.name, meta_object.prefix), text)
 
-    def revoke_topic(session: Session, thing: MetaObject, text: str) -> bool:
-        why = errors.Denied(text or "the subscription was revoked")
-        return router.channels.revoke(session, thing.what.name, why, thing.prefix)
+    def revoke_topic(session: Session, meta_object: MetaObject, text: str) -> bool:
+        reason = errors.Denied(text or "the subscription was revoked")
+        return router.channels.revoke(session, meta_object.target.name, reason, meta_object.prefix)
 
-    asked |= _about_things("registration", registrations, "callee", revoke_procedure)
-    asked |= _about_things("subscription", subscriptions, "subscriber", revoke_topic)
-    for name, answer in asked.items():
+    handlers |= _object_procedures("registration", registrations, "callee", revoke_procedure)
+    handlers |= _object_procedures("subscription", subscriptions, "subscriber", revoke_topic)
+    for name, answer in handlers.items():
         hub.local[f"{OWN}.{name}"] = MetaProcedure(answer)
     MetaEventPublisher(hub)
 
 
-def _about_things(
+def _object_procedures(
     kind: str,
     all_of: Callable[[Realm], dict[int, MetaObject]],
-    who: str,
+    members_name: str,
     revoke: Callable[[Session, MetaObject, str], bool],
 ) -> dict[str, Callable[..., Answer]]:
     def one(caller: Session, id_: int) -> MetaObject:
@@ -130,8 +132,8 @@ def _about_things(
         return found
 
     def listed(caller: Session) -> Answer:
-        things = all_of(caller.realm).values()
-        return {each: [thing.id for thing in things if thing.match == each] for each in KINDS}
+        meta_objects = all_of(caller.realm).values()
+        return {each: [meta_object.id for meta_object in meta_objects if meta_object.match == each] for each in KINDS}
 
     def lookup(caller: Session, uri: str, options: dict[str, str] | None = None) -> Answer:
         id_ = number(f"{(options or {}).get('match', EXACT)} {uri}")
@@ -146,20 +148,20 @@ def _about_things(
         return (ids or None) if kind == "subscription" else next(iter(ids), None)
 
     def remove(caller: Session, id_: int, session: int, text: str = "") -> Answer:
-        thing = one(caller, id_)
-        its = next((each for each in thing.sessions if number(each.id) == session), None)
+        meta_object = one(caller, id_)
+        its = next((each for each in meta_object.sessions if number(each.id) == session), None)
         if its is None:
             raise _Unknown("no_such_session")
-        return revoke(its, thing, text)
+        return revoke(its, meta_object, text)
 
     return {
         f"{kind}.list": listed,
         f"{kind}.lookup": lookup,
         f"{kind}.match": match,
-        f"{kind}.get": lambda caller, id_: about(one(caller, id_)),
-        f"{kind}.list_{who}s": lambda caller, id_: [number(each.id) for each in one(caller, id_).sessions],
-        f"{kind}.count_{who}s": lambda caller, id_: len(one(caller, id_).sessions),
-        f"{kind}.remove_{who}": remove,
+        f"{kind}.get": lambda caller, id_: object_details(one(caller, id_)),
+        f"{kind}.list_{members_name}s": lambda caller, id_: [number(each.id) for each in one(caller, id_).sessions],
+        f"{kind}.count_{members_name}s": lambda caller, id_: len(one(caller, id_).sessions),
+        f"{kind}.remove_{members_name}": remove,
     }
 
 

@@ -16,7 +16,7 @@ import msgspec
 from relay.core.authorization import require
 from relay.core.realm import Channel, Procedure
 from relay.core.sessions.rights import notify
-from relay.core.wamp.meta_objects import about, session_details, thing_of
+from relay.core.wamp.meta_objects import meta_object_of, object_details, session_details
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import number
 from relay.errors import Denied
@@ -33,7 +33,7 @@ ON_JOIN: Final = "$wamp.session.on_join"
 ON_LEAVE: Final = "$wamp.session.on_leave"
 SUBSCRIPTION: Final = "$wamp.subscription."
 REGISTRATION: Final = "$wamp.registration."
-WORDS: Final = {
+EVENT_NAMES: Final = {
     (SUBSCRIPTION, True): ("on_create", "on_subscribe"), (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
     (REGISTRATION, True): ("on_create", "on_register"), (REGISTRATION, False): ("on_delete", "on_unregister"),
 }  # fmt: skip
@@ -42,7 +42,7 @@ WORDS: Final = {
 Several sessions can share a subscription or registration. ``on_create`` is sent only for the first session to join it,
 and ``on_delete`` only for the last to leave. The other event of each pair is sent for every session.
 """
-TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in WORDS.items() for word in words))
+TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in EVENT_NAMES.items() for word in words))
 
 
 class MetaEventPublisher:
@@ -66,46 +66,46 @@ class MetaEventPublisher:
             except Denied as error:
                 del subscribers[session]
                 notify(session, kinds.UNSUBSCRIBE, topic, error)
-                self._look()
+                self._update_observer()
 
-    def _subscribe(self, topic: str, session: Session, wanted: bool) -> None:
+    def _subscribe(self, topic: str, session: Session, enabled: bool) -> None:
         """Subscribe a session to a meta topic, or unsubscribe it. Raises ``Denied``."""
-        if wanted:
+        if enabled:
             require(session.identity.permissions, "subscribe", "channel", topic[1:])
             self._subscribers[topic][session] = None
         else:
             self._subscribers[topic].pop(session, None)
-        self._look()
+        self._update_observer()
 
-    def _look(self) -> None:
+    def _update_observer(self) -> None:
         """Observe the hub only while there are subscribers."""
         self._hub.watch = self if any(self._subscribers.values()) else None
 
-    def session(self, session: Session, begins: bool) -> None:
+    def session(self, session: Session, started: bool) -> None:
         """Emit ``on_join`` or ``on_leave`` for a session that starts or ends."""
-        if begins:
-            self._tell(ON_JOIN, session, [session_details(session)])
+        if started:
+            self._queue_event(ON_JOIN, session, [session_details(session)])
             return
         authid = authid_of(session.user, session.id)
-        self._tell(ON_LEAVE, session, [number(session.id), authid, session.identity.known_as])
+        self._queue_event(ON_LEAVE, session, [number(session.id), authid, session.identity.known_as])
         for subscribers in self._subscribers.values():
             subscribers.pop(session, None)
-        self._look()
+        self._update_observer()
 
-    def interest(self, session: Session, what: Channel | Procedure, prefix: str, begins: bool) -> None:
+    def interest(self, session: Session, target: Channel | Procedure, prefix: str, started: bool) -> None:
         """Emit the events for a subscription or registration that is added or removed."""
-        kind = SUBSCRIPTION if isinstance(what, Channel) else REGISTRATION
-        thing = thing_of(what, prefix)
+        kind = SUBSCRIPTION if isinstance(target, Channel) else REGISTRATION
+        meta_object = meta_object_of(target, prefix)
         id_ = number(session.id)
-        first_or_last, each = WORDS[kind, begins]
-        alone = not _others(session, what, prefix)
-        if alone and begins:
-            self._tell(kind + first_or_last, session, [id_, about(thing)])
-        self._tell(kind + each, session, [id_, thing.id])
-        if alone and not begins:
-            self._tell(kind + first_or_last, session, [id_, thing.id])
+        first_or_last, each = EVENT_NAMES[kind, started]
+        alone = not _others(session, target, prefix)
+        if alone and started:
+            self._queue_event(kind + first_or_last, session, [id_, object_details(meta_object)])
+        self._queue_event(kind + each, session, [id_, meta_object.id])
+        if alone and not started:
+            self._queue_event(kind + first_or_last, session, [id_, meta_object.id])
 
-    def _tell(self, topic: str, session: Session, args: list[Any]) -> None:
+    def _queue_event(self, topic: str, session: Session, args: list[Any]) -> None:
         if self._subscribers[topic]:
             if not self._waiting:
                 self._hub.clock.callLater(0, self._send)
@@ -116,13 +116,13 @@ class MetaEventPublisher:
         waiting, self._waiting = self._waiting, []
         for topic, session, args in waiting:
             body, codec = payload.pack(msgspec.json.encode(args), b"")
-            itself = session if topic in (ON_JOIN, ON_LEAVE) else None
+            excluded = session if topic in (ON_JOIN, ON_LEAVE) else None
             receivers = [each for each in self._subscribers[topic] if each.realm is session.realm]
-            self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers, itself)
+            self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers, excluded)
 
 
-def _others(session: Session, what: Channel | Procedure, prefix: str) -> bool:
+def _others(session: Session, target: Channel | Procedure, prefix: str) -> bool:
     """Return whether any other session shares this subscription or registration."""
-    if isinstance(what, Procedure):
-        return any(each.session is not session for each in what.providers)
-    return any(member is not session and prefix in its.prefixes for member, its in what.members.items())
+    if isinstance(target, Procedure):
+        return any(each.session is not session for each in target.providers)
+    return any(member is not session and prefix in its.prefixes for member, its in target.members.items())

@@ -32,33 +32,33 @@ class MetaObject(msgspec.Struct):
     Its sessions are looked up on demand, because there may be many.
 
     Attributes:
-        what: The underlying channel or procedure.
+        target: The underlying channel or procedure.
         prefix: The name prefix for a WAMP prefix match, or "".
     """
 
     id: int
     match: str
     uri: str
-    what: Channel | Procedure
+    target: Channel | Procedure
     prefix: str
 
     @property
     def sessions(self) -> list[Session]:
         """The subscribers or callees."""
-        if isinstance(self.what, Procedure):
-            return [each.session for each in self.what.providers]
-        return [session for session, each in self.what.members.items() if self.prefix in each.prefixes]
+        if isinstance(self.target, Procedure):
+            return [each.session for each in self.target.providers]
+        return [session for session, each in self.target.members.items() if self.prefix in each.prefixes]
 
 
-def thing_of(what: Channel | Procedure, prefix: str = "") -> MetaObject:
+def meta_object_of(target: Channel | Procedure, prefix: str = "") -> MetaObject:
     """Return the WAMP subscription or registration for a channel or procedure, with an optional name ``prefix``."""
-    match, uri = uri_and_match(what.name, prefix)
-    return MetaObject(number(f"{match} {uri}"), match, uri, what, prefix)
+    match, uri = uri_and_match(target.name, prefix)
+    return MetaObject(number(f"{match} {uri}"), match, uri, target, prefix)
 
 
 def registrations(realm: Realm) -> dict[int, MetaObject]:
     """Return a realm's registrations by ID."""
-    found = (thing_of(each, each.prefix) for each in realm.procedures.values())
+    found = (meta_object_of(each, each.prefix) for each in realm.procedures.values())
     return {each.id: each for each in found}
 
 
@@ -68,20 +68,22 @@ def subscriptions(realm: Realm) -> dict[int, MetaObject]:
     for channel in realm.channels.values():
         members = channel.members.values() if channel.pattern else ()
         for prefix in {prefix for each in members for prefix in each.prefixes} or {""}:
-            thing = thing_of(channel, prefix)
-            found[thing.id] = thing
+            meta_object = meta_object_of(channel, prefix)
+            found[meta_object.id] = meta_object
     return found
 
 
-def about(thing: MetaObject) -> Answer:
+def object_details(meta_object: MetaObject) -> Answer:
     """Return the details of a subscription or registration, as its ``get`` meta procedure reports them."""
-    what, more = thing.what, {}
-    if isinstance(what, Procedure):
-        since_ms = min((each.since_ms for each in what.providers), default=0)
-        more = {"invoke": INVOKE.get(what.policy, what.policy)}
+    target, more = meta_object.target, {}
+    if isinstance(target, Procedure):
+        since_ms = min((each.since_ms for each in target.providers), default=0)
+        more = {"invoke": INVOKE.get(target.policy, target.policy)}
     else:
-        since_ms = min((each.since for each in what.members.values() if thing.prefix in each.prefixes), default=0)
-    return {"id": thing.id, "created": iso(since_ms), "uri": thing.uri, "match": thing.match, **more}
+        since_ms = min(
+            (each.since for each in target.members.values() if meta_object.prefix in each.prefixes), default=0
+        )
+    return {"id": meta_object.id, "created": iso(since_ms), "uri": meta_object.uri, "match": meta_object.match, **more}
 
 
 def session_details(session: Session) -> Answer:
@@ -96,8 +98,8 @@ def session_details(session: Session) -> Answer:
 
 def sessions_of(realm: Realm, roles: Iterable[str] | None = None) -> list[Session]:
     """Return a realm's sessions, optionally only those with one of ``roles``."""
-    wanted = None if roles is None else set(roles)
-    return [each for each in realm.sessions if wanted is None or each.identity.known_as in wanted]
+    role_set = None if roles is None else set(roles)
+    return [each for each in realm.sessions if role_set is None or each.identity.known_as in role_set]
 
 
 def uri_and_match(name: str, prefix: str) -> tuple[str, str]:

@@ -197,7 +197,7 @@ class FileHttpApi:
         record = stored.record
         tag, name = f'"{record.root}"'.encode(), quote(record.name, safe="").encode()
         headers = [*INERT, (b"ETag", tag), (b"Content-Disposition", b"attachment; filename*=UTF-8''" + name)]
-        if tags.has(request, tag):
+        if tags.etag_matches(request, tag):
             return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
         byte_range = _range(request.all(b"range"), record.size) if request.get(b"if-range") in (None, tag) else None
         if byte_range is None:

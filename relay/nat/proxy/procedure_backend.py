@@ -92,7 +92,7 @@ class ProcedureConnector:
             result = await self._call(self._name, msgspec.json.encode({**call_body, **content}))
             return _response(msgspec.json.decode(result, type=Result))
         except (errors.RelayError, msgspec.DecodeError, ValueError) as error:
-            others = self._log_throttle.due("")
+            others = self._log_throttle.check("")
             if others is not None:
                 log.warn(
                     "procedure {name} gave no answer for the proxy: {error}{others}",

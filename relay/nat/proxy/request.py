@@ -114,7 +114,7 @@ class RequestForwarder:
             if body.failure is not None:
                 self._refuse(body.failure)
                 return
-            self._complete_body = body.at_once()
+            self._complete_body = body.read_nowait()
         if self._pool.keyed:
             self._find_key()
         self._try()
@@ -285,7 +285,7 @@ class RequestForwarder:
         if body is not None and (not body.whole or body.failure is not None):
             body.expected = False
             return False
-        return self._head.keep and not self._connection.factory.closing
+        return self._head.keep_alive and not self._connection.factory.closing
 
     def _read_head(self, data: bytes) -> None:
         limit = self._proxy.options.answer_head_bytes_max
@@ -340,7 +340,7 @@ class RequestForwarder:
         """
         connection, framing, link = self._connection, self._framing, self._link
         assert link is not None
-        piece, rest = (data, b"") if framing is None else framing.take(data)
+        piece, rest = (data, b"") if framing is None else framing.split(data)
         done = framing is not None and framing.done
         if start:
             self._answering = True

@@ -81,7 +81,7 @@ class RedisService(LeaderlessStatus, NodeService):
         client, history = stores.client, stores.history
         assert history is not None
         subscriber = RedisHistorySubscriber(
-            history, self._core.router.histories.told, self._followed_channels, node.reactor,
+            history, self._core.router.histories.deliver_locally, self._followed_channels, node.reactor,
             lambda: int(time.time() * 1000), history.partition, config.silent_s,
         )  # fmt: skip
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from relay.config import Config
-from relay.core.auth.chain import AuthenticatorChain, asks_anonymous, external_credential_setting
+from relay.core.auth.chain import AuthenticatorChain, allows_anonymous, external_credential_setting
 from relay.dialects.registry import PROXY
 from relay.errors import ConfigError
 from relay.node.checks.common import errors_from
@@ -17,7 +17,7 @@ from relay.node.endpoints import endpoint
 def check_anonymous(config: Config) -> Iterator[str]:
     """Reject anonymous access on addresses that other machines can reach, unless ``auth.allow_anonymous`` is set."""
     auth = config.auth
-    if auth.allow_anonymous or not asks_anonymous(auth, not external_credential_setting(config)):
+    if auth.allow_anonymous or not allows_anonymous(auth, not external_credential_setting(config)):
         return
     for index, listener in enumerate(config.listeners):
         try:

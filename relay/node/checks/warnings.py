@@ -14,8 +14,8 @@ from relay.config.loader.file_notes import file_notes
 from relay.core.auth.chain import (
     IF_ALONE,
     KINDS,
+    allows_anonymous,
     anonymous_on,
-    asks_anonymous,
     credential_settings,
     external_credential_setting,
 )
@@ -67,7 +67,7 @@ def _anonymous_disabled(config: Config) -> Iterator[str]:
     if (
         IF_ALONE in auth.order
         and auth.anonymous.enabled
-        and not asks_anonymous(auth, not external_credential_setting(config))
+        and not allows_anonymous(auth, not external_credential_setting(config))
     ):
         order = ", ".join(KINDS)
         yield (

@@ -278,8 +278,8 @@ class MessageCollector(Collector):
             moved = CounterMetricFamily(
                 "relay_cluster_sessions_moved", "Sessions migrated to or from this node.", labels=["way"]
             )
-            moved.add_metric(["in"], self._migrations.came)
-            moved.add_metric(["out"], self._migrations.went)
+            moved.add_metric(["in"], self._migrations.migrated_in)
+            moved.add_metric(["out"], self._migrations.migrated_out)
             yield moved
 
 

@@ -115,7 +115,12 @@ class ClusterNodeService(NodeService):
         self._sessions: ReplicatedSessions | None = None
         if is_replicated(config):
             self.stores = SlotStores(
-                config, reactor, self._service.clock, core.router.histories.told, self._service.refuse, str(data)
+                config,
+                reactor,
+                self._service.clock,
+                core.router.histories.deliver_locally,
+                self._service.refuse,
+                str(data),
             )
             if self.stores.imports.staged is not None:
                 self._service.features.append(import_plan.FEATURE)
@@ -123,7 +128,8 @@ class ClusterNodeService(NodeService):
             values = core.router.last_values
             replicated_values, local_values = ReplicatedLastValues(hub, values), node[StorageService].last_values
             self.stores.share_values(
-                replicated_values, lambda: None if local_values is None else replicated_values.hand_over(local_values)
+                replicated_values,
+                lambda: None if local_values is None else replicated_values.import_local(local_values),
             )
             if local_values is not None:
                 values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)

@@ -78,9 +78,9 @@ class SharedTableSync:
 
     def _affected_sessions(self, line: Revocation) -> list[Session]:
         if not line.token:
-            return self._sessions.proofs.of_user(line.realm, line.user)
+            return self._sessions.tokens.of_user(line.realm, line.user)
         subscribers = (session for session, _ in self._sessions.token_subscriptions(line.realm, line.token))
-        return list(dict.fromkeys((*self._sessions.proofs.of_token(line.realm, line.token), *subscribers)))
+        return list(dict.fromkeys((*self._sessions.tokens.of_token(line.realm, line.token), *subscribers)))
 
 
 def _log_revocation_failure(failure: Failure) -> None:

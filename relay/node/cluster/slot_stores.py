@@ -56,7 +56,7 @@ from relay.node.data_layout import slots_directory
 from relay.node.storage import disk_problem
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.replica.store import SqliteReplica
-from relay.store.sqlite.tools.export import StagedData, leave
+from relay.store.sqlite.tools.export import StagedData, stage_for_import
 from relay.store.wal.log import WriteAheadLog
 
 INCARNATION_BITS: Final = 63
@@ -99,7 +99,7 @@ class SlotStores:
         section = config.cluster
         assert section is not None
         staging = str(slots_directory(config.data))
-        channels, queues = leave(os.path.join(config.data, config.store.file), staging)
+        channels, queues = stage_for_import(os.path.join(config.data, config.store.file), staging)
         if channels or queues:
             log.info("{channels} histories and {queues} queues will be imported", channels=channels, queues=queues)
         self._reactor = reactor

@@ -10,7 +10,7 @@ from typing import Final
 
 from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
-from relay.core.auth.chain import asks_anonymous
+from relay.core.auth.chain import allows_anonymous
 from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
 from relay.node.endpoints import endpoint
 
@@ -112,7 +112,7 @@ def _example_commands(config: Config, path: str) -> list[str]:
     if not urls:
         return []
     lines = [] if DEFAULT_URL in urls else [f"export RELAY_URL={urls[0]}"]
-    if not asks_anonymous(config.auth) and any(each.secret is not None for each in config.auth.jwt):
+    if not allows_anonymous(config.auth) and any(each.secret is not None for each in config.auth.jwt):
         lines.append(f"export RELAY_TOKEN=$({command} token create ann --config {path or 'relay.yaml'})")
     lines += [f"{command} subscribe 'room.*' &", f"{command} publish room.1 hello"]
     return [f"  {'' if number else 'try':<12} {line}" for number, line in enumerate(lines)]

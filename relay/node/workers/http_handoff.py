@@ -121,7 +121,7 @@ class HttpHandoff:
 
     def _handoff_failed(self, client_end: ClientEnd, failure: Failure) -> None:
         client_end.end()
-        others = self._log_throttle.due(self._listener_context.name)
+        others = self._log_throttle.check(self._listener_context.name)
         if others is not None:
             log.warn(
                 "a connection to {listener} is closed, as worker 0 cannot be reached: {error}{others}",

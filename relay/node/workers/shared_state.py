@@ -87,7 +87,7 @@ class SharedStateService(NodeService):
         self._histories: dict[str, ISharedHistory] = {}
         work = self._work = links.work
         self._replicated_values = ReplicatedLastValues(core.hub, core.router.last_values)
-        self._fanout = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.told)
+        self._fanout = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.deliver_locally)
         section = node.config.cluster
         self._replicated = is_replicated(node.config)
         """Whether histories and queues are replicated across a cluster."""
@@ -248,7 +248,7 @@ class SharedStateService(NodeService):
     def _follow(self, work: InternalRpc) -> None:
         for kind in HISTORIES:
             self._histories[kind] = RemoteHistory(kind, work, lambda: self._exchange.interest.version)
-        deliver = self._core.router.histories.told
+        deliver = self._core.router.histories.deliver_locally
 
         def stored(worker: int, rows: list[StoredPublication], answer: Answer) -> None:
             for row in rows:

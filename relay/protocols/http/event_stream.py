@@ -21,7 +21,7 @@ from relay.dialects.http_streaming import HttpStreamProtocol
 from relay.dialects.payloads import checked
 from relay.http.message import Response
 from relay.http.response_writer import head_of
-from relay.http.sse import BEAT, ServerSentEvent, encode
+from relay.http.sse import HEARTBEAT, ServerSentEvent, encode
 from relay.wire import kinds, names
 from relay.wire.handshake import Goodbye, Login, Position, Subscribed, SubscribeOptions, read, write
 from relay.wire.message import Message
@@ -131,7 +131,7 @@ class SseFormat:
 
     number = 0
     content_type = b"text/event-stream"
-    heartbeat = BEAT
+    heartbeat = HEARTBEAT
 
     def event(self, data: bytes) -> bytes:
         """Encode an event."""
@@ -151,7 +151,7 @@ class SseFormat:
         The event includes a data field, because clients such as event-source-polyfill ignore the ID of an event that
         has no data.
         """
-        return self.with_id(event_id, self.notice("position", {"id": event_id})) if event_id else BEAT
+        return self.with_id(event_id, self.notice("position", {"id": event_id})) if event_id else HEARTBEAT
 
 
 class JsonLinesFormat:

@@ -61,7 +61,7 @@ eighth, but by no more than ``SLACK_MAX`` publications or this many bytes, befor
 see the excess.
 """
 UNLIMITED: Final = 1 << 63
-FRAME_BYTES_BUT_BODY: Final = HEADER_BYTES + NAME_BYTES_MAX + FIELD_SECTION_BYTES_MAX
+FRAME_OVERHEAD_BYTES_MAX: Final = HEADER_BYTES + NAME_BYTES_MAX + FIELD_SECTION_BYTES_MAX
 
 _OFFSET: Final = attrgetter("offset")
 _AT: Final = attrgetter("at_ms")
@@ -86,7 +86,7 @@ class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
     body: bytes
     expires_ms: ClassVar[int] = 0
 
-    def whole(self, name: bytes) -> Publication:
+    def encoded(self, name: bytes) -> Publication:
         """Encode the frame for the channel called ``name``, and return it as a ``Publication``."""
         frame = join_frame(kinds.EVENT, name, self.body, self.codec, self.flags, self.section)
         return Publication(self.offset, self.at_ms, 0, frame)
@@ -95,7 +95,7 @@ class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
 class ChannelLog:
     """The history of one channel.
 
-    ``number`` identifies the channel within the store. ``kept`` is the number of publications that have not been
+    ``number`` identifies the channel within the store. ``count`` is the number of publications that have not been
     trimmed, and ``bytes`` is their total size.
     """
 
@@ -123,14 +123,14 @@ class ChannelLog:
         self.used_ms = 0
 
     @property
-    def kept(self) -> int:
+    def count(self) -> int:
         """The number of stored publications."""
         return len(self.publications) - self.start
 
     @property
     def size(self) -> int:
         """The bytes charged to the quota, excluding the last value."""
-        return self.bytes + self.kept * OVERHEAD_BYTES
+        return self.bytes + self.count * OVERHEAD_BYTES
 
     def limit(self, retention: Retention) -> None:
         """Set the retention limits."""
@@ -161,15 +161,15 @@ class ChannelLog:
         """
         freed = 0
         if retention.messages_max:
-            over = min(self.kept, self.kept + more - retention.messages_max)
-            if over > 0:
-                freed += self._drop(over)
+            surplus = min(self.count, self.count + more - retention.messages_max)
+            if surplus > 0:
+                freed += self._drop(surplus)
         if retention.bytes_max:
-            while self.kept and self.bytes + more_bytes > retention.bytes_max:
+            while self.count and self.bytes + more_bytes > retention.bytes_max:
                 freed += self.drop_first()
         if retention.age_ms_max:
             oldest_ms = past.before_ms(retention.age_ms_max)
-            while self.kept and self.publications[self.start].at_ms < oldest_ms:
+            while self.count and self.publications[self.start].at_ms < oldest_ms:
                 freed += self.drop_first()
         return freed
 
@@ -220,7 +220,9 @@ class MemoryHistory:
         self._options = options
         self._quota = budget
         # While usage plus the body stays below this, any frame fits. Realm limits force a check of every one.
-        self._bytes_near = -1 if budget.realm_bytes_max else budget.bytes_max - FRAME_BYTES_BUT_BODY - OVERHEAD_BYTES
+        self._fast_path_bytes_max = (
+            -1 if budget.realm_bytes_max else budget.bytes_max - FRAME_OVERHEAD_BYTES_MAX - OVERHEAD_BYTES
+        )
         self._now_ms = now_ms
         self._age_clock = past
         self._random_bytes = random_bytes
@@ -238,52 +240,52 @@ class MemoryHistory:
 
     def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
         found = filter(None, map(self._realms.get(realm, {}).get, names))
-        done({each.name: min(each.kept, each.retention.messages_max or UNLIMITED) for each in found if each.kept})
+        done({each.name: min(each.count, each.retention.messages_max or UNLIMITED) for each in found if each.count})
 
     # --- IHistory -------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         realms = self._realms
         budget = self._quota
-        for each in batch:
-            channels = realms.get(each.realm)
-            channel = channels.get(each.channel) if channels is not None else None
+        for append in batch:
+            channels = realms.get(append.realm)
+            channel = channels.get(append.channel) if channels is not None else None
             if channel is None:
-                channel = self._begin(each)
+                channel = self._create_channel(append)
                 if channel is None:
                     continue
-            if each.key and self._repeated(channel, each):
+            if append.key and self._repeated(channel, append):
                 continue
-            frame = each.frame
+            frame = append.frame
             size = len(frame) + OVERHEAD_BYTES
-            retention = each.retention
+            retention = append.retention
             # Fast path, here and below: most publications fit, are not retained and do not expire.
-            if budget.bytes + size > budget.bytes_max or budget.realm_bytes_max or each.retained:
-                if not self._room(channel, each, size):
+            if budget.bytes + size > budget.bytes_max or budget.realm_bytes_max or append.retained:
+                if not self._check_quota(channel, append, size):
                     continue
             offset = channel.last + 1
             publications = channel.publications
-            publication = Publication(offset, each.at_ms, each.expires_ms, frame)
+            publication = Publication(offset, append.at_ms, append.expires_ms, frame)
             publications.append(publication)
             channel.last = offset
-            channel.used_ms = each.at_ms
+            channel.used_ms = append.at_ms
             channel.bytes += size - OVERHEAD_BYTES
-            each.offset = offset
-            each.epoch = channel.epoch
-            if each.expires_ms or each.key or each.retained:
-                self._record_extras(channel, each, publication)
+            append.offset = offset
+            append.epoch = channel.epoch
+            if append.expires_ms or append.key or append.retained:
+                self._record_extras(channel, append, publication)
             if retention is not channel.retention:
                 channel.limit(retention)
             if retention.messages_max and len(publications) - channel.start > retention.messages_max:
                 size -= channel.drop_first()
             if (
                 (retention.bytes_max and channel.bytes > retention.bytes_max)
-                or (retention.age_ms_max and publications[channel.start].at_ms < each.at_ms - retention.age_ms_max)
+                or (retention.age_ms_max and publications[channel.start].at_ms < append.at_ms - retention.age_ms_max)
                 or (retention.messages_max and len(publications) - channel.start > retention.messages_max)
             ):
                 size -= channel.trim(retention, 0, 0, self._age_clock)
             if size:
-                budget.add(each.realm, size)
+                budget.add(append.realm, size)
         done(batch)
 
     def keep(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
@@ -293,7 +295,11 @@ class MemoryHistory:
         budget = self._quota
         body = event.body
         # Most publications fit, and go to an existing channel whose retention is unchanged.
-        if channel is None or channel.retention is not retention or budget.bytes + len(body) > self._bytes_near:
+        if (
+            channel is None
+            or channel.retention is not retention
+            or budget.bytes + len(body) > self._fast_path_bytes_max
+        ):
             self._keep_slow_path(realm, event, at_ms, retention)
             return
         sender = event.sender
@@ -323,7 +329,7 @@ class MemoryHistory:
         log = self._realms.get(realm, {}).get(channel)
         return (
             log is not None and log.retention is retention
-            and self._quota.bytes + size + count * (log.head_bytes + OVERHEAD_BYTES) <= self._bytes_near
+            and self._quota.bytes + size + count * (log.head_bytes + OVERHEAD_BYTES) <= self._fast_path_bytes_max
         )  # fmt: skip
 
     def keep_all(
@@ -366,16 +372,16 @@ class MemoryHistory:
         if wanted.before:
             high = bisect_left(publications, wanted.before, channel.start, key=_OFFSET)
         name = channel.name.encode()
-        places = range(high - 1, low - 1, -1) if wanted.backwards else range(low, high)
+        indexes = range(high - 1, low - 1, -1) if wanted.backwards else range(low, high)
         found: list[Publication] = []
         room = wanted.bytes_max or READ_BYTES_MAX
-        for place in places:
+        for index in indexes:
             if len(found) >= wanted.limit or room <= 0:
                 break
-            each = publications[place]
+            each = publications[index]
             if not 0 < each.expires_ms <= now_ms:
                 room -= each.size
-                found.append(each if type(each) is Publication else each.whole(name))
+                found.append(each if type(each) is Publication else each.encoded(name))
         report_purges = self.always_reports_purges or not wanted.after
         forgotten = self._forgotten[slot(wanted.realm, wanted.channel)] if report_purges else 0
         done(HistoryResult(channel.epoch, first, channel.last, tuple(found), retained, None, forgotten))
@@ -400,20 +406,20 @@ class MemoryHistory:
                 self._sweeping = iter([each for channels in self._realms.values() for each in channels.values()])
                 return
             if channel.expires_next_ms and channel.expires_next_ms <= now_ms:
-                left -= channel.kept
+                left -= channel.count
                 self._quota.add(channel.realm, -channel.drop_expired(now_ms))
             self._quota.add(channel.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
             retained = channel.retained
             if retained is not None and 0 < retained.expires_ms <= now_ms:
                 self._retain(channel, None)
-            if not channel.kept and channel.retained is None and channel.used_ms < idle_ms:
+            if not channel.count and channel.retained is None and channel.used_ms < idle_ms:
                 self._forget(channel)
             if left <= 0:
                 return
 
     # --- slow paths -----------------------------------------------------------------------------------------------
 
-    def _begin(self, append: HistoryAppend) -> ChannelLog | None:
+    def _create_channel(self, append: HistoryAppend) -> ChannelLog | None:
         """Create the channel for its first publication. At a limit, set ``append.error`` and return None."""
         if self._channels >= self._options.channels_max:
             append.error = Full(f"the store has {self._channels} channels, the maximum (store.channels_max)")
@@ -431,7 +437,7 @@ class MemoryHistory:
     def _keep_slow_path(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
         """Handle the slow cases of ``keep``: a new channel, changed retention, or a nearly full store."""
         append = HistoryAppend(realm, event.name, encode_frame(event), at_ms, retention)
-        self.append((append,), _nothing)
+        self.append((append,), _noop)
         if append.error is not None:
             raise append.error
         event.fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
@@ -455,7 +461,7 @@ class MemoryHistory:
         append.epoch = channel.epoch
         return append.offset > 0
 
-    def _room(self, channel: ChannelLog, append: HistoryAppend, size: int) -> bool:
+    def _check_quota(self, channel: ChannelLog, append: HistoryAppend, size: int) -> bool:
         """Return whether the publication fits within the quota. If it does not, set ``append.error``.
 
         Older publications that the new one would displace are trimmed first.
@@ -495,5 +501,5 @@ class MemoryHistory:
         return (each for each in islice(channel.publications, start, None) if not 0 < each.expires_ms <= now_ms)
 
 
-def _nothing(batch: Sequence[HistoryAppend]) -> None:
+def _noop(batch: Sequence[HistoryAppend]) -> None:
     """Ignore the completion; the caller reads the results from the batch."""

@@ -106,7 +106,7 @@ class TransferableHistory(MemoryHistory):
                 channel.realm, name, channel.number, channel.epoch, channel.last, channel.retention, channel.used_ms
             )  # fmt: skip
             for each in channel.publications[channel.start :]:
-                whole = each if type(each) is Publication else each.whole(name.encode())
+                whole = each if type(each) is Publication else each.encoded(name.encode())
                 yield PublicationRecord(whole.offset, whole.at_ms, whole.expires_ms, whole.frame)
             value = channel.retained
             if value is not None:
@@ -115,31 +115,31 @@ class TransferableHistory(MemoryHistory):
             yield KeyRecord(*key)
 
     def take(self, piece: bytes) -> None:
-        """Import the next chunk from another history's ``pieces``, ignoring limits. Raises ``msgspec.DecodeError``."""
-        for each in _decode(piece):
-            if type(each) is PublicationRecord and self._importing is not None:
-                self._put(self._importing, each)
-            elif type(each) is ChannelRecord:
-                channel = self._importing = ChannelLog(each.realm, each.name, each.number, each.epoch)
-                channel.last, channel.used_ms = each.last, each.used_ms
-                channel.limit(each.retention)
-                self._realms.setdefault(each.realm, {})[each.name] = channel
+        """Import the next chunk from ``pieces``, ignoring limits. Raises ``msgspec.DecodeError``."""
+        for record in _decode(piece):
+            if type(record) is PublicationRecord and self._importing is not None:
+                self._put(self._importing, record)
+            elif type(record) is ChannelRecord:
+                channel = self._importing = ChannelLog(record.realm, record.name, record.number, record.epoch)
+                channel.last, channel.used_ms = record.last, record.used_ms
+                channel.limit(record.retention)
+                self._realms.setdefault(record.realm, {})[record.name] = channel
                 self._channels += 1
-            elif type(each) is KeyRecord:
-                self._keys.add(each.owner, each.key, each.place, each.until_ms, each.digest)
-            elif type(each) is CountersRecord:
-                self._next_number, self._forgotten = each.next_number, each.forgotten
+            elif type(record) is KeyRecord:
+                self._keys.add(record.owner, record.key, record.place, record.until_ms, record.digest)
+            elif type(record) is CountersRecord:
+                self._next_number, self._forgotten = record.next_number, record.forgotten
 
-    def _put(self, channel: ChannelLog, kept: PublicationRecord) -> None:
-        publication = Publication(kept.offset, kept.at_ms, kept.expires_ms, kept.frame)
-        if kept.retained:
+    def _put(self, channel: ChannelLog, record: PublicationRecord) -> None:
+        publication = Publication(record.offset, record.at_ms, record.expires_ms, record.frame)
+        if record.retained:
             self._retain(channel, publication)
             return
         channel.publications.append(publication)
-        channel.bytes += len(kept.frame)
-        self._quota.add(channel.realm, len(kept.frame) + OVERHEAD_BYTES)
-        if kept.expires_ms:
-            channel.expires_next_ms = min(channel.expires_next_ms or kept.expires_ms, kept.expires_ms)
+        channel.bytes += len(record.frame)
+        self._quota.add(channel.realm, len(record.frame) + OVERHEAD_BYTES)
+        if record.expires_ms:
+            channel.expires_next_ms = min(channel.expires_next_ms or record.expires_ms, record.expires_ms)
 
     def clear(self) -> None:
         """Delete all channels and release their quota."""

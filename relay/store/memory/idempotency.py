@@ -39,13 +39,13 @@ class IdempotencyCache:
         ``window_ms`` is the time for which keys are currently remembered (the idempotency window). The cache records
         each key's expiry time but not its window, so the expiry check assumes that the window has not changed.
         """
-        place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
+        position, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         # Fast path: a new key.
-        return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
+        return (position, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
 
-    def add(self, owner: int, key: str, place: int, until_ms: int, digest: int) -> None:
-        """Store the position ``place`` under ``key``, evicting the oldest key if the cache is full."""
-        self._found[owner, key] = place, until_ms, digest
+    def add(self, owner: int, key: str, position: int, until_ms: int, digest: int) -> None:
+        """Store ``position`` under ``key``, evicting the oldest key if the cache is full."""
+        self._found[owner, key] = position, until_ms, digest
         self._order.append((owner, key, until_ms))
         while len(self._order) > self._keys_max:
             self._forget_oldest()

@@ -65,10 +65,10 @@ class MessagesByNumber:
         self.bytes += len(item.frame) + OVERHEAD_BYTES
         if not numbers or numbers[-1] < number:
             numbers.append(number)
-        elif (place := bisect_right(numbers, number)) == 0 or numbers[place - 1] != number:
+        elif (index := bisect_right(numbers, number)) == 0 or numbers[index - 1] != number:
             insort(numbers, number)
 
-    def take(self, number: int) -> QueueItem:
+    def pop(self, number: int) -> QueueItem:
         """Remove and return the message with this number."""
         item = self._by_number.pop(number)
         self.bytes -= len(item.frame) + OVERHEAD_BYTES
@@ -86,8 +86,8 @@ class MessagesByNumber:
 
     def after(self, number: int) -> Iterator[QueueItem]:
         """Yield the messages with higher numbers, in ascending order."""
-        for place in range(bisect_right(self._numbers, number), len(self._numbers)):
-            item = self._by_number.get(self._numbers[place])
+        for index in range(bisect_right(self._numbers, number), len(self._numbers)):
+            item = self._by_number.get(self._numbers[index])
             if item is not None:
                 yield item
 
@@ -137,45 +137,45 @@ class MemoryQueues:
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         budget = self._quota
-        for each in batch:
-            size = len(each.frame) + OVERHEAD_BYTES
-            queue = self._get(each.realm, each.queue)
-            if queue is not None and each.key:
-                each.number = is_known(each, self._keys.find(queue.id, each.key, each.key_until_ms - each.at_ms))
-                if each.number:
+        for put in batch:
+            size = len(put.frame) + OVERHEAD_BYTES
+            queue = self._get(put.realm, put.queue)
+            if queue is not None and put.key:
+                put.number = is_known(put, self._keys.find(queue.id, put.key, put.key_until_ms - put.at_ms))
+                if put.number:
                     continue
-            refused = budget.refuses(each.realm, size)
-            if each.queue_bytes_max and (queue.bytes if queue is not None else 0) + size > each.queue_bytes_max:
-                refused = f"the queue is full: its limit is {each.queue_bytes_max} bytes"
+            refused = budget.refuses(put.realm, size)
+            if put.queue_bytes_max and (queue.bytes if queue is not None else 0) + size > put.queue_bytes_max:
+                refused = f"the queue is full: its limit is {put.queue_bytes_max} bytes"
             if not refused and queue is None:
-                queue = self._begin(each.realm, each.queue)
+                queue = self._create_queue(put.realm, put.queue)
                 refused = (
                     "" if queue is not None else f"the store has {self._queues} queues, the limit (store.queues_max)"
                 )
             if refused or queue is None:
-                each.error = Full(refused)
+                put.error = Full(refused)
                 continue
-            number = each.number = queue.last = queue.last + 1
-            fields = each.at_ms, each.due_ms, each.expires_ms, each.priority, 0, each.ordering_key, each.frame
+            number = put.number = queue.last = queue.last + 1
+            fields = put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame
             queue.waiting.add(QueueItem(number, *fields))
-            budget.add(each.realm, size)
-            if each.expires_ms:
+            budget.add(put.realm, size)
+            if put.expires_ms:
                 queue.expires = True
-            if each.key:
-                self._keys.add(queue.id, each.key, number, each.key_until_ms, each.digest)
-                queue.keys_until_ms = max(queue.keys_until_ms, each.key_until_ms)
+            if put.key:
+                self._keys.add(queue.id, put.key, number, put.key_until_ms, put.digest)
+                queue.keys_until_ms = max(queue.keys_until_ms, put.key_until_ms)
         done(batch)
 
     def settle(
         self, batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None
     ) -> None:
-        for each in batch:
-            queue = self._get(each.realm, each.queue)
-            of_dead = each.action in (REVIVED, REMOVED)
-            if queue is None or each.number not in (queue.dead if of_dead else queue.waiting):
-                each.error = NotFound(f"there is no message {each.number} in queue {each.queue}")
+        for settlement in batch:
+            queue = self._get(settlement.realm, settlement.queue)
+            of_dead = settlement.action in (REVIVED, REMOVED)
+            if queue is None or settlement.number not in (queue.dead if of_dead else queue.waiting):
+                settlement.error = NotFound(f"there is no message {settlement.number} in queue {settlement.queue}")
                 continue
-            self._settle(queue, each)
+            self._settle(queue, settlement)
         if done is not None:
             done(batch)
 
@@ -225,7 +225,7 @@ class MemoryQueues:
         """Pause or resume a queue. Fails with ``Full`` if creating the queue would exceed ``queues_max``."""
         found = self._get(realm, queue)
         if found is None and paused:
-            found = self._begin(realm, queue)
+            found = self._create_queue(realm, queue)
             if found is None:
                 done(Full(f"the store has {self._queues} queues, the limit (store.queues_max)"))
                 return
@@ -240,13 +240,13 @@ class MemoryQueues:
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
         left = SWEEP_MESSAGES
-        near = self._queues >= self._options.queues_max * FORGET_SHARE
+        nearly_full = self._queues >= self._options.queues_max * FORGET_SHARE
         for _ in range(SWEEP_QUEUES):
             queue = next(self._sweeping, None)
             if queue is None:
                 self._sweeping = iter([each for queues in self._realms.values() for each in queues.values()])
                 return
-            if near and not (queue.waiting or queue.dead or queue.paused) and queue.keys_until_ms <= now_ms:
+            if nearly_full and not (queue.waiting or queue.dead or queue.paused) and queue.keys_until_ms <= now_ms:
                 self._forget(queue)
             if not queue.expires:
                 continue
@@ -255,7 +255,7 @@ class MemoryQueues:
             queue.expires = bool(expiring)
             for item in expiring:
                 if item.expires_ms + EXPIRED_GRACE_MS <= now_ms:
-                    queue.waiting.take(item.number)
+                    queue.waiting.pop(item.number)
                     self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
             if left <= 0:
                 return
@@ -266,7 +266,7 @@ class MemoryQueues:
         queues = self._realms.get(realm)
         return queues.get(name) if queues is not None else None
 
-    def _begin(self, realm: str, name: str) -> MemoryQueue | None:
+    def _create_queue(self, realm: str, name: str) -> MemoryQueue | None:
         if self._queues >= self._options.queues_max:
             return None
         self._queues += 1
@@ -286,7 +286,7 @@ class MemoryQueues:
         number = settle.number
         action = settle.action
         if action in (ACKED, REMOVED):
-            item = (queue.waiting if action == ACKED else queue.dead).take(number)
+            item = (queue.waiting if action == ACKED else queue.dead).pop(number)
             self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
         elif action == RETRY:
             item = queue.waiting.get(number)
@@ -294,10 +294,10 @@ class MemoryQueues:
                 number, msgspec.structs.replace(item, deliveries=settle.deliveries, due_ms=settle.due_ms)
             )
         elif action == DEAD:
-            item = queue.waiting.take(number)
+            item = queue.waiting.pop(number)
             queue.dead.add(msgspec.structs.replace(item, deliveries=settle.deliveries, reason=settle.reason))
         elif action == REVIVED:
-            item = queue.dead.take(number)
+            item = queue.dead.pop(number)
             # Clear the expiry time, or the message would expire again at once.
             queue.waiting.add(
                 msgspec.structs.replace(item, deliveries=0, due_ms=settle.due_ms, expires_ms=0, reason="")

@@ -57,26 +57,26 @@ class BulkStatement:
 
     def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> None:
         """Execute the statement for all ``rows``, in order."""
-        place = 0
+        start = 0
         left = len(rows)
         while left:
             count = self._next(left)
-            connection.execute(self._statement(count), list(chain.from_iterable(rows[place : place + count])))
-            place += count
+            connection.execute(self._statement(count), list(chain.from_iterable(rows[start : start + count])))
+            start += count
             left -= count
 
     def texts(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:
         """Run a query that returns one comma-separated string (or '' or NULL), and return all the items."""
         found: list[str] = []
-        place = 0
+        start = 0
         left = len(rows)
         while left:
             count = self._next(left)
-            flat = list(chain.from_iterable(rows[place : place + count]))
+            flat = list(chain.from_iterable(rows[start : start + count]))
             text = connection.execute(self._statement(count), flat).fetchone()[0]
             if text:
                 found += text.split(",")
-            place += count
+            start += count
             left -= count
         return found
 

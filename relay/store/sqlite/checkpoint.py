@@ -53,17 +53,17 @@ class Checkpointer:
     """Runs checkpoints for the database at ``path``. It may be used from any thread, but runs one checkpoint at a time.
 
     Commits are identified by a counter that is stored in the file and only increases (see
-    ``relay.store.sqlite.rollback_markers``). The argument ``moment`` is the counter's initial value. The file must be
+    ``relay.store.sqlite.rollback_markers``). The argument ``counter`` is the counter's initial value. The file must be
     fully checkpointed at that point.
     """
 
-    def __init__(self, path: str, moment: int) -> None:
+    def __init__(self, path: str, counter: int) -> None:
         self._path = path
         self._copying = threading.Lock()
-        self._begun = moment
-        self._ended = moment
-        self._copied = moment
-        self.synced = moment
+        self._started = counter
+        self._ended = counter
+        self._copied = counter
+        self.synced = counter
         """A value of the commit counter at which the file was fully checkpointed and synced."""
         self.steps = 0
         """A counter that the writer increments before and after each COMMIT. It is therefore odd during a COMMIT."""
@@ -73,13 +73,13 @@ class Checkpointer:
         """Whether the log is fully checkpointed. If so, the next transaction must call ``begin`` and ``end``."""
         return self._ended <= self._copied
 
-    def begin(self, moment: int) -> None:
+    def begin(self, counter: int) -> None:
         """Record that a transaction is about to commit. The transaction must write to the log."""
-        self._begun = moment
+        self._started = counter
 
     def end(self) -> None:
         """Record that the transaction announced by ``begin`` has committed."""
-        self._ended = self._begun
+        self._ended = self._started
 
     def copy(self, connection: sqlite3.Connection, *, by_writer: bool) -> int:
         """Run a passive checkpoint. If the disk is full, the checkpoint is postponed.
@@ -105,7 +105,7 @@ class Checkpointer:
                     return 0
                 raise StoreFailed(f"{self._path}: {error}") from error
             if pages == copied:
-                self._copied = self._begun
+                self._copied = self._started
                 if steps == self.steps and not steps % 2:  # otherwise SQLite has not synced the file
                     self.synced = ended
             return max(0, int(pages)) * page_bytes

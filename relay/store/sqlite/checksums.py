@@ -38,8 +38,8 @@ For example, ``unsummed.messages`` exists while some rows of ``messages`` may st
 class ChecksumMismatch(sqlite3.DatabaseError):
     """A stored message differs from what was written."""
 
-    def __init__(self, what: str) -> None:
-        super().__init__(f"{what} fails its checksum")
+    def __init__(self, description: str) -> None:
+        super().__init__(f"{description} fails its checksum")
 
 
 class CheckedTable(NamedTuple):

@@ -31,7 +31,7 @@ PROBE_BYTES: Final = 65_536
 The test write is larger than any single write by SQLite. If SQLite's write failed for lack of space, the test write
 therefore fails too.
 """
-PERHAPS_FULL: Final = (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
+POSSIBLY_FULL_CODES: Final = (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
 
 
 class StoreFailed(Exception):
@@ -46,7 +46,7 @@ def is_full(error: BaseException, path: str) -> bool:
         return False
     if primary_code(error) == sqlite3.SQLITE_FULL:
         return True
-    return _extended_code(error) in PERHAPS_FULL and not can_grow(path)
+    return _extended_code(error) in POSSIBLY_FULL_CODES and not can_grow(path)
 
 
 def is_busy(error: BaseException) -> bool:

@@ -13,7 +13,7 @@ from relay.store.filesystem import File, OsFileSystem
 from relay.store.rollback_markers import FileGeneration, RollbackMarkers
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_busy, is_corrupt, is_full
-from relay.store.sqlite.rollback_markers import next_moment, place_of, refuse_foreign_log
+from relay.store.sqlite.rollback_markers import advance_counter, generation_of, refuse_foreign_log
 from relay.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, SCHEMA, TABLES, VERSION
 
 EXIT_STATUS_FATAL: Final = 70
@@ -57,7 +57,7 @@ class StoreFile:
         self._cache_bytes = cache_bytes
         self._lock: File | None = None
         self.marks = RollbackMarkers(path)
-        self.doubt = ""
+        self.rollback_reason = ""
         """The reason to suspect that the file was replaced or rolled back, or "".
 
         If it is set, every channel has been given a new epoch (the ID of its history).
@@ -82,7 +82,7 @@ class StoreFile:
             self.close()
             raise
         try:
-            self._begin(connection)
+            self._mark_in_use(connection)
         except BaseException as error:
             connection.close()
             self.close()
@@ -93,29 +93,31 @@ class StoreFile:
             raise
         return connection
 
-    def _begin(self, connection: sqlite3.Connection) -> None:
+    def _mark_in_use(self, connection: sqlite3.Connection) -> None:
         """Mark the file as in use, and check whether it has been replaced by an older copy or another file."""
-        known = place_of(connection)
-        self.doubt = self.marks.doubt(known)
-        place = known
-        if place is None or self.doubt:
-            place = FileGeneration(int.from_bytes(os.urandom(LINEAGE_BYTES), "big") + 1, place.moment if place else 0)
+        known = generation_of(connection)
+        self.rollback_reason = self.marks.rollback_reason(known)
+        generation = known
+        if generation is None or self.rollback_reason:
+            generation = FileGeneration(
+                int.from_bytes(os.urandom(LINEAGE_BYTES), "big") + 1, generation.counter if generation else 0
+            )
         try:
-            self.marks.begin(place)
-            moment = next_moment(connection, place.lineage, in_use=True, anew=bool(self.doubt))
-            copied = moment if _checkpoint_wal(connection, self.path) else 0
+            self.marks.begin(generation)
+            counter = advance_counter(connection, generation.lineage, in_use=True, reset=bool(self.rollback_reason))
+            copied = counter if _checkpoint_wal(connection, self.path) else 0
         except (sqlite3.Error, OSError) as error:
-            if self.doubt or not is_full(error, self.path):
+            if self.rollback_reason or not is_full(error, self.path):
                 raise
             if known is None:
                 self.marks.forget()
             return  # a node may start on a full disk
-        self.marks.write(moment, copied)
+        self.marks.write(counter, copied)
 
     def end(self, connection: sqlite3.Connection) -> None:
         """Mark the file as cleanly shut down. Call this just before closing the connections."""
         with contextlib.suppress(sqlite3.Error):  # on failure, the next start treats it as a crash
-            self.marks.write(next_moment(connection, self.marks.lineage, in_use=False), 0)
+            self.marks.write(advance_counter(connection, self.marks.lineage, in_use=False), 0)
 
     def replace(self, source: str) -> sqlite3.Connection:
         """Replace the file with the database at ``source``, and return a new connection for the writer.
@@ -131,7 +133,7 @@ class StoreFile:
         files.rename(source, self.path)
         files.sync_directory(os.path.dirname(self.path))
         connection = self._connect()
-        self._begin(connection)
+        self._mark_in_use(connection)
         return connection
 
     def reader(self) -> sqlite3.Connection:
@@ -141,7 +143,7 @@ class StoreFile:
         connection.execute("PRAGMA query_only = ON")
         return connection
 
-    def keeper(self) -> sqlite3.Connection:
+    def checkpoint_connection(self) -> sqlite3.Connection:
         """Open a connection for checkpoints."""
         return connect(self.path, PAGE_BYTES)
 
@@ -205,9 +207,9 @@ def _checkpoint_wal(connection: sqlite3.Connection, path: str) -> bool:
     return not busy
 
 
-def damaged(path: str, what: str) -> str:
+def damaged(path: str, description: str) -> str:
     """Return the error message for a corrupt file."""
-    return f"{path} is damaged ({what}): see `relay store check` and `relay store repair`"
+    return f"{path} is damaged ({description}): see `relay store check` and `relay store repair`"
 
 
 def quick_check(connection: sqlite3.Connection) -> str:

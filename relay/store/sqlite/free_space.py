@@ -20,7 +20,7 @@ The reserve is for operations that free space.
 """
 MEASURE_EVERY: Final = 64
 """Number of transactions between measurements."""
-NEAR_BYTES: Final = 16_777_216
+NEARLY_FULL_BYTES: Final = 16_777_216
 """Below this many free bytes, the free space is measured in every transaction."""
 
 
@@ -42,7 +42,7 @@ class FreeSpace:
         self.refusing = ""
         page_max = (file_bytes_max + file_bytes_max // RESERVE_SHARE + RESERVE_BYTES) // self._page_bytes
         connection.execute(f"PRAGMA max_page_count = {page_max}")
-        self.ask()
+        self.measure()
 
     @property
     def used_bytes(self) -> int:
@@ -51,7 +51,7 @@ class FreeSpace:
         pages: int = execute("PRAGMA page_count").fetchone()[0] - execute("PRAGMA freelist_count").fetchone()[0]
         return pages * self._page_bytes
 
-    def ask(self) -> None:
+    def measure(self) -> None:
         """Measure the free space again."""
         self.bytes = self._max - self.used_bytes
         self._transactions = 0
@@ -63,8 +63,8 @@ class FreeSpace:
             self.bytes = 0
             return
         self._transactions += 1
-        if self._transactions >= MEASURE_EVERY or self.bytes < NEAR_BYTES:
-            self.ask()
+        if self._transactions >= MEASURE_EVERY or self.bytes < NEARLY_FULL_BYTES:
+            self.measure()
 
     def refuses(self, size: int) -> str:
         """Return an error message if ``size`` more bytes do not fit, otherwise ""."""

@@ -68,18 +68,18 @@ class ChannelWriter:
 
         ``Trimmer.keep_pace`` reads this counter and resets it.
         """
-        self.over: dict[ChannelRow, None] = {}
+        self.over_limit: dict[ChannelRow, None] = {}
         """Channels that exceed their retention limits and need trimming."""
 
     def keys_of(self, batch: Iterable[HistoryAppend]) -> list[tuple[int, int, str]]:
         """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
-        wanted = []
-        for each in batch:
-            if each.key:
-                channel = self._names.channel(each.realm, each.channel, 0)
+        keys = []
+        for append in batch:
+            if append.key:
+                channel = self._names.channel(append.realm, append.channel, 0)
                 if channel is not None:
-                    wanted.append((channel.realm.number, channel.number, each.key))
-        return wanted
+                    keys.append((channel.realm.number, channel.number, append.key))
+        return keys
 
     def append(self, batch: Iterable[HistoryAppend]) -> None:
         """Append publications. Each item without an error is stored when the transaction commits."""
@@ -87,53 +87,53 @@ class ChannelWriter:
         budget = self._names.budget
         room = self._room
         rows = self._rows
-        for each in batch:
-            realm = realms.get(each.realm)
-            channel = realm.channels.get(each.channel) if realm is not None else None
-            frames = (each.frame, *each.more)
+        for append in batch:
+            realm = realms.get(append.realm)
+            channel = realm.channels.get(append.channel) if realm is not None else None
+            frames = (append.frame, *append.more)
             frame_bytes = sum(map(len, frames))
             size = frame_bytes + OVERHEAD_BYTES * len(frames)
             # Most publications are far from any limit, and skip the detailed checks below.
-            tight = room.bytes < size or (budget.realm_bytes_max and budget.refuses(each.realm, size))
-            if tight and each.more:
-                self._append_singly(each)
+            tight = room.bytes < size or (budget.realm_bytes_max and budget.refuses(append.realm, size))
+            if tight and append.more:
+                self._append_singly(append)
                 continue
             if channel is None:
-                channel = self._find(each, size)
+                channel = self._find(append, size)
                 if channel is None:
                     continue
-            if each.key and self._repeated(channel, each):
+            if append.key and self._repeated(channel, append):
                 continue
-            if (tight or each.retained) and not self._fits(channel, each, size):
+            if (tight or append.retained) and not self._fits(channel, append, size):
                 continue
             if not channel.changed:
                 self._names.touch_channel(channel)
-            each.offset, each.epoch = channel.last + 1, channel.epoch
+            append.offset, append.epoch = channel.last + 1, channel.epoch
             channel.last += len(frames)
-            channel.kept += len(frames)
+            channel.count += len(frames)
             channel.bytes += frame_bytes
-            channel.used_ms = each.at_ms
+            channel.used_ms = append.at_ms
             room.bytes -= size
-            budget.add(each.realm, size)
-            if each.more and frame_bytes <= FRAME_BYTES_MAX * len(frames):
-                self._pack(channel, each, frames, frame_bytes)
+            budget.add(append.realm, size)
+            if append.more and frame_bytes <= FRAME_BYTES_MAX * len(frames):
+                self._pack(channel, append, frames, frame_bytes)
             else:
-                number, at_ms, expires_ms = channel.number, each.at_ms, each.expires_ms
-                for offset, frame in enumerate(frames, each.offset):
+                number, at_ms, expires_ms = channel.number, append.at_ms, append.expires_ms
+                for offset, frame in enumerate(frames, append.offset):
                     summed = checksum(frame, number + offset + at_ms + expires_ms)
                     rows.append((channel.realm.number, number, offset, at_ms, expires_ms, frame, summed, 0))
-            retention = each.retention
+            retention = append.retention
             if retention is not channel.retention:
                 channel.retention = retention
-            if (retention.messages_max and channel.kept > retention.messages_max) or (
+            if (retention.messages_max and channel.count > retention.messages_max) or (
                 retention.bytes_max and channel.bytes > retention.bytes_max
             ):
-                self.over[channel] = None
-            if each.key:
+                self.over_limit[channel] = None
+            if append.key:
                 owner = channel.realm.number, channel.number
-                self._keys.add(*owner, each.key, each.offset, each.key_until_ms, each.digest)
-            if each.retained:
-                self._retain(channel, each)
+                self._keys.add(*owner, append.key, append.offset, append.key_until_ms, append.digest)
+            if append.retained:
+                self._retain(channel, append)
 
     def _pack(self, channel: ChannelRow, run: HistoryAppend, frames: Sequence[bytes], size: int) -> None:
         """Add a run (consecutive publications that were appended together) to the channel's buffered row.
@@ -174,7 +174,7 @@ class ChannelWriter:
             if not index:
                 run.offset, run.epoch = each.offset, each.epoch
 
-    def take_over(
+    def import_channel(
         self, realm: str, name: str, epoch: str, last: int, publications: Iterable[HistoryAppend],
         retained: HistoryAppend | None
     ) -> None:  # fmt: skip
@@ -205,7 +205,7 @@ class ChannelWriter:
         channel = self._names.channel(realm, name, 0)
         if channel is not None:
             self._names.forget_channel(channel, name)
-            self.over.pop(channel, None)
+            self.over_limit.pop(channel, None)
         return None
 
     def flush(self) -> None:
@@ -224,7 +224,7 @@ class ChannelWriter:
         self._rows.clear()
         self._packed.clear()
         self._retained.clear()
-        self.over.clear()
+        self.over_limit.clear()
 
     def _find(self, append: HistoryAppend, size: int) -> ChannelRow | None:
         """Find or create the publication's channel. If a limit prevents that, set ``append.error`` and return None."""
@@ -254,8 +254,8 @@ class ChannelWriter:
             if refused:
                 self.flush()
                 now_ms = self._age_clock.end_ms(append.retention.age_ms_max)
-                coming = PruneTarget(append.retention, 1, len(append.frame), now_ms)
-                prune(self._connection, self._names, channel, coming, ROWS_MAX)
+                target = PruneTarget(append.retention, 1, len(append.frame), now_ms)
+                prune(self._connection, self._names, channel, target, ROWS_MAX)
                 refused = self._names.budget.refuses(append.realm, size)
         if refused:
             append.error = Full(refused)

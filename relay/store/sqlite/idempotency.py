@@ -26,7 +26,7 @@ _OLDEST: Final = (
     "SELECT realm, owner, key FROM keys INDEXED BY keys_by_age WHERE until_ms <= ? ORDER BY until_ms LIMIT ?"
 )
 _REMOVE: Final = f"DELETE FROM keys WHERE (realm, owner, key) IN ({_OLDEST})"
-_FOR_EVER_MS: Final = 1 << 62
+_FOREVER_MS: Final = 1 << 62
 
 
 class IdempotencyKeys:
@@ -45,12 +45,12 @@ class IdempotencyKeys:
         """Count the stored keys. This runs when the file is opened and after a rollback."""
         self._count = self._connection.execute("SELECT count(*) FROM keys").fetchone()[0]
 
-    def look_up(self, wanted: Sequence[tuple[int, int, str]]) -> None:
+    def look_up(self, keys: Sequence[tuple[int, int, str]]) -> None:
         """Load the given (realm, owner, key) entries for ``find``. The owner identifies a channel or queue."""
-        rows = [(place, *each) for place, each in enumerate(wanted)]
+        rows = [(place, *each) for place, each in enumerate(keys)]
         numbers = [int(each) for each in _FIND.texts(self._connection, rows)]
         for index in range(0, len(numbers), 4):
-            _, owner, key = wanted[numbers[index]]
+            _, owner, key = keys[numbers[index]]
             self._found[owner, key] = numbers[index + 1], numbers[index + 2], numbers[index + 3]
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
@@ -59,15 +59,15 @@ class IdempotencyKeys:
         ``window_ms`` is the time for which keys are currently remembered (the idempotency window). Only a key's expiry
         time is stored, so the key's age is inferred by assuming that the window has not changed.
         """
-        place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
-        return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
+        position, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
+        return (position, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
 
-    def add(self, realm: int, owner: int, key: str, place: int, until_ms: int, digest: int) -> None:
-        """Store the position ``place`` (an offset or message number) under ``key``."""
+    def add(self, realm: int, owner: int, key: str, position: int, until_ms: int, digest: int) -> None:
+        """Store ``position`` (an offset or message number) under ``key``."""
         if (owner, key) not in self._found:
             self._count += 1
-        self._found[owner, key] = place, until_ms, digest
-        self._added.append((realm, owner, key, place, until_ms, digest))
+        self._found[owner, key] = position, until_ms, digest
+        self._added.append((realm, owner, key, position, until_ms, digest))
 
     def flush(self) -> None:
         """Write the added keys. Call this before COMMIT."""
@@ -92,7 +92,7 @@ class IdempotencyKeys:
         """
         removed = self._remove(self._age_clock.end_ms(KEYS_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
-        return removed + (self._remove(_FOR_EVER_MS, surplus) if surplus > 0 else 0)
+        return removed + (self._remove(_FOREVER_MS, surplus) if surplus > 0 else 0)
 
     def _remove(self, until_ms: int, rows_max: int) -> int:
         removed = self._connection.execute(_REMOVE, (until_ms, rows_max)).rowcount

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
     from relay.store.sqlite.writer import SqliteWriter
 
-_KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 6)
+_REPLACE: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 6)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
 _EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
 """Deletes expired last values.
@@ -89,7 +89,7 @@ class ReplicaLastValues(SqliteLastValues):
         """
 
         def settled(_: object) -> None:
-            self._store.ask(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: ()))
+            self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: ()))
 
         self._store.submit(CallOp(lambda writer: None, settled))
 
@@ -109,26 +109,26 @@ def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None
     """Apply a batch in the current transaction: deletions first, then new values if there is space."""
     connection, names = writer.connection, writer.names
     rows = []
-    gone = []
+    deleted = []
     expired = []
     size = 0
-    for each in batch:
-        realm = names.realm(each.realm, create=bool(each.frame))
+    for value in batch:
+        realm = names.realm(value.realm, create=bool(value.frame))
         if realm is None:
             continue
-        if each.frame:
-            summed = checksum(each.frame, each.at_ms + each.expires_ms, each.channel)
-            rows.append((realm.number, each.channel, each.at_ms, each.expires_ms, each.frame, summed))
-            size += len(each.frame) + OVERHEAD_BYTES
-        elif each.expires_ms:
-            expired.append((realm.number, each.channel, each.expires_ms))
+        if value.frame:
+            summed = checksum(value.frame, value.at_ms + value.expires_ms, value.channel)
+            rows.append((realm.number, value.channel, value.at_ms, value.expires_ms, value.frame, summed))
+            size += len(value.frame) + OVERHEAD_BYTES
+        elif value.expires_ms:
+            expired.append((realm.number, value.channel, value.expires_ms))
         else:
-            gone.append((realm.number, each.channel))
-    _REMOVE.run(connection, gone)
+            deleted.append((realm.number, value.channel))
+    _REMOVE.run(connection, deleted)
     _EXPIRED.run(connection, expired)
     refused = writer.room.refuses(size) if rows else ""
     if refused:
         return Full(refused)
     writer.room.bytes -= size
-    _KEEP.run(connection, rows)
+    _REPLACE.run(connection, rows)
     return None

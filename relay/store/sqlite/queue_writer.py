@@ -25,10 +25,10 @@ _WRITE: Final = BulkStatement(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}",
 
 def _find(table: str) -> BulkStatement:
     """Build a query that returns each requested message's row ID and frame length. A missing message gives (0, 0)."""
-    mine = "realm = w.realm AND queue = w.queue AND generation = w.generation AND number = w.number"
+    condition = "realm = w.realm AND queue = w.queue AND generation = w.generation AND number = w.number"
     sql = (
         f"WITH w ({_KEY}) AS (VALUES {{rows}}) SELECT group_concat(ifnull("
-        f"(SELECT id || ',' || length(frame) FROM {table} WHERE {mine}), '0,0')) FROM w"
+        f"(SELECT id || ',' || length(frame) FROM {table} WHERE {condition}), '0,0')) FROM w"
     )
     return BulkStatement(sql, 4)
 
@@ -86,13 +86,13 @@ class QueueWriter:
 
     def keys_of(self, batch: Iterable[QueuePut]) -> list[tuple[int, int, str]]:
         """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
-        wanted = []
-        for each in batch:
-            if each.key:
-                queue = self._names.queue(each.realm, each.queue, 0)
+        keys = []
+        for put in batch:
+            if put.key:
+                queue = self._names.queue(put.realm, put.queue, 0)
                 if queue is not None:
-                    wanted.append((queue.realm.number, queue.number, each.key))
-        return wanted
+                    keys.append((queue.realm.number, queue.number, put.key))
+        return keys
 
     # --- operations -----------------------------------------------------------------------------------------------
 
@@ -104,38 +104,38 @@ class QueueWriter:
         budget = self._names.budget
         room = self._room
         rows = self._rows
-        for each in batch:
-            realm = realms.get(each.realm)
-            queue = realm.queues.get(each.queue) if realm is not None else None
-            frame = each.frame
+        for put in batch:
+            realm = realms.get(put.realm)
+            queue = realm.queues.get(put.queue) if realm is not None else None
+            frame = put.frame
             size = len(frame) + OVERHEAD_BYTES
             if queue is None:
-                queue = self._find(each, size)
+                queue = self._find(put, size)
                 if queue is None:
                     continue
-            if each.key and self._repeated(queue, each):
+            if put.key and self._repeated(queue, put):
                 continue
             held = queue.waiting_bytes + queue.dead_bytes + size
-            if room.bytes < size or budget.realm_bytes_max or 0 < each.queue_bytes_max < held:
-                refused = self._refusal(each, size, held)
+            if room.bytes < size or budget.realm_bytes_max or 0 < put.queue_bytes_max < held:
+                refused = self._refusal(put, size, held)
                 if refused:
-                    each.error = Full(refused)
+                    put.error = Full(refused)
                     continue
             if not queue.changed:
                 self._names.touch_queue(queue)
-            number = each.number = queue.last = queue.last + 1
+            number = put.number = queue.last = queue.last + 1
             queue.waiting += 1
             queue.waiting_bytes += size
             room.bytes -= size
-            budget.add(each.realm, size)
+            budget.add(put.realm, size)
             realm_number = queue.realm.number
-            numbers = queue.number + number + each.at_ms + each.due_ms + each.expires_ms + each.priority
+            numbers = queue.number + number + put.at_ms + put.due_ms + put.expires_ms + put.priority
             rows.append((
-                realm_number, queue.number, queue.generation, number, each.at_ms, each.due_ms, each.expires_ms,
-                each.priority, 0, each.ordering_key, frame, checksum(frame, numbers, each.ordering_key),
+                realm_number, queue.number, queue.generation, number, put.at_ms, put.due_ms, put.expires_ms,
+                put.priority, 0, put.ordering_key, frame, checksum(frame, numbers, put.ordering_key),
             ))  # fmt: skip
-            if each.key:
-                self._keys.add(realm_number, queue.number, each.key, number, each.key_until_ms, each.digest)
+            if put.key:
+                self._keys.add(realm_number, queue.number, put.key, number, put.key_until_ms, put.digest)
 
     def settle(self, batch: Sequence[QueueSettlement], expired_ms: int = 0) -> None:
         """Buffer a batch of settlements, such as acknowledgements, retries and dead-lettering.
@@ -147,16 +147,16 @@ class QueueWriter:
         """
         self._write_puts()
         names = self._names
-        for each in batch:
-            queue = names.queue(each.realm, each.queue, 0)
-            if queue is None or (each.action == DEAD and self._has_expired(queue, each.number, expired_ms)):
-                each.error = NotFound(_missing(each))
+        for settlement in batch:
+            queue = names.queue(settlement.realm, settlement.queue, 0)
+            if queue is None or (settlement.action == DEAD and self._has_expired(queue, settlement.number, expired_ms)):
+                settlement.error = NotFound(_missing(settlement))
                 continue
-            place = queue.number, each.number
-            if each.action != self._action or place in self._settled:
+            key = queue.number, settlement.number
+            if settlement.action != self._action or key in self._settled:
                 self._settle_collected()
-                self._action = each.action
-            self._settled[place] = queue, each
+                self._action = settlement.action
+            self._settled[key] = queue, settlement
 
     def purge(self, realm: str, name: str, *, dead: bool) -> int | RelayError:
         """Purge a queue's waiting messages or its dead letters, and return how many there were.
@@ -248,18 +248,18 @@ class QueueWriter:
             return
         table = DEAD_MESSAGES if self._action in (REVIVED, REMOVED) else MESSAGES
         keys = []
-        for queue, each in self._settled.values():
+        for queue, settlement in self._settled.values():
             generation = queue.dead_generation if table is DEAD_MESSAGES else queue.generation
-            keys.append((queue.realm.number, queue.number, generation, each.number))
-        numbers = [int(each) for each in _FIND[table].texts(self._connection, keys)]
+            keys.append((queue.realm.number, queue.number, generation, settlement.number))
+        numbers = [int(settlement) for settlement in _FIND[table].texts(self._connection, keys)]
         found = []
-        for place, (queue, each) in enumerate(self._settled.values()):
-            row = numbers[2 * place]
+        for index, (queue, settlement) in enumerate(self._settled.values()):
+            row = numbers[2 * index]
             if not row:
-                each.error = NotFound(_missing(each))
+                settlement.error = NotFound(_missing(settlement))
                 continue
-            found.append((row, queue, each))
-            self._count(queue, numbers[2 * place + 1] + OVERHEAD_BYTES)
+            found.append((row, queue, settlement))
+            self._count(queue, numbers[2 * index + 1] + OVERHEAD_BYTES)
         self._settled.clear()
         self._write_settled(table, found)
 

@@ -125,9 +125,9 @@ class SqliteReader:
         finally:
             execute("COMMIT")
 
-    def _forgotten(self, wanted: HistoryQuery) -> int:
-        place = str(slot(wanted.realm, wanted.channel))
-        number: int = self._connection.execute(_FORGOTTEN, (FORGOTTEN, f"{FORGOTTEN}.{place}")).fetchone()[0]
+    def _forgotten(self, query: HistoryQuery) -> int:
+        slot_name = str(slot(query.realm, query.channel))
+        number: int = self._connection.execute(_FORGOTTEN, (FORGOTTEN, f"{FORGOTTEN}.{slot_name}")).fetchone()[0]
         return number
 
     def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
@@ -142,10 +142,11 @@ class SqliteReader:
             number, queue_number, generation, dead_generation = row
             after = min(after, _OFFSET_MAX)
             if dead:
-                sql, place = _DEAD, (number, queue_number, dead_generation, after, -1)  # dead letters do not expire
+                # Dead letters do not expire.
+                sql, parameters = _DEAD, (number, queue_number, dead_generation, after, -1)
             else:
-                sql, place = _WAITING, (number, queue_number, generation, after, self._now_ms())
-            return _items(queue_number, *execute(sql, (*place, limit, READ_BYTES_MAX)).fetchone())
+                sql, parameters = _WAITING, (number, queue_number, generation, after, self._now_ms())
+            return _items(queue_number, *execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone())
         finally:
             execute("COMMIT")
 
@@ -172,11 +173,11 @@ class SqliteReader:
         """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``."""
         return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
 
-    def in_snapshot(self, ask: Callable[[sqlite3.Connection], object]) -> object:
-        """Call ``ask`` in a read transaction, so that all its queries see the same snapshot."""
+    def in_snapshot(self, query: Callable[[sqlite3.Connection], object]) -> object:
+        """Call ``query`` in a read transaction, so that all its queries see the same snapshot."""
         self._connection.execute("BEGIN")
         try:
-            return ask(self._connection)
+            return query(self._connection)
         finally:
             self._connection.execute("COMMIT")
 
@@ -201,15 +202,15 @@ class SqliteReader:
 class ReadOp:
     """A read operation. The reactor creates and completes it, and the reader thread executes it."""
 
-    __slots__ = ("_ask", "_done", "_failed", "_result")
+    __slots__ = ("_done", "_failed", "_query", "_result")
 
     def __init__(
         self,
-        ask: Callable[[SqliteReader], object],
+        query: Callable[[SqliteReader], object],
         done: Callable[[Any], None],
         failed: Callable[[RelayError], object],
     ) -> None:
-        self._ask = ask
+        self._query = query
         self._done = done
         self._failed = failed
         self._result: object = None
@@ -217,7 +218,7 @@ class ReadOp:
     def run(self, reader: SqliteReader) -> None:
         """Run the query. Raises ``sqlite3.Error`` if the file can no longer be trusted."""
         try:
-            self._result = self._ask(reader)
+            self._result = self._query(reader)
         except sqlite3.Error as error:
             if not is_busy(error):
                 raise
@@ -249,10 +250,10 @@ def _rows(channel: int, text: str | None, frames: bytes | None, backwards: bool)
         rows = list(zip(*(iter(numbers),) * 6, strict=True))
     except ValueError:  # a column has changed its type
         raise ChecksumMismatch(f"a publication of channel {channel}") from None
-    place = 0
+    start = 0
     for offset, at_ms, expires_ms, size, stored, more in rows:
-        packed = frames[place : place + size]
-        place += size
+        packed = frames[start : start + size]
+        start += size
         if not is_intact(stored, packed, channel + offset + at_ms + expires_ms + more):
             raise ChecksumMismatch(f"publication {offset} of channel {channel}")
         if not more:
@@ -261,7 +262,7 @@ def _rows(channel: int, text: str | None, frames: bytes | None, backwards: bool)
         numbered = enumerate(unpack(packed, more), offset - more)
         found = [Publication(number, at_ms, expires_ms, frame) for number, frame in numbered]
         yield from reversed(found) if backwards else found
-    if place != len(frames):
+    if start != len(frames):
         raise ChecksumMismatch(f"a publication of channel {channel}")
 
 
@@ -281,17 +282,17 @@ def _page(found: Iterable[Publication], after: int, before: int, limit: int, byt
 
 def _items(queue: int, text: str, frames: bytes | None) -> list[QueueItem]:
     found = []
-    place = 0
+    start = 0
     try:
         rows: list[Any] = msgspec.json.decode(text)
         for number, at_ms, due_ms, expires_ms, priority, deliveries, key, size, reason, stored in rows:
-            frame = (frames or b"")[place : place + size]
+            frame = (frames or b"")[start : start + size]
             if not is_intact(stored, frame, queue + number + at_ms + due_ms + expires_ms + priority + deliveries, key):
                 raise ChecksumMismatch(f"message {number} of queue {queue}")
             found.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason))
-            place += size
+            start += size
     except (TypeError, ValueError, AttributeError):  # a column has changed its type
         raise ChecksumMismatch(f"a message of queue {queue}") from None
-    if place != len(frames or b""):
+    if start != len(frames or b""):
         raise ChecksumMismatch(f"a message of queue {queue}")
     return found

@@ -46,7 +46,7 @@ SLACK_BYTES_MIN: Final = 16_384
 Deleting many publications at once costs no more than deleting one, so a channel may exceed its retention limits by an
 eighth before it is trimmed. For the number of publications, ``SLACK_MIN`` and ``SLACK_MAX`` bound that margin.
 """
-OVER_MAX: Final = 64
+OVER_LIMIT_CHANNELS_MAX: Final = 64
 """Maximum number of channels trimmed per transaction."""
 SHARE_MIN: Final = 50
 """The minimum number of rows to delete from one channel in a trimming step.
@@ -143,7 +143,7 @@ class Trimmer:
 
     def tick(self) -> None:
         """Schedule every periodic task."""
-        self._exact = dict(self._channels.over)
+        self._exact = dict(self._channels.over_limit)
         self._sweep_due = True
         self._work = deque((
             self._expired_publications, self._expired_retained, self._expired_messages, self._old_keys, self._garbage,
@@ -167,16 +167,18 @@ class Trimmer:
         Trimming before the writes also lets the new rows reuse the freed pages, which are then written only once.
         """
         saved, self._channels.saved_rows = self._channels.saved_rows, 0
-        if saved and self._channels.over:
-            self.removed += self._over(self._channels.over, self._options.trim_rows + saved, exact=False)
+        if saved and self._channels.over_limit:
+            self.removed += self._trim_over_limit(
+                self._channels.over_limit, self._options.trim_rows + saved, exact=False
+            )
 
     def step(self, now_ms: int) -> None:
         """Remove about ``store.trim_rows`` messages."""
         left = self._options.trim_rows
         if self._exact:
-            left -= self._over(self._exact, left, exact=True)
-        if self._channels.over and left > 0:
-            left -= self._over(self._channels.over, left, exact=False)
+            left -= self._trim_over_limit(self._exact, left, exact=True)
+        if self._channels.over_limit and left > 0:
+            left -= self._trim_over_limit(self._channels.over_limit, left, exact=False)
         while self._work and left > 0:
             removed = self._work[0](now_ms, left)
             left -= removed
@@ -187,24 +189,24 @@ class Trimmer:
     # --- channels -------------------------------------------------------------------------------------------------
 
     def _prune(self, channel: ChannelRow, rows_max: int) -> int:
-        nothing = PruneTarget(channel.retention, 0, 0, self._age_clock.end_ms(channel.retention.age_ms_max))
-        return prune(self._connection, self._names, channel, nothing, rows_max)
+        target = PruneTarget(channel.retention, 0, 0, self._age_clock.end_ms(channel.retention.age_ms_max))
+        return prune(self._connection, self._names, channel, target, rows_max)
 
-    def _over(self, over: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
-        """Trim the next few channels that exceed their limit. Any that still exceed it move to the end of ``over``."""
-        channels = list(islice(over, OVER_MAX))
+    def _trim_over_limit(self, over_limit: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
+        """Trim the first few channels of ``over_limit``. Any that still exceed their limit move to its end."""
+        channels = list(islice(over_limit, OVER_LIMIT_CHANNELS_MAX))
         due = exact or not all(map(_within_slack, channels))
         surplus = sum(map(_surplus, channels))
         trimmed: list[ChannelRow] = []
         shares: dict[ChannelRow, int] = {}
         left = rows_max
         for channel in channels:
-            del over[channel]
-            if channel.gone:
+            del over_limit[channel]
+            if channel.deleted:
                 continue
             own = _surplus(channel)
             if not exact and _within_slack(channel) and not (due and own >= SHARE_MIN):
-                over[channel] = None
+                over_limit[channel] = None
                 continue
             trimmed.append(channel)
             if own and not 0 < channel.retention.bytes_max < channel.bytes:
@@ -222,10 +224,10 @@ class Trimmer:
             elif missing and not rows:
                 left -= self._prune(channel, 1)  # the oldest row is larger than the channel's share
         for channel in trimmed:
-            if _is_over(channel, channel.retention):
-                over[channel] = None
+            if _exceeds_retention(channel, channel.retention):
+                over_limit[channel] = None
             elif exact:
-                self._channels.over.pop(channel, None)
+                self._channels.over_limit.pop(channel, None)
         return rows_max - left
 
     def _sweep(self, now_ms: int, rows_max: int) -> int:
@@ -234,18 +236,18 @@ class Trimmer:
             return 0
         self._sweep_due = False
         idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
-        place, text = self._connection.execute(_SWEEP, (*self._swept, SWEEP_CHANNELS, now_ms, idle_ms)).fetchone()
-        if place is None:
+        last_key, text = self._connection.execute(_SWEEP, (*self._swept, SWEEP_CHANNELS, now_ms, idle_ms)).fetchone()
+        if last_key is None:
             self._swept = (0, 0)
             return 0
-        self._swept = (place >> _REALM_BITS, place & ((1 << _REALM_BITS) - 1))
+        self._swept = (last_key >> _REALM_BITS, last_key & ((1 << _REALM_BITS) - 1))
         numbers = [int(each) for each in text.split(",")] if text else []
         removed = 0
         for index in range(0, len(numbers), 2):
             channel = self._names.channel_by_number(self._names.realm_by_number(numbers[index]), numbers[index + 1])
             if channel is None:
                 continue
-            if not channel.kept and not channel.retained_bytes:
+            if not channel.count and not channel.retained_bytes:
                 if channel.used_ms < idle_ms:
                     self._names.forget_channel(channel, self._names.channel_name(channel))
                 continue
@@ -261,7 +263,7 @@ class Trimmer:
     # --- expiry ---------------------------------------------------------------------------------------------------
 
     def _expired_publications(self, now_ms: int, rows_max: int) -> int:
-        found = self._take_expired(PUBLICATIONS, "id", "channel", "more", now_ms, rows_max)
+        found = self._delete_expired(PUBLICATIONS, "id", "channel", "more", now_ms, rows_max)
         for realm, number, more, packed_size in found:
             size = packed_size - SIZE_BYTES * more
             channel = self._names.channel_by_number(self._names.realm_by_number(realm), number)
@@ -270,7 +272,7 @@ class Trimmer:
         return len(found)
 
     def _expired_retained(self, now_ms: int, rows_max: int) -> int:
-        found = self._take_expired("retained", "realm, channel", "channel", "0", now_ms, rows_max)
+        found = self._delete_expired("retained", "realm, channel", "channel", "0", now_ms, rows_max)
         for realm, number, _, _ in found:
             channel = self._names.channel_by_number(self._names.realm_by_number(realm), number)
             if channel is not None:
@@ -281,7 +283,7 @@ class Trimmer:
         return len(found)
 
     def _expired_messages(self, now_ms: int, rows_max: int) -> int:
-        found = self._take_expired(MESSAGES, "id", "queue", "generation", now_ms - EXPIRED_GRACE_MS, rows_max)
+        found = self._delete_expired(MESSAGES, "id", "queue", "generation", now_ms - EXPIRED_GRACE_MS, rows_max)
         for realm, number, generation, size in found:
             queue = self._names.queue_by_number(self._names.realm_by_number(realm), number)
             if queue.generation == generation:
@@ -292,7 +294,7 @@ class Trimmer:
                 self._names.budget.add(queue.realm.name, -size - OVERHEAD_BYTES)
         return len(found)
 
-    def _take_expired(
+    def _delete_expired(
         self, table: str, key: str, owner: str, extra: str, until_ms: int, rows_max: int
     ) -> list[tuple[int, int, int, int]]:
         """Delete expired rows, and return a tuple for each.
@@ -325,10 +327,10 @@ class Trimmer:
             return 0
         realm, kind, owner, generation = row
         if kind == PUBLICATIONS:
-            which, values = "realm = ? AND channel = ?", [realm, owner]
+            condition, values = "realm = ? AND channel = ?", [realm, owner]
         else:
-            which, values = "realm = ? AND queue = ? AND generation <= ?", [realm, owner, generation]
-        sql = f"DELETE FROM {kind} WHERE id IN (SELECT id FROM {kind} WHERE {which} LIMIT ?)"
+            condition, values = "realm = ? AND queue = ? AND generation <= ?", [realm, owner, generation]
+        sql = f"DELETE FROM {kind} WHERE id IN (SELECT id FROM {kind} WHERE {condition} LIMIT ?)"
         removed = execute(sql, (*values, rows_max)).rowcount
         if removed < rows_max:
             execute("DELETE FROM garbage WHERE realm = ? AND kind = ? AND owner = ?", (realm, kind, owner))
@@ -364,17 +366,17 @@ class Trimmer:
 
 
 def prune(
-    connection: sqlite3.Connection, names: RowCache, channel: ChannelRow, coming: PruneTarget, rows_max: int
+    connection: sqlite3.Connection, names: RowCache, channel: ChannelRow, target: PruneTarget, rows_max: int
 ) -> int:
     """Delete up to ``rows_max`` publications that exceed a channel's retention, and return how many were deleted.
 
     The count can exceed ``rows_max`` if the last row holds several publications. Any buffered appends to the channel
     must be written before this is called.
     """
-    retention = coming.retention
-    surplus = channel.kept + coming.more - retention.messages_max if retention.messages_max else 0
-    surplus_bytes = channel.bytes + coming.more_bytes - retention.bytes_max if retention.bytes_max else 0
-    oldest_ms = coming.now_ms - retention.age_ms_max if retention.age_ms_max else 0
+    retention = target.retention
+    surplus = channel.count + target.more - retention.messages_max if retention.messages_max else 0
+    surplus_bytes = channel.bytes + target.more_bytes - retention.bytes_max if retention.bytes_max else 0
+    oldest_ms = target.now_ms - retention.age_ms_max if retention.age_ms_max else 0
     if surplus <= 0 and surplus_bytes <= 0 and not oldest_ms:
         return 0
     key = channel.realm.number, channel.number
@@ -383,8 +385,8 @@ def prune(
         return 0
     numbers = [int(each) for each in text.split(",")]
     removed = removed_bytes = last = 0
-    for place in range(0, len(numbers), 4):
-        offset, at_ms, count, size = numbers[place : place + 4]
+    for start in range(0, len(numbers), 4):
+        offset, at_ms, count, size = numbers[start : start + 4]
         needed, needed_bytes = surplus - removed, surplus_bytes - removed_bytes
         if removed >= rows_max or (needed <= 0 and needed_bytes <= 0 and at_ms >= oldest_ms):
             break
@@ -451,14 +453,14 @@ def cut(
 def _count_out(names: RowCache, channel: ChannelRow, count: int, size: int) -> None:
     if not channel.changed:
         names.touch_channel(channel)
-    channel.kept -= count
+    channel.count -= count
     channel.bytes -= size
     names.budget.add(channel.realm.name, -size - count * OVERHEAD_BYTES)
 
 
-def _is_over(channel: ChannelRow, retention: Retention) -> bool:
+def _exceeds_retention(channel: ChannelRow, retention: Retention) -> bool:
     return bool(
-        (retention.messages_max and channel.kept > retention.messages_max)
+        (retention.messages_max and channel.count > retention.messages_max)
         or (retention.bytes_max and channel.bytes > retention.bytes_max)
     )
 
@@ -466,7 +468,7 @@ def _is_over(channel: ChannelRow, retention: Retention) -> bool:
 def _surplus(channel: ChannelRow) -> int:
     """Return the number of publications by which a channel exceeds ``messages_max``."""
     most = channel.retention.messages_max
-    return max(0, channel.kept - most) if most else 0
+    return max(0, channel.count - most) if most else 0
 
 
 def _within_slack(channel: ChannelRow) -> bool:
@@ -475,6 +477,6 @@ def _within_slack(channel: ChannelRow) -> bool:
     slack = min(max(retention.messages_max // SLACK_SHARE, SLACK_MIN), SLACK_MAX)
     slack_bytes = max(retention.bytes_max // SLACK_SHARE, SLACK_BYTES_MIN)
     return not (
-        (retention.messages_max and channel.kept > retention.messages_max + slack)
+        (retention.messages_max and channel.count > retention.messages_max + slack)
         or (retention.bytes_max and channel.bytes > retention.bytes_max + slack_bytes)
     )

@@ -38,7 +38,7 @@ days). Numbers still stay below 2^53 after 90,000 rollbacks.
 """
 
 _REMEDY: Final = "`relay store backup` makes complete copies"
-_PLACE: Final = "SELECT name, value FROM counters WHERE name IN ('lineage', 'moment')"
+_GENERATION: Final = "SELECT name, value FROM counters WHERE name IN ('lineage', 'moment')"
 _RESET_EPOCHS: Final = (
     "UPDATE channels SET epoch = lower(hex(randomblob(8)))",
     f"UPDATE queues SET last = last + {NUMBERS_SKIPPED}",
@@ -49,9 +49,9 @@ _RESET_EPOCHS: Final = (
 )
 
 
-def place_of(connection: sqlite3.Connection) -> FileGeneration | None:
+def generation_of(connection: sqlite3.Connection) -> FileGeneration | None:
     """Return the file's ID and counter (lineage and moment), or None if it has none. Raises ``sqlite3.Error``."""
-    found = dict(connection.execute(_PLACE))
+    found = dict(connection.execute(_GENERATION))
     return FileGeneration(found["lineage"], found["moment"]) if "lineage" in found else None
 
 
@@ -65,8 +65,8 @@ def refuse_foreign_log(marks: RollbackMarkers) -> None:
         return
     last = max(found, key=lambda mark: mark.copied)
     with contextlib.suppress(sqlite3.Error):  # a healthy file may be unreadable without its WAL
-        place = _place_without_log(marks.path) or FileGeneration()
-        if place.lineage != last.place.lineage or place.moment < last.copied:
+        generation = _generation_without_log(marks.path) or FileGeneration()
+        if generation.lineage != last.generation.lineage or generation.counter < last.copied:
             raise ConfigError(
                 f"{marks.path} does not match its write-ahead log, {marks.path}-wal: restore copies with"
                 f" `relay store restore`. If both come from the same copy, remove {marks.path}{MARK_SUFFIX}*"
@@ -84,29 +84,29 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
             return ""
         return f"it is empty, probably because it was copied while a node had it open; {_REMEDY}"
     marks = RollbackMarkers(path)
-    if not row[0] or (marks.exist() and not marks.doubt(place_of(connection))):
+    if not row[0] or (marks.exist() and not marks.rollback_reason(generation_of(connection))):
         return ""
     return f"it was copied while a node had it open, and lacks the data in its write-ahead log; {_REMEDY}"
 
 
-def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, anew: bool = False) -> int:
+def advance_counter(connection: sqlite3.Connection, lineage: int, *, in_use: bool, reset: bool = False) -> int:
     """Store the file's ID (``lineage``) and whether it is in use. Then increment its change counter and return it.
 
-    If ``anew`` is true, also call ``reset_epochs``. Raises ``sqlite3.Error``.
+    If ``reset`` is true, also call ``reset_epochs``. Raises ``sqlite3.Error``.
     """
     execute = connection.execute
     execute("BEGIN IMMEDIATE")
     try:
-        if anew:
+        if reset:
             reset_epochs(connection)
         execute("REPLACE INTO counters VALUES ('lineage', ?), ('in use', ?)", (lineage, int(in_use)))
-        moment: int = execute(ADVANCE).fetchone()[0]
+        counter: int = execute(ADVANCE).fetchone()[0]
         execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
             execute("ROLLBACK")
         raise
-    return moment
+    return counter
 
 
 def reset_epochs(connection: sqlite3.Connection) -> None:
@@ -115,7 +115,7 @@ def reset_epochs(connection: sqlite3.Connection) -> None:
         connection.execute(sql)
 
 
-def _place_without_log(path: str) -> FileGeneration | None:
+def _generation_without_log(path: str) -> FileGeneration | None:
     """Read the lineage and moment from the main database file, ignoring its WAL.
 
     Call this only while no other connection is open. With POSIX locks, closing any descriptor for a file releases every
@@ -123,6 +123,6 @@ def _place_without_log(path: str) -> FileGeneration | None:
     """
     connection = connect(path, 0, without_log=True)
     try:
-        return place_of(connection)
+        return generation_of(connection)
     finally:
         connection.close()

@@ -43,7 +43,7 @@ class ChannelRow:
     """
 
     __slots__ = (
-        "before", "bytes", "changed", "epoch", "gone", "kept", "last", "number", "realm", "retained_bytes",
+        "before", "bytes", "changed", "count", "deleted", "epoch", "last", "number", "realm", "retained_bytes",
         "retention", "used_ms",
     )  # fmt: skip
 
@@ -52,19 +52,19 @@ class ChannelRow:
         self.number = number
         self.epoch = epoch
         self.last = 0
-        self.kept = 0
+        self.count = 0
         self.bytes = 0
         self.retained_bytes = 0
         self.used_ms = 0
         self.retention = Retention()
-        self.gone = False
+        self.deleted = False
         self.changed = False  # in this transaction; if so, ``before`` is the size at its start
         self.before = 0
 
     @property
     def size(self) -> int:
         """The bytes charged to the quota."""
-        return self.bytes + self.kept * OVERHEAD_BYTES + self.retained_bytes
+        return self.bytes + self.count * OVERHEAD_BYTES + self.retained_bytes
 
 
 class QueueRow:
@@ -149,7 +149,7 @@ class RowCache:
     def flush(self) -> int:
         """Write back the changed rows before COMMIT, and return their count."""
         if self._changed_channels:
-            rows = [_channel_values(each) for each in self._changed_channels if not each.gone]
+            rows = [_channel_values(each) for each in self._changed_channels if not each.deleted]
             _WRITE_CHANNELS.run(self._connection, rows)
         if self._changed_queues:
             _WRITE_QUEUES.run(self._connection, [_queue_values(each) for each in self._changed_queues])
@@ -252,7 +252,7 @@ class RowCache:
             if row is None:
                 return None
             found = realm.channels_by_number[number] = ChannelRow(realm, number, row[0])
-            _, found.last, found.kept, found.bytes, found.retained_bytes, found.used_ms, *retention = row
+            _, found.last, found.count, found.bytes, found.retained_bytes, found.used_ms, *retention = row
             found.retention = Retention(*retention)
             self._cached += 1
         return found
@@ -279,8 +279,8 @@ class RowCache:
         if not channel.changed:
             self.touch_channel(channel)
         self.budget.add(realm.name, -channel.size)
-        channel.gone = True
-        channel.kept = channel.bytes = channel.retained_bytes = 0
+        channel.deleted = True
+        channel.count = channel.bytes = channel.retained_bytes = 0
         realm.channels.pop(name, None)
         realm.channels_by_number.pop(channel.number, None)
         self.channels -= 1
@@ -366,7 +366,7 @@ class RowCache:
 def _channel_values(channel: ChannelRow) -> tuple[Any, ...]:
     retention = channel.retention
     return (
-        channel.realm.number, channel.number, channel.epoch, channel.last, channel.kept, channel.bytes,
+        channel.realm.number, channel.number, channel.epoch, channel.last, channel.count, channel.bytes,
         channel.retained_bytes, channel.used_ms, retention.messages_max, retention.bytes_max, retention.age_ms_max,
     )  # fmt: skip
 

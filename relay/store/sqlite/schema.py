@@ -159,7 +159,7 @@ CREATE TABLE IF NOT EXISTS session_messages (
 CREATE TABLE IF NOT EXISTS session_frames (id INTEGER PRIMARY KEY, refs INTEGER NOT NULL, frame BLOB NOT NULL);
 CREATE INDEX IF NOT EXISTS session_frames_unwanted ON session_frames (refs) WHERE refs <= 0;
 """
-_BEGIN_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1 + abs(random() % 4294967296));"
+_INIT_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1 + abs(random() % 4294967296));"
 _CHECKSUMS: Final = "".join(
     f"ALTER TABLE {each.name} ADD COLUMN checksum INTEGER NOT NULL DEFAULT {checksums.MISSING};"
     for each in checksums.TABLES
@@ -169,7 +169,7 @@ _BACKFILL: Final = "".join(
     f"REPLACE INTO counters SELECT '{checksums.BACKFILL}{each.name}', 0 FROM {each.name} LIMIT 1;"
     for each in checksums.TABLES
 )
-SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _CHECKSUMS + _PACKING + _BEGIN_FORGOTTEN
+SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _CHECKSUMS + _PACKING + _INIT_FORGOTTEN
 
 MIGRATIONS: Final = {
     # Version 1 clustered frames by channel and queue, had no per-channel totals or last values, and derived the highest
@@ -203,7 +203,7 @@ MIGRATIONS: Final = {
     DROP TABLE publications_1;
     DROP TABLE messages_1;
     DROP TABLE dead_1;
-    {_BEGIN_FORGOTTEN}
+    {_INIT_FORGOTTEN}
     """,
     # Version 2 stored no content digest with idempotency keys.
     2: "ALTER TABLE keys ADD COLUMN digest INTEGER NOT NULL DEFAULT 0;",

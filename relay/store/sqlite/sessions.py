@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 _PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 4)
 _FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 4)
 _MESSAGES: Final = BulkStatement("REPLACE INTO session_messages VALUES {rows}", 3)
-_LET_GO: Final = (
+_RELEASE_FRAMES: Final = (
     "UPDATE session_frames SET refs = refs - 1 WHERE id IN"
     " (SELECT frame FROM session_messages WHERE session = ?1 AND place <= ?2)"
 )
 _DONE: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
-_UNWANTED: Final = "DELETE FROM session_frames WHERE refs <= 0"
+_DELETE_UNREFERENCED: Final = "DELETE FROM session_frames WHERE refs <= 0"
 _LAST: Final = (1 << 63) - 1
 
 
@@ -57,8 +57,8 @@ class SqliteSessions:
         frames = {number: verified(stored, frame, number) for number, frame, stored in connection.execute(query)}
         messages: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
         rows = connection.execute("SELECT session, place, frame FROM session_messages ORDER BY session, place")
-        for number, place, frame in rows:
-            messages[number].append((place, frames[frame]))
+        for number, position, frame in rows:
+            messages[number].append((position, frames[frame]))
         found = connection.execute("SELECT id, dialect, realm, user, device, ends_ms FROM sessions ORDER BY id")
         self._found = [
             StoredSession(number, dialect, realm, user, device, ends_ms, parts[number], messages[number])
@@ -74,8 +74,8 @@ class SqliteSessions:
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
         """Write a batch of session changes, then call ``done`` with None or an error."""
         frames: dict[int, tuple[int, bytes]] = {}
-        for each in batch:
-            for _, frame in each.messages:
+        for change in batch:
+            for _, frame in change.messages:
                 if id(frame) not in frames:
                     self._frames += 1
                     frames[id(frame)] = self._frames, frame
@@ -104,43 +104,43 @@ def write(
     connection = writer.connection
     execute = connection.execute
     size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values())
-    size += sum(len(value) for each in batch for value in each.parts.values())
+    size += sum(len(value) for change in batch for value in change.parts.values())
     refused = writer.room.refuses(size) if size else ""
     if not refused:
         writer.room.bytes -= size
     refs: defaultdict[int, int] = defaultdict(int)
     parts: list[tuple[int, str, bytes, int]] = []
     messages: list[tuple[int, int, int]] = []
-    for each in batch:
-        number = each.number
-        if each.ended or (each.owner is not None and not refused):
-            execute(_LET_GO, (number, _LAST))
+    for change in batch:
+        number = change.number
+        if change.ended or (change.owner is not None and not refused):
+            execute(_RELEASE_FRAMES, (number, _LAST))
             execute(_DONE, (number, _LAST))
             execute("DELETE FROM session_parts WHERE session = ?", (number,))
             execute("DELETE FROM sessions WHERE id = ?", (number,))
-        if each.ended:
+        if change.ended:
             continue
-        if each.done:
-            execute(_LET_GO, (number, each.done))
-            execute(_DONE, (number, each.done))
+        if change.done:
+            execute(_RELEASE_FRAMES, (number, change.done))
+            execute(_DONE, (number, change.done))
         if refused:
             continue
-        if each.owner is not None:
-            execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (number, *each.owner, each.ends_ms))
+        if change.owner is not None:
+            execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (number, *change.owner, change.ends_ms))
         else:
-            execute("UPDATE sessions SET ends_ms = ?2 WHERE id = ?1 AND ends_ms <> ?2", (number, each.ends_ms))
-        for part, value in each.parts.items():
+            execute("UPDATE sessions SET ends_ms = ?2 WHERE id = ?1 AND ends_ms <> ?2", (number, change.ends_ms))
+        for part, value in change.parts.items():
             if value:
                 parts.append((number, part, value, checksum(value, number, part)))
             else:
                 execute("DELETE FROM session_parts WHERE session = ? AND part = ?", (number, part))
-        for place, frame in each.messages:
+        for position, frame in change.messages:
             found = frames[id(frame)][0]
             refs[found] += 1
-            messages.append((number, place, found))
+            messages.append((number, position, found))
     _PARTS.run(connection, parts)
-    wanted = [(number, frame) for number, frame in frames.values() if refs[number]]
-    _FRAMES.run(connection, [(number, refs[number], frame, checksum(frame, number)) for number, frame in wanted])
+    referenced = [(number, frame) for number, frame in frames.values() if refs[number]]
+    _FRAMES.run(connection, [(number, refs[number], frame, checksum(frame, number)) for number, frame in referenced])
     _MESSAGES.run(connection, messages)
-    execute(_UNWANTED)
+    execute(_DELETE_UNREFERENCED)
     return Full(refused) if refused else None

@@ -87,7 +87,7 @@ class SqliteStore:
         self.last_values = SqliteLastValues(self)
         self.sessions = SqliteSessions(self)
         self.waiting: deque[Op] = deque()
-        self.questions: deque[ReadOp] = deque()
+        self.pending_reads: deque[ReadOp] = deque()
         self.failed: BaseException | None = None
         self.damage = ""
         """A message that names the file once damage has been found in it, otherwise ""."""
@@ -118,11 +118,11 @@ class SqliteStore:
         except sqlite3.Error as error:
             self._close()
             raise self._file.refusal(error) from None
-        if self._file.doubt:
+        if self._file.rollback_reason:
             log.warn(
                 "{path} was rolled back ({why}): data stored since then is lost; every channel starts a new epoch,"
                 " and queue message numbers skip ahead by {skipped}",
-                path=self.path, why=self._file.doubt, skipped=NUMBERS_SKIPPED,
+                path=self.path, why=self._file.rollback_reason, skipped=NUMBERS_SKIPPED,
             )  # fmt: skip
         if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
             # Not a warning: relay avoids the bug, and most systems have one of these versions.
@@ -144,7 +144,7 @@ class SqliteStore:
         )
         self._connections.append(self._file.reader())
         self._reader = SqliteReader(self._connections[-1], self._now_ms)
-        self._connections.append(self._file.keeper())
+        self._connections.append(self._file.checkpoint_connection())
 
     def _load(self, connection: sqlite3.Connection) -> None:
         """Read the data that the node keeps in memory."""
@@ -153,19 +153,19 @@ class SqliteStore:
 
     def stop(self) -> Deferred[None]:
         """Reject new operations, write the pending ones and close. The Deferred fires when the file is closed."""
-        again: Deferred[None] = Deferred()
+        stopped: Deferred[None] = Deferred()
         if self._stopped is not None:
-            self._stopped.chainDeferred(again)
-            return again
+            self._stopped.chainDeferred(stopped)
+            return stopped
         self.presence.flush()
         self._stopped = Deferred()
-        self._stopped.chainDeferred(again)
+        self._stopped.chainDeferred(stopped)
         if self._threads is not None:
             self._threads.stop()
         else:
             self._close()
             self._stopped.callback(None)
-        return again
+        return stopped
 
     @property
     def writer(self) -> SqliteWriter:
@@ -179,7 +179,7 @@ class SqliteStore:
         assert self._reader is not None, "the store is not open"
         return self._reader
 
-    def figures(self) -> dict[str, int]:
+    def statistics(self) -> dict[str, int]:
         """Return statistics, or {} before ``open``. ``room_bytes`` is the space left under the file size limit."""
         writer = self._writer
         if writer is None:
@@ -201,13 +201,13 @@ class SqliteStore:
     def run_once(self) -> None:
         """Run all pending operations in the calling thread. This is for tests and tools."""
         while self.has_work():
-            ops = self.take()
+            ops = self.next_batch()
             self.run_writes(ops)
             self.complete(ops)
-        while self.questions:
-            question = self.questions.popleft()
-            self.run_read(question)
-            self.answered([question])
+        while self.pending_reads:
+            op = self.pending_reads.popleft()
+            self.run_read(op)
+            self.answered([op])
 
     # --- the loop's side ------------------------------------------------------------------------------------------
 
@@ -236,13 +236,13 @@ class SqliteStore:
         if self._threads is not None:
             self._threads.wake_writer()
 
-    def ask(self, question: ReadOp) -> None:
+    def submit_read(self, op: ReadOp) -> None:
         """Queue a read operation."""
         if self._stopped is not None or self.failed is not None:
-            question.fail(Unavailable("the store is closed"))
-            question.complete()
+            op.fail(Unavailable("the store is closed"))
+            op.complete()
             return
-        self.questions.append(question)
+        self.pending_reads.append(op)
         if self._threads is not None:
             self._threads.wake_reader()
 
@@ -263,9 +263,9 @@ class SqliteStore:
             self._full_logged = True
             log.error("{full}; new data is rejected until space is freed", full=full)
 
-    def answered(self, questions: Sequence[ReadOp]) -> None:
+    def answered(self, reads: Sequence[ReadOp]) -> None:
         """Report the results of finished read operations to their callers."""
-        for each in questions:
+        for each in reads:
             try:
                 each.complete()
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
@@ -279,11 +279,11 @@ class SqliteStore:
             if not op.refused:
                 op.fail(Unavailable("the store has failed"))
         self.complete(lost)
-        questions = [*self.questions]
-        self.questions.clear()
-        for question in questions:
+        reads = [*self.pending_reads]
+        self.pending_reads.clear()
+        for question in reads:
             question.fail(Unavailable("the store has failed"))
-        self.answered(questions)
+        self.answered(reads)
         self._close()
         if self._stopped is not None:
             self._stopped.callback(None)
@@ -294,7 +294,7 @@ class SqliteStore:
         """Return whether there are pending writes or enough trimming to justify a transaction."""
         return bool(self.waiting) or (self._writer is not None and self._writer.trimmer.busy and self._stopped is None)
 
-    def take(self) -> list[Op]:
+    def next_batch(self) -> list[Op]:
         """Dequeue the operations for the next transaction. If there are none, the transaction only trims old data."""
         ops: list[Op] = []
         left = self.options.commit_messages_max
@@ -308,21 +308,21 @@ class SqliteStore:
         return ops
 
     def run_writes(self, ops: Sequence[Op]) -> None:
-        """Execute the operations that ``take`` returned. Raises ``StoreFailed``."""
+        """Execute the operations that ``next_batch`` returned. Raises ``StoreFailed``."""
         self.writer.run(ops)
 
-    def run_read(self, question: ReadOp) -> None:
+    def run_read(self, op: ReadOp) -> None:
         """Execute a read. Raises ``sqlite3.Error``.
 
         If the read finds a message that fails its checksum, only that read fails, and the store remains in use.
         """
         try:
-            question.run(self.reader)
+            op.run(self.reader)
         except ChecksumMismatch as error:
             if not self.damage:
                 self.damage = damaged(self.path, str(error))
                 log.error("{damage}", damage=self.damage)
-            question.fail(InternalError("a stored message is damaged; see the node's log", outcome="not_done"))
+            op.fail(InternalError("a stored message is damaged; see the node's log", outcome="not_done"))
 
     def run_checkpoint(self) -> int:
         """Checkpoint the WAL while the writer continues, and return the WAL's size in bytes."""
@@ -353,23 +353,23 @@ class SqliteStore:
         """
         if self._writer is None:
             return
-        met = self._writer.counters.full
-        if self._full_logged and met == self._full_seen and not self._writer.full:
+        full_count = self._writer.counters.full
+        if self._full_logged and full_count == self._full_seen and not self._writer.full:
             self._full_logged = False
             log.info("the disk of {path} has free space again", path=self.path)
-        self._full_seen = met
+        self._full_seen = full_count
 
     def _warn_if_wal_large(self) -> None:
         """Log a warning each time the WAL becomes too large, which means that SQLite is not resetting it."""
         size = log_bytes(self.path)
-        much = size > self.options.wal_bytes * WAL_WARNING_FACTOR
-        if much and not self._wal_warned:
+        oversized = size > self.options.wal_bytes * WAL_WARNING_FACTOR
+        if oversized and not self._wal_warned:
             log.warn(
                 "{path}-wal has grown to {size} bytes: {readers} for a long time, and the log cannot be reset until it"
                 " finishes",
                 path=self.path, size=size, readers=self.long_readers,
             )  # fmt: skip
-        self._wal_warned = much
+        self._wal_warned = oversized
 
 
 @implementer(IRunHistory, IHistoryCatalog)
@@ -386,7 +386,7 @@ class SqliteHistory:
         return True
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        self._store.ask(
+        self._store.submit_read(
             ReadOp(lambda reader: reader.read(wanted), done, lambda error: HistoryResult("", 1, 0, error=error))
         )
 
@@ -394,10 +394,10 @@ class SqliteHistory:
         self._store.submit(CallOp(lambda writer: writer.channels.purge(realm, channel), done))
 
     def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
-        self._store.ask(ReadOp(lambda reader: reader.channel_names(realm, after), done, _itself))
+        self._store.submit_read(ReadOp(lambda reader: reader.channel_names(realm, after), done, _identity))
 
     def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
-        self._store.ask(ReadOp(lambda reader: reader.channel_counts(realm, names), done, _itself))
+        self._store.submit_read(ReadOp(lambda reader: reader.channel_counts(realm, names), done, _identity))
 
 
 @implementer(IQueueStore)
@@ -419,10 +419,12 @@ class SqliteQueues:
         self, realm: str, queue: str, after: int, limit: int, dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
     ) -> None:  # fmt: skip
-        self._store.ask(ReadOp(lambda reader: reader.load(realm, queue, after, limit, dead=dead), done, _itself))
+        self._store.submit_read(
+            ReadOp(lambda reader: reader.load(realm, queue, after, limit, dead=dead), done, _identity)
+        )
 
     def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
-        self._store.ask(ReadOp(lambda reader: reader.states(), done, _itself))
+        self._store.submit_read(ReadOp(lambda reader: reader.states(), done, _identity))
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
         self._store.submit(CallOp(lambda writer: writer.queues.purge(realm, queue, dead=dead), done))
@@ -455,7 +457,7 @@ class SqlitePresence:
             if at_ms is not None:
                 done(at_ms)
                 return
-        self._store.ask(ReadOp(lambda reader: reader.last_seen(realm, user), done, _itself))
+        self._store.submit_read(ReadOp(lambda reader: reader.last_seen(realm, user), done, _identity))
 
     def flush(self) -> None:
         """Submit all buffered updates for writing."""
@@ -472,5 +474,5 @@ class SqlitePresence:
         self._store.submit(CallOp(lambda writer: writer.seen(rows), done))
 
 
-def _itself(error: Any) -> Any:
+def _identity(error: Any) -> Any:
     return error

@@ -44,7 +44,7 @@ class SqliteThreads:
         self._reader_waits = False
         self._copy = threading.Event()
         self._uncopied = 0  # estimated bytes logged since the last checkpoint started
-        self._behind = False  # whether the WAL is far above its target size
+        self._wal_oversized = False  # whether the WAL is far above its target size
         self._ended = False  # whether the writer has exited
         self._writer = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._reader = threading.Thread(target=self._run_reader, name="store-reader", daemon=True)
@@ -81,7 +81,7 @@ class SqliteThreads:
         ops: list[Op] = []
         try:
             while self._work():
-                ops = store.take()
+                ops = store.next_batch()
                 store.run_writes(ops)
                 if ops:
                     self._call_in_loop(store.complete, ops)
@@ -119,8 +119,8 @@ class SqliteThreads:
             self._uncopied += writer.logged_bytes
             writer.logged_bytes = 0
             self._copy.set()
-        if self._behind or self._uncopied >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
-            self._behind = False
+        if self._wal_oversized or self._uncopied >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
+            self._wal_oversized = False
             self._uncopied = 0
             writer.checkpoint()  # blocks commits until the checkpoint ends, which bounds the WAL
 
@@ -128,22 +128,22 @@ class SqliteThreads:
 
     def _run_reader(self) -> None:
         store = self._store
-        questions = store.questions
+        reads = store.pending_reads
         try:
             while True:
-                if not questions:
+                if not reads:
                     with self._read_submitted:
                         self._reader_waits = True
-                        while not questions and not self._ended:
+                        while not reads and not self._ended:
                             self._read_submitted.wait()
                         self._reader_waits = False
-                if not questions:
+                if not reads:
                     return  # the writer has exited; until then, its last writes could still be read
                 answered: list[ReadOp] = []
-                while questions and len(answered) < READS_MAX:
-                    each = questions.popleft()
-                    store.run_read(each)
-                    answered.append(each)
+                while reads and len(answered) < READS_MAX:
+                    op = reads.popleft()
+                    store.run_read(op)
+                    answered.append(op)
                 self._call_in_loop(store.answered, answered)
         except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             store.fail(error)
@@ -156,6 +156,6 @@ class SqliteThreads:
                 self._uncopied = 0  # count again from the start of this checkpoint
                 size = self._store.run_checkpoint()
                 if size >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
-                    self._behind = True
+                    self._wal_oversized = True
         except StoreFailed as error:
             self._store.fail(error)

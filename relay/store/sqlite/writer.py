@@ -40,7 +40,7 @@ from relay.store.sqlite.schema import ADVANCE
 PAGE_SHARE: Final = 4096
 """Estimated WAL bytes per changed row: one whole page."""
 
-UNFIT: Final = (OverflowError, UnicodeEncodeError)
+UNSTORABLE_ERRORS: Final = (OverflowError, UnicodeEncodeError)
 """The exceptions that sqlite3 raises for integers of more than 63 bits and for invalid Unicode.
 
 Input validation should have rejected such values earlier.
@@ -85,7 +85,7 @@ class SqliteWriter:
         self.counters = SqliteCounters()
         self._marks = marks
         self._ticked = False
-        self.copier = Checkpointer(path, marks.moment)
+        self.copier = Checkpointer(path, marks.counter)
         self.budget = StorageQuota(0, options.realm_bytes_max)
         self.names = RowCache(connection, self.budget, random_bytes)
         self.keys = self.keys_class(connection, options.keys_max, past)
@@ -111,8 +111,8 @@ class SqliteWriter:
         ops = [op for op in ops if not op.refused]
         try:
             error = self._attempt(ops, "")
-        except UNFIT as what:
-            self._run_each(ops, what)
+        except UNSTORABLE_ERRORS as cause:
+            self._run_each(ops, cause)
             return
         if error is None:
             self.full = ""
@@ -134,7 +134,7 @@ class SqliteWriter:
             for op in ops:
                 op.fail(Unavailable(f"{self._path} is in use by another program"))
 
-    def _run_each(self, ops: Sequence[Op], what: Exception) -> None:
+    def _run_each(self, ops: Sequence[Op], error: Exception) -> None:
         """Retry ``ops`` one by one, to isolate the operation with a value that SQLite cannot store."""
         self._roll_back()
         if len(ops) > 1:
@@ -142,7 +142,7 @@ class SqliteWriter:
                 self.run([op])
             return
         for op in ops:
-            op.fail(InternalError(f"a value cannot be stored: {what}", outcome="not_done"))
+            op.fail(InternalError(f"a value cannot be stored: {error}", outcome="not_done"))
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record last-seen times in the current transaction."""
@@ -184,7 +184,7 @@ class SqliteWriter:
             self.keys.flush()
             self.trimmer.step(self._now_ms())
             rows = self.names.flush()
-            self._note()
+            self._before_commit()
             changed = connection.total_changes != changes
             self._commit(advancing=changed and (self._ticked or self.copier.idle))
         except sqlite3.Error as error:
@@ -202,7 +202,7 @@ class SqliteWriter:
             self.logged_bytes += op.size
         return None
 
-    def _note(self) -> None:
+    def _before_commit(self) -> None:
         """Write additional state just before COMMIT. This is a hook for subclasses."""
 
     def _overwrite_failed(self) -> None:
@@ -221,15 +221,15 @@ class SqliteWriter:
     def _commit(self, *, advancing: bool) -> None:
         """Commit the transaction.
 
-        If ``advancing`` is true, also increment the file's generation counter (``moment``). This guarantees that the
+        If ``advancing`` is true, also increment the file's generation counter (``counter``). This guarantees that the
         commit writes to the WAL. SQLite writes nothing if no row has changed.
         """
         execute = self._connection.execute
         copier = self.copier
-        moment = 0
+        counter = 0
         if advancing:
-            moment = execute(ADVANCE).fetchone()[0]
-            copier.begin(moment)
+            counter = execute(ADVANCE).fetchone()[0]
+            copier.begin(counter)
         copier.steps += 1
         try:
             execute("COMMIT")
@@ -238,7 +238,7 @@ class SqliteWriter:
         if advancing:
             self._ticked = False
             copier.end()
-            self._marks.write(moment, copier.synced)
+            self._marks.write(counter, copier.synced)
 
     def _write(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` in order.
@@ -267,12 +267,12 @@ class SqliteWriter:
             puts.clear()
 
     def _look_up_keys(self, ops: Sequence[Op]) -> None:
-        wanted: list[tuple[int, int, str]] = []
+        keys: list[tuple[int, int, str]] = []
         for op in ops:
             if op.keyed:
-                wanted += op.keys(self)
-        if wanted:
-            self.keys.look_up(wanted)
+                keys += op.keys(self)
+        if keys:
+            self.keys.look_up(keys)
 
     def _roll_back(self) -> None:
         try:

@@ -173,26 +173,26 @@ def encode_record(salt: int, offset: int, kind: int, group: int, index: int, ter
 
 
 def encode_entries(
-    out: list[bytes], places: array[int], salt: int, place: int, group: int, entries: Sequence[Entry], shift: int
+    out: list[bytes], positions: array[int], salt: int, position: int, group: int, entries: Sequence[Entry], shift: int
 ) -> int:
-    """Encode ``entries`` into ``out``, append their positions to ``places``, and return the next position.
+    """Encode ``entries`` into ``out``, append their positions to ``positions``, and return the next position.
 
     This inlines :func:`encode_record`, because every payload passes through this loop.
 
     Args:
-        place: The position of the first record, as ``sequence << 32 | offset``.
+        position: The position of the first record, as ``sequence << 32 | offset``.
         shift: Added to an entry's type to get its record type.
     """
-    put, note, seal, pack = out.append, places.append, _SEALED.pack, _RECORD.pack
+    put, note, seal, pack = out.append, positions.append, _SEALED.pack, _RECORD.pack
     for entry in entries:
         data, kind, index, term = entry.data, entry.type + shift, entry.index, entry.term
         length = RECORD_FIXED_BYTES + len(data)
-        crc = crc32c(data, crc32c(seal(salt, place & OFFSET_MASK, kind, group, index, term)))
+        crc = crc32c(data, crc32c(seal(salt, position & OFFSET_MASK, kind, group, index, term)))
         put(pack(length, crc, kind, group, index, term))
         put(data)
-        note(place)
-        place += 8 + length
-    return place
+        note(position)
+        position += 8 + length
+    return position
 
 
 def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 0) -> Record | str | None:

@@ -155,10 +155,10 @@ class GroupTable:
         entries = write.entries
         if entries:
             if write.copies:
-                for entry, place in zip(entries, write.places, strict=True):
-                    log.copy(entry, place)
+                for entry, position in zip(entries, write.positions, strict=True):
+                    log.copy(entry, position)
             else:
-                log.extend(entries, write.places)
+                log.extend(entries, write.positions)
         if write.hard_state is not None:
             log.hard_state = write.hard_state
         if write.snapshot is not None:
@@ -168,7 +168,7 @@ class GroupTable:
         if write.restore is not None or write.compact or write.copies or (entries and log.overwritten):
             self._pin(log)
         elif entries and log.pin is None:
-            log.pin = write.places[0] >> SEQUENCE_SHIFT
+            log.pin = write.positions[0] >> SEQUENCE_SHIFT
             self._pins[log.pin] += 1
 
     def oldest_needed(self) -> int | None:

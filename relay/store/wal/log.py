@@ -59,7 +59,7 @@ def end_process(error: BaseException) -> NoReturn:
         os._exit(EXIT_STATUS_FATAL)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
@@ -104,8 +104,8 @@ class WriteAheadLog:
         self.sync_times = SyncHistogram()  # updated by LogThreads, since this class has no clock
         self.table = GroupTable(self.options, self._read)
         self.queue = SubmissionQueue(self.options)
-        self.on_work: Callable[[], object] = _nothing  # wakes the writer
-        self.on_maintenance: Callable[[], object] = _nothing  # a segment needs to be created or deleted
+        self.on_work: Callable[[], object] = _noop  # wakes the writer
+        self.on_maintenance: Callable[[], object] = _noop  # a segment needs to be created or deleted
         self.failed: BaseException | None = None
         self.closed = False
         self._files = files
@@ -117,7 +117,7 @@ class WriteAheadLog:
         self._writer: LogWriter | None = None
         # Readable segments by ascending sequence number, and segments awaiting deletion.
         self._segments: dict[int, Segment] = {}
-        self._unwanted: deque[Segment] = deque()
+        self._obsolete: deque[Segment] = deque()
 
     # --- opening and closing --------------------------------------------------------------------------------------
 
@@ -141,14 +141,14 @@ class WriteAheadLog:
         try:
             replay = Replay(self.table)
             found = scan(self._files, self.directory, replay.visit, repair=True)
-            self._begin(found, replay)
+            self._start_from(found, replay)
         except BaseException:
             self.failed = self.failed or LogStopped("it could not be opened")
             self.close()
             raise
         return found
 
-    def _begin(self, found: RecoveryResult, replay: Replay) -> None:
+    def _start_from(self, found: RecoveryResult, replay: Replay) -> None:
         self._segments = {segment.sequence: segment for segment in found.segments}
         known = found.segments + found.spares
         supply = self._supply = SegmentPreallocator(
@@ -187,7 +187,7 @@ class WriteAheadLog:
             if self.failed is None:
                 self._guarded(self._hint.file.sync)
             self._hint.file.close()
-        for segment in [*self._segments.values(), *(self._supply.ready if self._supply else ()), *self._unwanted]:
+        for segment in [*self._segments.values(), *(self._supply.ready if self._supply else ()), *self._obsolete]:
             segment.file.close()
         if self._lock is not None:
             self._lock.close()
@@ -253,8 +253,8 @@ class WriteAheadLog:
         """
         segment = batch.segment
         assert segment is not None
-        begun = segment.sequence not in self._segments
-        if begun:
+        is_new = segment.sequence not in self._segments
+        if is_new:
             self._segments[segment.sequence] = segment
             self.counters.segments_begun += 1
             self.on_maintenance()
@@ -266,8 +266,8 @@ class WriteAheadLog:
         self.counters.submissions += len(batch.submissions)
         self.counters.batches += 1
         self.counters.bytes += batch.size
-        self._let_go(batch.oldest)
-        if begun:
+        self._retire_segments(batch.oldest)
+        if is_new:
             self._copy_out()
         self._find_oldest(segment.sequence)
         first_error: Exception | None = None
@@ -285,10 +285,10 @@ class WriteAheadLog:
         oldest = self.table.oldest_needed()
         return [] if oldest is None else sorted(log.group for log in self.table.holding(oldest))
 
-    def _let_go(self, bound: int) -> None:
+    def _retire_segments(self, bound: int) -> None:
         """Hand the segments before ``bound`` to ``maintain`` for deletion, oldest first."""
         while (oldest := next(iter(self._segments))) < bound:
-            self._unwanted.append(self._segments.pop(oldest))
+            self._obsolete.append(self._segments.pop(oldest))
             self.counters.segments_removed += 1
             self.on_maintenance()
 
@@ -323,8 +323,8 @@ class WriteAheadLog:
             self.counters.copied_entries += len(write.entries)
             budget -= size
 
-    def _read(self, place: int, payload_bytes: int) -> Record:
-        return self._segments[place >> SEQUENCE_SHIFT].read_record(place & OFFSET_MASK, payload_bytes)
+    def _read(self, position: int, payload_bytes: int) -> Record:
+        return self._segments[position >> SEQUENCE_SHIFT].read_record(position & OFFSET_MASK, payload_bytes)
 
     # --- the writer's side ----------------------------------------------------------------------------------------
 
@@ -360,11 +360,11 @@ class WriteAheadLog:
         """Delete unneeded segments and preallocate the next one. Return False if there is no space for it."""
         supply = self._supply
         assert supply is not None
-        while self._unwanted:
-            self._guarded(supply.remove, self._unwanted.popleft())
-        made = self._guarded(supply.prepare)
+        while self._obsolete:
+            self._guarded(supply.remove, self._obsolete.popleft())
+        prepared = self._guarded(supply.prepare)
         self.counters.segments = supply.next_sequence - supply.oldest_sequence
-        return made
+        return prepared
 
     # --- without threads ------------------------------------------------------------------------------------------
 

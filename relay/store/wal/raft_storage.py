@@ -75,7 +75,7 @@ class EntryCache:
         Such old entries are needed only by nodes that lag behind, and can be read from disk in that case.
         """
         for holder in list(self.holders):
-            holder.keep(holder.fresh)
+            holder.trim(holder.fresh)
             holder.fresh = 0
 
 
@@ -111,15 +111,15 @@ class CachedEntries:
             if idle is self:
                 self._forget(self.entries.popleft())
             else:
-                idle.keep(0)
+                idle.trim(0)
 
     def drop(self, count: int) -> None:
         """Evict the newest ``count`` entries, or all of them if there are fewer."""
         for _ in range(min(count, len(self.entries))):
             self._forget(self.entries.pop())
-        self.keep(len(self.entries))
+        self.trim(len(self.entries))
 
-    def keep(self, count: int) -> None:
+    def trim(self, count: int) -> None:
         """Evict all but the newest ``count`` entries."""
         while len(self.entries) > count:
             self._forget(self.entries.popleft())
@@ -144,7 +144,7 @@ class GroupLog:
         "_cached",
         "_compacted",
         "_compacted_term",
-        "_places",
+        "_positions",
         "_read",
         "_sizes",
         "_terms",
@@ -178,7 +178,7 @@ class GroupLog:
         self._compacted_term = 0
         # One element for each entry from base + 1 on.
         self._terms = array("Q")
-        self._places = array("Q")
+        self._positions = array("Q")
         self._sizes = array("I")
         self._cached = CachedEntries(cache)
 
@@ -246,7 +246,7 @@ class GroupLog:
 
     # --- what records do ------------------------------------------------------------------------------------------
 
-    def append(self, entry: Entry, place: int) -> None:
+    def append(self, entry: Entry, position: int) -> None:
         """Apply an entry record."""
         index = entry.index
         at = index - self._base - 1
@@ -264,31 +264,31 @@ class GroupLog:
             else:
                 self._truncate(at)
         self._terms.append(entry.term)
-        self._places.append(place)
+        self._positions.append(position)
         self._sizes.append(len(entry.data))
         self._cached.extend((entry,), ENTRY_OVERHEAD_BYTES + len(entry.data))
 
-    def extend(self, entries: Sequence[Entry], places: array[int]) -> None:
+    def extend(self, entries: Sequence[Entry], positions: array[int]) -> None:
         """Apply consecutive entry records. This is like :meth:`append` for each, but faster at the end of the log."""
         if entries[0].index != self._base + 1 + len(self._terms):
-            for entry, place in zip(entries, places, strict=True):
-                self.append(entry, place)
+            for entry, position in zip(entries, positions, strict=True):
+                self.append(entry, position)
             return
         sizes = [len(entry.data) for entry in entries]
         self._terms.extend([entry.term for entry in entries])
-        self._places.extend(places)
+        self._positions.extend(positions)
         self._sizes.extend(sizes)
         self._cached.extend(entries, sum(sizes) + ENTRY_OVERHEAD_BYTES * len(sizes))
 
-    def copy(self, entry: Entry, place: int) -> None:
+    def copy(self, entry: Entry, position: int) -> None:
         """Apply a copy record. Raises ValueError if the log has a different entry at that index."""
         at = entry.index - self._base - 1
         if at >= len(self._terms) or (at < 0 and self.hole):
-            self.append(entry, place)
+            self.append(entry, position)
         elif at >= 0:
             if self._terms[at] != entry.term:
                 raise ValueError(f"a copy of entry {entry.index} has term {entry.term}, not {self._terms[at]}")
-            self._places[at] = place
+            self._positions[at] = position
 
     def compact(self, index: int, term: int) -> None:
         """Apply a compact record, dropping the entries up to ``index``."""
@@ -300,10 +300,10 @@ class GroupLog:
             self._start_after(index)
         else:
             del self._terms[:count]
-            del self._places[:count]
+            del self._positions[:count]
             del self._sizes[:count]
             self._base = index
-            self._cached.keep(len(self._terms))
+            self._cached.trim(len(self._terms))
         self._base_term = term
         self.hole = False
 
@@ -324,11 +324,11 @@ class GroupLog:
     def oldest_segment(self) -> int | None:
         """Return the oldest segment that holds one of this group's entries, or None if it has none."""
         # Positions ascend unless a crash interrupted a copy, so check them all; min() on an array is fast.
-        return min(self._places) >> SEQUENCE_SHIFT if self._places else None
+        return min(self._positions) >> SEQUENCE_SHIFT if self._positions else None
 
-    def places(self) -> array[int]:
+    def positions(self) -> array[int]:
         """Return the positions of the entries, oldest first."""
-        return self._places[:]
+        return self._positions[:]
 
     def live_bytes(self) -> int:
         """Return the approximate number of bytes needed to copy all entries."""
@@ -346,17 +346,17 @@ class GroupLog:
 
     def _fetch(self, index: int) -> Entry:
         at = index - self._base - 1
-        record = self._read(self._places[at], self._sizes[at])
+        record = self._read(self._positions[at], self._sizes[at])
         return Entry((record.kind - 1) & 3, record.term, record.index, record.payload)
 
     def _truncate(self, at: int) -> None:
         """Drop the entries from position ``at`` on."""
-        gone = len(self._terms) - at
+        removed = len(self._terms) - at
         self.overwritten = True
         del self._terms[at:]
-        del self._places[at:]
+        del self._positions[at:]
         del self._sizes[at:]
-        self._cached.drop(gone)
+        self._cached.drop(removed)
 
     def _start_after(self, index: int) -> None:
         """Drop all entries, so that the next index is ``index + 1``."""

@@ -193,7 +193,7 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
         raise LogDamaged(directory, 0, f"segment {hint.sequence} is missing: it was in use")
     found = RecoveryResult([], [], 0, temporary)
     last: SegmentScan | None = None
-    spoiled: list[tuple[Segment, int]] = []  # segments with a tail to check, and where their zeros start
+    dirty_tails: list[tuple[Segment, int]] = []  # segments with a tail to check, and where their zeros start
     last_writes: list[int] = []  # for each segment, the offset of its last write
     try:
         for sequence in sequences:
@@ -203,7 +203,7 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
             if last is not None and not last.ended:
                 if walk.holds_records():
                     raise _cut_short(last, sequence)
-                spoiled.append((segment, walk.used_to()))
+                dirty_tails.append((segment, walk.used_to()))
                 continue
             found.segments.append(found.spares.pop())
             for record in walk:
@@ -219,8 +219,8 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
             if hint is not None and hint.sequence > last.segment.sequence:
                 raise _cut_short(last, hint.sequence)
             _check_end(last)
-            spoiled.append((last.segment, last.used_to()))
-            _cut(found, spoiled, repair)
+            dirty_tails.append((last.segment, last.used_to()))
+            _cut(found, dirty_tails, repair)
             if repair:
                 _rewrite(found.segments, last_writes)
                 for segment in found.segments + found.spares:
@@ -252,8 +252,8 @@ def _check_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
     if hint.salt != segment.salt:
         raise LogDamaged(segment.path, 0, f"the file {SYNCED_NAME} in its directory belongs to another log")
     if hint.offset > walk.end:
-        why = walk.reason or "the records end"
-        raise LogDamaged(segment.path, walk.end, f"{why}, but everything before offset {hint.offset} was synced")
+        reason = walk.reason or "the records end"
+        raise LogDamaged(segment.path, walk.end, f"{reason}, but everything before offset {hint.offset} was synced")
 
 
 def _check_end(last: SegmentScan) -> None:
@@ -263,16 +263,16 @@ def _check_end(last: SegmentScan) -> None:
         raise LogDamaged(segment.path, last.end, f"segment {segment.sequence + 1} is missing: the log continues there")
     mark = find_mark(last.data, last.end, segment.salt)
     if mark is not None:
-        why = last.reason or "the records end"
-        raise LogDamaged(segment.path, last.end, f"{why}, but everything before offset {mark} was synced")
+        reason = last.reason or "the records end"
+        raise LogDamaged(segment.path, last.end, f"{reason}, but everything before offset {mark} was synced")
 
 
-def _cut(found: RecoveryResult, spoiled: list[tuple[Segment, int]], repair: bool) -> None:
+def _cut(found: RecoveryResult, dirty_tails: list[tuple[Segment, int]], repair: bool) -> None:
     """Count the bytes that an interrupted write left behind, and zero them if ``repair`` is true.
 
     Such bytes may be in the last segment that has records, or in the segments after it.
     """
-    for segment, used_to in spoiled:
+    for segment, used_to in dirty_tails:
         torn = max(0, used_to - segment.end)
         found.torn_bytes += torn
         if repair and torn:
@@ -302,14 +302,14 @@ class Replay:
         self._oldest = 1  # the oldest segment that is needed
         # Consecutive entries of one group, applied together: most of a log is such runs.
         self._run: list[Entry] = []
-        self._places = array("Q")
+        self._positions = array("Q")
         self._run_group = 0
         self._run_next = 0
 
     def visit(self, segment: Segment, record: Record) -> None:
         """Apply one record. Raises :class:`LogDamaged` if it has a valid checksum but inconsistent contents."""
         kind = record.kind
-        place = segment.sequence << SEQUENCE_SHIFT | record.offset
+        position = segment.sequence << SEQUENCE_SHIFT | record.offset
         if 0 < kind <= LAST_ENTRY_KIND:  # fast path
             index = record.index
             run = self._run
@@ -318,7 +318,7 @@ class Replay:
                 run = self._run
                 self._run_group = record.group
             run.append(Entry(kind - 1, record.term, index, record.payload))
-            self._places.append(place)
+            self._positions.append(position)
             self._run_next = index + 1
             return
         if kind == RecordType.MARK:
@@ -331,15 +331,15 @@ class Replay:
             self._table.drop(record.group)
             return
         try:
-            apply_record(self._table.recovered(record.group), record, place)
+            apply_record(self._table.recovered(record.group), record, position)
         except ValueError as error:
             raise LogDamaged(segment.path, record.offset, f"group {record.group}: {error}") from None
 
     def _end_run(self) -> None:
         if self._run:
-            self._table.recovered(self._run_group).extend(self._run, self._places)
+            self._table.recovered(self._run_group).extend(self._run, self._positions)
             self._run = []
-            self._places = array("Q")
+            self._positions = array("Q")
         self._run_next = 0
 
     def finish(self, found: RecoveryResult) -> None:
@@ -357,11 +357,11 @@ class Replay:
         self._table.settle()
 
 
-def apply_record(log: GroupLog, record: Record, place: int) -> None:
+def apply_record(log: GroupLog, record: Record, position: int) -> None:
     """Apply a record other than an entry to ``log``. Raises ValueError if it is inconsistent."""
     kind = record.kind
     if kind in COPY_KINDS:
-        log.copy(Entry(kind - RecordType.COPY, record.term, record.index, record.payload), place)
+        log.copy(Entry(kind - RecordType.COPY, record.term, record.index, record.payload), position)
     elif kind == RecordType.HARD_STATE:
         log.hard_state = HardState(record.term, decode_vote(record.payload), record.index)
     elif kind == RecordType.COMPACT:

@@ -22,7 +22,7 @@ from relay.store.rollback_markers import NO_ROOM, FileGeneration, RollbackMarker
 from relay.store.wal.format import SEQUENCE_SHIFT
 from relay.store.wal.recovery import read_hint
 
-NOTED_S: Final = 1.0
+UPDATE_INTERVAL_S: Final = 1.0
 """Interval between marker updates."""
 LINEAGE_BYTES: Final = 7
 
@@ -43,7 +43,7 @@ class LogRollbackMarkers:
         clock: Any,
     ) -> None:
         self._log = log_directory
-        self._updates = LoopingCall(self._note)
+        self._updates = LoopingCall(self._update)
         self._updates.clock = clock
         self._lineage = int.from_bytes(incarnation[:LINEAGE_BYTES], "big") + 1
         self._marks = RollbackMarkers(directory)
@@ -53,9 +53,9 @@ class LogRollbackMarkers:
 
         Raises ``ConfigError`` if the log was rolled back, or ``OSError``.
         """
-        moment = self._synced()
-        marks = [mark for _, mark in self._marks.read() if mark.place.lineage == self._lineage]
-        if any(mark.place.moment > moment for mark in marks):
+        counter = self._synced()
+        marks = [mark for _, mark in self._marks.read() if mark.generation.lineage == self._lineage]
+        if any(mark.generation.counter > counter for mark in marks):
             raise ConfigError(
                 f"{self._log} was restored from an older copy. This node may have lost votes and"
                 " entries that it acknowledged, and cannot rejoin; see docs/deployment/backup.md"
@@ -67,14 +67,14 @@ class LogRollbackMarkers:
                 directory=self._marks.path,
             )
         try:
-            self._marks.begin(FileGeneration(self._lineage, moment))
+            self._marks.begin(FileGeneration(self._lineage, counter))
         except OSError as error:
             if error.errno not in NO_ROOM:  # a member may start on a full disk
                 raise
 
     def start(self) -> None:
         """Start recording the log's synced position periodically."""
-        self._updates.start(NOTED_S).addErrback(
+        self._updates.start(UPDATE_INTERVAL_S).addErrback(
             lambda failure: log.failure("failed to update the rollback marker of the cluster's log", failure)
         )
 
@@ -82,11 +82,11 @@ class LogRollbackMarkers:
         """Record the final position after the log has been closed."""
         if self._updates.running:
             self._updates.stop()
-        self._note()
+        self._update()
         self._marks.close()
 
-    def _note(self) -> None:
-        self._marks.write(max(self._synced(), self._marks.moment), 0)
+    def _update(self) -> None:
+        self._marks.write(max(self._synced(), self._marks.counter), 0)
 
     def _synced(self) -> int:
         hint = read_hint(OsFileSystem(), self._log)

@@ -42,7 +42,7 @@ class LogThreads:
         self._ended = False
         self._stopped: Callable[[], object] | None = None
         self._maintenance = threading.Event()
-        self._segment_made = threading.Event()
+        self._segment_ready = threading.Event()
         self._writer = threading.Thread(target=self._run_writer, name="wal-writer", daemon=True)
         self._maintenance_thread = threading.Thread(target=self._run_maintenance, name="wal-segments", daemon=True)
 
@@ -63,7 +63,7 @@ class LogThreads:
         with self._wake:
             self._stopped = stopped
             self._stopping = True
-            self._segment_made.set()
+            self._segment_ready.set()
             self._wake.notify()
             if self._ended:
                 self._call_in_loop(stopped)
@@ -78,9 +78,9 @@ class LogThreads:
         log, seconds = self._log, self._seconds
         try:
             while (batch := self._next_batch()) is not None and self._written(batch):
-                begun = seconds()
+                started = seconds()
                 log.sync(batch)
-                log.sync_times.add(seconds() - begun)
+                log.sync_times.add(seconds() - started)
                 self._call_in_loop(log.complete, batch)
         except LogStopped:
             pass  # a custom on_fatal was called and returned
@@ -110,9 +110,9 @@ class LogThreads:
         Return False if the log is stopped while it is waiting for disk space.
         """
         while not self._log.write(batch):
-            self._segment_made.clear()
+            self._segment_ready.clear()
             self._maintenance.set()
-            self._segment_made.wait(ROOM_RETRY_S)
+            self._segment_ready.wait(ROOM_RETRY_S)
             if self._stopping and self._log.disk_full is not None:
                 return False
         return True
@@ -122,11 +122,11 @@ class LogThreads:
         try:
             while not self._ended:
                 log.maintain()
-                self._segment_made.set()
+                self._segment_ready.set()
                 self._maintenance.wait(ROOM_RETRY_S if log.disk_full is not None else None)
                 self._maintenance.clear()
         except LogStopped:
             pass
         except Exception as error:  # noqa: BLE001 - as above
             log.fail(error)
-        self._segment_made.set()
+        self._segment_ready.set()

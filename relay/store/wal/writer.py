@@ -94,7 +94,7 @@ class GroupWrite:
     remove: bool = False  # remove the group from this node; the other fields are ignored
     compact_term: int = attrs.field(default=0, init=False)  # this and the fields below are internal
     copies: bool = attrs.field(default=False, init=False)
-    places: array[int] = attrs.field(factory=lambda: array("Q"), init=False)
+    positions: array[int] = attrs.field(factory=lambda: array("Q"), init=False)
 
 
 @attrs.define(eq=False)
@@ -217,9 +217,9 @@ class LogWriter:
         if write.entries:
             segment = self.segment
             shift = RecordType.ENTRY + (COPY_OF_ENTRY if write.copies else 0)
-            place = segment.sequence << SEQUENCE_SHIFT | offset
-            after = encode_entries(out, write.places, segment.salt, place, group, write.entries, shift)
-            offset += after - place
+            position = segment.sequence << SEQUENCE_SHIFT | offset
+            after = encode_entries(out, write.positions, segment.salt, position, group, write.entries, shift)
+            offset += after - position
         if write.hard_state is not None:
             head.hard_state = write.hard_state
             offset = self._put_hard_state(out, offset, group, write.hard_state)

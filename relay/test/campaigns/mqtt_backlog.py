@@ -16,7 +16,7 @@ from typing import Any, Final
 import paho.mqtt.client as paho
 
 from relay.config import StoredSessions
-from relay.core.sessions.session import KEPT_OVERHEAD
+from relay.core.sessions.session import MESSAGE_OVERHEAD_BYTES
 from relay.test.support.servers.node_process import NodeProcess, run_campaign
 
 PAYLOAD_BYTES: Final = 100_000
@@ -86,7 +86,7 @@ def campaign(node: NodeProcess, retained: int) -> dict[str, Any]:
     viewer = Device(node.stream, "viewer", clean=False)
     viewer.subscribe("cam/#")
     viewer.client.disconnect()
-    count = StoredSessions().session_bytes_max // (PAYLOAD_BYTES + KEPT_OVERHEAD)
+    count = StoredSessions().session_bytes_max // (PAYLOAD_BYTES + MESSAGE_OVERHEAD_BYTES)
     images = [f"cam/{number}" for number in range(count)]
     sender.publish(images, bytes(PAYLOAD_BYTES))
     got_images = Device(node.stream, "viewer", clean=False).receive(len(images), sender, "cam/end")

@@ -26,7 +26,7 @@ import attrs
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.manager import MigrationManager
-from relay.core.sessions.migration.outgoing import LEAVE_S, OutgoingMigration
+from relay.core.sessions.migration.outgoing import MARKER_TIMEOUT_S, OutgoingMigration
 from relay.wire.internode import MARK, Target
 from relay.wire.message import Message
 
@@ -72,14 +72,14 @@ class MoveInvariants:
     def begins(self, node: int) -> None:
         """Start observing a new incarnation of ``node``."""
         moves = _migrations(self._cluster, node)
-        told = moves.told
+        told = moves.handle_message
 
         def overheard(target: Target, message: Message) -> int:
             if target.what == MARK:
                 self._asked.add((node, target.move))
             return told(target, message)
 
-        moves.told = overheard  # type: ignore[method-assign]  # it is passed on
+        moves.handle_message = overheard  # type: ignore[method-assign]  # it is passed on
         moves.hub.on_lifecycle_event = self._occurred
 
     def _occurred(self, what: LifecycleEvent) -> None:
@@ -110,7 +110,7 @@ class MoveInvariants:
         """Record the sessions that die with ``node``, and check that it did not stop before they could migrate."""
         sessions = self._cluster.cores[node].hub.sessions
         self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, IncomingMigration))
-        self.dead.update(_migrations(self._cluster, node).gone)
+        self.dead.update(_migrations(self._cluster, node).departed)
         for move in list(self._open.values()):
             if move.node == node:
                 del self._open[move.arriving]
@@ -127,7 +127,7 @@ class MoveInvariants:
         """Check that the old nodes still know their unfinished migrations. This runs only once per step."""
         self._gone = [(moves, each) for moves, each in self._gone if not each._done]
         for moves, each in self._gone:
-            if moves.gone.get(each.session.id, {}).get(each.name) is not each:
+            if moves.departed.get(each.session.id, {}).get(each.name) is not each:
                 self._violated(f"move {each.name} is not over, and its old node has forgotten it")
 
     def _follow(self, move: Move, departing: list[OutgoingMigration]) -> str:
@@ -136,14 +136,14 @@ class MoveInvariants:
             del self._open[arriving]
             first = [each.name for each in move.before or () if _departs(each)]
             return f"it has overtaken {first}" if first and strict and arriving._whole else ""
-        if strict and self._cluster.clock.seconds() - move.since_s > LEAVE_S:
+        if strict and self._cluster.clock.seconds() - move.since_s > MARKER_TIMEOUT_S:
             return "it waits for a deadline"
         leaving = move.leaving or self._find(move)
         if leaving is None:
             return ""
         old = leaving._migrations
         move.departs = _departs(leaving)
-        if leaving.gone and move.before is None:
+        if leaving.departed and move.before is None:
             move.before = departing
             self._gone.append((old, leaving))
         if leaving.arrived:
@@ -188,9 +188,10 @@ def at_rest(cluster: SlowCluster) -> list[str]:
     for node, core in cluster.cores.items():
         moves, delivery = _migrations(cluster, node), cluster.messages[node].delivery
         left = {
-            "gone": moves.gone, "arriving": moves.arriving, "listing": moves.listing,
+            "gone": moves.departed, "arriving": moves.arriving, "listing": moves.listing,
             "queries": delivery.queries, "calls": delivery.calls, "claims": delivery.claims,
-            "arrivals": not moves.arrivals.over().called, "departures": not moves.departures.over().called,
+            "arrivals": not moves.arrivals.when_finished().called,
+            "departures": not moves.departures.when_finished().called,
             "pulls": any(each.calls or each.pending for each in core.hub.sessions.values()),
             "sessions without a client": core.sessions.detached,
         }  # fmt: skip
@@ -210,4 +211,4 @@ def _in_flight(move: Move) -> bool:
 
 def _departs(leaving: OutgoingMigration) -> bool:
     """Return whether the session is buffering messages on both its old and its new node."""
-    return bool(leaving._ticket) and not (leaving.gone or leaving._done)
+    return bool(leaving._ticket) and not (leaving.departed or leaving._done)

@@ -32,8 +32,9 @@ SLOTS: Final = (
     ("done-with-the-first-piece", "cluster.slots.batching", "waiting.remaining -= 1", "waiting.remaining = 0"),
     ("error-for-the-first-only", "cluster.slots.batching", "                for each in piece:\n",
      "                for each in piece[:1]:\n"),
-    ("last-command-taken-twice", "store.sqlite.replica.writer", "if number != self._incarnations.get(life, 0) + 1:",
-     "if not 0 <= number - self._incarnations.get(life, 0) <= 1:"),
+    ("last-command-taken-twice", "store.sqlite.replica.writer",
+     "if number != self._incarnations.get(incarnation, 0) + 1:",
+     "if not 0 <= number - self._incarnations.get(incarnation, 0) <= 1:"),
 )  # fmt: skip
 
 QUEUES: Final = (

@@ -77,9 +77,9 @@ PLANTS: Final = (
     (
         "hard-state-before-entries",
         "wal.writer",
-        "            offset += after - place\n"
+        "            offset += after - position\n"
         "        if write.hard_state is not None:\n",
-        "            offset += after - place\n"
+        "            offset += after - position\n"
         "        if write.hard_state is not None and (write.entries or write.restore or "
         "write.hard_state.vote):\n",
     ),
@@ -107,7 +107,7 @@ PLANTS: Final = (
         "wal.log",
         "            self._writer.oldest_needed = oldest\n",
         "            self._writer.oldest_needed = oldest\n"
-        "            self._let_go(oldest)\n",
+        "            self._retire_segments(oldest)\n",
     ),
     (
         "copies-of-a-moving-log",
@@ -125,13 +125,13 @@ PLANTS: Final = (
     (
         "cache-keeps-one-too-many",
         "wal.raft_storage",
-        "        self._cached.drop(gone)\n",
-        "        self._cached.drop(gone - 1)\n",
+        "        self._cached.drop(removed)\n",
+        "        self._cached.drop(removed - 1)\n",
     ),
     (
         "cache-survives-truncation",
         "wal.raft_storage",
-        "        self._cached.drop(gone)\n",
+        "        self._cached.drop(removed)\n",
         "",
     ),
     (
@@ -145,8 +145,8 @@ PLANTS: Final = (
     (
         "truncation-keeps-places",
         "wal.raft_storage",
-        "        del self._places[at:]\n",
-        "        del self._places[at + 1 :]\n",
+        "        del self._positions[at:]\n",
+        "        del self._positions[at + 1 :]\n",
     ),
     (
         "compaction-forgets-its-term",
@@ -203,9 +203,9 @@ PLANTS: Final = (
         "recovery-cuts-damage",
         "wal.recovery",
         "    if mark is not None:\n"
-        "        why",
+        "        reason",
         "    if False:\n"
-        "        why",
+        "        reason",
     ),
     (
         "recovery-forgets-the-last-run",

@@ -201,8 +201,8 @@ class FecDecoder:
             at -= 1
         data = first - at
         shards = data + parity
-        begins = at + 1
-        if not data or (begins and pulses.get(at) != PARITY) or begins % shards or shards > SHARDS_MAX:
+        start = at + 1
+        if not data or (start and pulses.get(at) != PARITY) or start % shards or shards > SHARDS_MAX:
             return
         self._pulses = None
         if (data, parity) != (self.data, self.parity):

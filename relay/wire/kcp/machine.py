@@ -66,8 +66,8 @@ class Kcp:
     """
 
     __slots__ = (
-        "_acks", "_ask", "_congestion", "_early", "_fast", "_mss", "_mtu", "_options", "_pace", "_pace_at",
-        "_peer_window", "_probe_at", "_probe_wait_ms", "_queue", "_ready", "_resend_at", "_round_trip",
+        "_acks", "_congestion", "_early", "_fast", "_mss", "_mtu", "_options", "_pace", "_pace_at", "_peer_window",
+        "_probe_at", "_probe_wait_ms", "_queue", "_ready", "_resend_at", "_round_trip", "_window_probe_due",
         "_window_update_due", "conv", "dead", "expected", "in_flight", "next_sn", "proven", "queued_bytes", "resent",
         "una",
     )  # fmt: skip
@@ -95,7 +95,7 @@ class Kcp:
         self._fast = False  # whether a segment was acknowledged ahead of an earlier one
         self._probe_at = NEVER
         self._probe_wait_ms = 0
-        self._ask = False
+        self._window_probe_due = False
         self._window_update_due = False
         # in
         self.expected = 0
@@ -182,7 +182,7 @@ class Kcp:
 
     def next_timer(self) -> int | None:
         """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""
-        if self._acks or self._ask or self._window_update_due:
+        if self._acks or self._window_probe_due or self._window_update_due:
             return 0
         at = self._pace_at
         if self.in_flight:
@@ -362,13 +362,13 @@ class Kcp:
             elif now >= self._probe_at:
                 self._probe_wait_ms = min(PROBE_MS_MAX, self._probe_wait_ms * 3 // 2)
                 self._probe_at = now + self._probe_wait_ms
-                self._ask = True
+                self._window_probe_due = True
         elif self._probe_wait_ms:
             self._probe_wait_ms = 0
             self._probe_at = NEVER
-        if self._ask:
+        if self._window_probe_due:
             parts.append(_pack(conv, ASK, 0, head, 0, 0, una, 0))
-            self._ask = False
+            self._window_probe_due = False
         if self._window_update_due:
             parts.append(_pack(conv, TELL, 0, head, 0, 0, una, 0))
             self._window_update_due = False

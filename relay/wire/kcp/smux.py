@@ -61,7 +61,7 @@ class _Stream:
     """
 
     __slots__ = (
-        "consumed", "ended_here", "ended_there", "fin_waits", "peer_consumed", "peer_window", "received", "reported",
+        "consumed", "fin_waits", "local_ended", "peer_consumed", "peer_window", "received", "remote_ended", "reported",
         "sent", "waiting", "waiting_bytes",
     )  # fmt: skip
 
@@ -74,8 +74,8 @@ class _Stream:
         self.reported = -1
         self.waiting: list[bytes] = []
         self.waiting_bytes = 0
-        self.ended_here = False
-        self.ended_there = False
+        self.local_ended = False
+        self.remote_ended = False
         self.fin_waits = False
 
 
@@ -137,8 +137,8 @@ class Smux:
         elif command == PSH:
             self._pushed(stream, sid, data[at:end], events)
         elif command == FIN:
-            if not stream.ended_there:
-                stream.ended_there = True
+            if not stream.remote_ended:
+                stream.remote_ended = True
                 events.append((ENDED, sid, b""))
                 self._forget_ended(sid, stream)
         elif command == UPD:
@@ -160,7 +160,7 @@ class Smux:
         events.append((OPENED, sid, b""))
 
     def _pushed(self, stream: _Stream, sid: int, data: bytes, events: list[Event]) -> None:
-        if stream.ended_there or not data:
+        if stream.remote_ended or not data:
             return
         stream.received += len(data)
         if self._version == 2:
@@ -178,7 +178,7 @@ class Smux:
         if stream is None:
             return
         stream.consumed += count
-        if self._version == 2 and not stream.ended_there:
+        if self._version == 2 and not stream.remote_ended:
             if stream.reported < 0 or stream.consumed - stream.reported >= WINDOW_BYTES // 2:
                 stream.reported = stream.consumed
                 self.output.append(_UPDATE.pack(2, UPD, 8, sid, stream.consumed & MASK, WINDOW_BYTES))
@@ -196,7 +196,7 @@ class Smux:
     def send(self, sid: int, data: bytes) -> int:
         """Send as much of ``data`` as the window allows and queue the rest. Return the number of queued bytes."""
         stream = self.streams.get(sid)
-        if stream is None or stream.ended_here or stream.fin_waits or not data:
+        if stream is None or stream.local_ended or stream.fin_waits or not data:
             return 0
         stream.waiting.append(data)
         stream.waiting_bytes += len(data)
@@ -206,14 +206,14 @@ class Smux:
     def finish(self, sid: int) -> None:
         """Half-close a stream after its queued data has been sent."""
         stream = self.streams.get(sid)
-        if stream is not None and not stream.ended_here:
+        if stream is not None and not stream.local_ended:
             stream.fin_waits = True
             self._push(sid, stream)
 
     def reset(self, sid: int) -> None:
         """Abort a stream, discarding queued data and ignoring further input."""
         stream = self.streams.pop(sid, None)
-        if stream is not None and not stream.ended_here:
+        if stream is not None and not stream.local_ended:
             self.output.append(_HEADER.pack(self._version, FIN, 0, sid))
 
     def keep_alive(self) -> None:
@@ -240,10 +240,10 @@ class Smux:
             stream.waiting = [data[room:]] if stream.waiting_bytes else []
         if stream.fin_waits and not stream.waiting_bytes:
             stream.fin_waits = False
-            stream.ended_here = True
+            stream.local_ended = True
             output.append(_HEADER.pack(version, FIN, 0, sid))
             self._forget_ended(sid, stream)
 
     def _forget_ended(self, sid: int, stream: _Stream) -> None:
-        if stream.ended_here and stream.ended_there:
+        if stream.local_ended and stream.remote_ended:
             self.streams.pop(sid, None)

@@ -74,8 +74,8 @@ class Mux:
     """
 
     def __init__(self, listening: StreamAcceptor, windows: FlowWindows, now: Callable[[], float], soon: Soon) -> None:
-        self._kept_bytes_max = max(2 * windows.stream_bytes_max, 4 * CONFIRM_BYTES)
-        self.pipe = ResumablePipe(soon, self._kept_bytes_max)
+        self._unacked_bytes_max = max(2 * windows.stream_bytes_max, 4 * CONFIRM_BYTES)
+        self.pipe = ResumablePipe(soon, self._unacked_bytes_max)
         self.streams: dict[int, Stream] = {}
         self.turns: dict[Stream, None] = {}
         self.received = 0
@@ -85,7 +85,7 @@ class Mux:
         self._acceptor = listening
         self._windows = windows
         self._now = now
-        self._spare = windows.carrier_bytes_max
+        self._growth_budget = windows.carrier_bytes_max
         self._last_id = 0
         self._confirmed = 0
         self._pinged_at: float | None = None
@@ -116,7 +116,7 @@ class Mux:
         """Open a stream. Raises ``Full`` at the stream limit, or if the carrier is closed or congested."""
         if len(self.streams) >= self._windows.streams_max:
             raise Full(f"the client has {len(self.streams)} connections, its limit (tunnels.streams_max)")
-        if self.over or self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX // 2:
+        if self.over or self.pipe.kept_bytes > self._unacked_bytes_max + CONTROL_BYTES_MAX // 2:
             raise Full("the tunnel's client is not accepting connections; try again later")
         self._last_id = self._last_id % IDS + 1
         while self._last_id in self.streams:
@@ -186,7 +186,7 @@ class Mux:
         self._partial = data[at:]
         if self.received - self._confirmed >= CONFIRM_BYTES:
             self._confirm()
-        if self.pipe.kept_bytes > self._kept_bytes_max + CONTROL_BYTES_MAX:
+        if self.pipe.kept_bytes > self._unacked_bytes_max + CONTROL_BYTES_MAX:
             raise RemoteProtocolError("the peer keeps sending requests without acknowledging the replies")
         # Acknowledgements can be forged, so they do not show that the connection's buffer is draining.
         if self.pipe.surplus_bytes > CONTROL_BYTES_MAX:
@@ -213,19 +213,19 @@ class Mux:
         ``since`` is the time at which the stream began to consume the last half of its window.
         """
         now = self._now()
-        more = min(window, self._windows.stream_bytes_max - window, self._spare)
+        more = min(window, self._windows.stream_bytes_max - window, self._growth_budget)
         if more <= 0:
             return 0, now
         self._measure()
         if now - since >= ROUND_TRIPS * self.round_trip_s:
             return 0, now
-        self._spare -= more
+        self._growth_budget -= more
         return more, now
 
     def forget(self, stream: Stream) -> None:
         """Remove a finished stream. If its window had grown, the extra bytes become available to other streams."""
         del self.streams[stream.id]
-        self._spare += stream.window - WINDOW_BYTES
+        self._growth_budget += stream.window - WINDOW_BYTES
 
     def _control(self, kind: int, id_: int, value: int) -> None:
         if kind in (frames.END, frames.CLOSE, frames.CREDIT):

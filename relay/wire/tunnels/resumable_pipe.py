@@ -31,18 +31,18 @@ class ResumablePipe:
     """
 
     __slots__ = (
-        "_confirmed", "_due", "_full", "_kept_bytes_max", "_out", "_out_bytes", "_soon", "_unacked", "_write",
-        "kept_bytes", "ready", "surplus_bytes",
+        "_call_soon", "_confirmed", "_flush_scheduled", "_full", "_out", "_out_bytes", "_unacked", "_unacked_bytes_max",
+        "_write", "kept_bytes", "ready", "surplus_bytes",
     )  # fmt: skip
 
     def __init__(self, soon: Soon, kept_bytes_max: int) -> None:
         self.ready = False
         self.kept_bytes = self.surplus_bytes = 0
-        self._soon = soon
-        self._kept_bytes_max = kept_bytes_max
+        self._call_soon = soon
+        self._unacked_bytes_max = kept_bytes_max
         self._write: Callable[[bytes], object] | None = None
         self._full = False
-        self._due = False
+        self._flush_scheduled = False
         self._out: list[bytes | memoryview] = []
         self._out_bytes = 0
         self._unacked: deque[bytes] = deque()
@@ -60,9 +60,9 @@ class ResumablePipe:
         self._out_bytes += len(head) + len(payload)
         if self._out_bytes >= FLUSH_BYTES:
             self.flush()
-        elif not self._due:
-            self._due = True
-            self._soon(self._at_turn_end)
+        elif not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._call_soon(self._scheduled_flush)
 
     def flush(self) -> None:
         """Write the queued data."""
@@ -72,7 +72,7 @@ class ResumablePipe:
         self._out, self._out_bytes = [], 0
         self._unacked.append(data)
         self.kept_bytes += len(data)
-        if self.kept_bytes >= self._kept_bytes_max:
+        if self.kept_bytes >= self._unacked_bytes_max:
             self.ready = False
         if self._write is not None:
             if self._full:
@@ -99,9 +99,9 @@ class ResumablePipe:
             raise RemoteProtocolError("the peer requested bytes that it has already acknowledged")
         self.confirm(received)
         self._write, self._full, self.surplus_bytes = write, False, 0
-        again = b"".join(self._unacked)[received - self._confirmed :]
-        if again:
-            write(again)
+        resend = b"".join(self._unacked)[received - self._confirmed :]
+        if resend:
+            write(resend)
         self._update_ready()
 
     def detach(self) -> None:
@@ -117,8 +117,8 @@ class ResumablePipe:
         self._update_ready()
 
     def _update_ready(self) -> None:
-        self.ready = self._write is not None and not self._full and self.kept_bytes < self._kept_bytes_max
+        self.ready = self._write is not None and not self._full and self.kept_bytes < self._unacked_bytes_max
 
-    def _at_turn_end(self) -> None:
-        self._due = False
+    def _scheduled_flush(self) -> None:
+        self._flush_scheduled = False
         self.flush()

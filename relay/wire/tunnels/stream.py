@@ -97,7 +97,7 @@ class Stream:
 
     __slots__ = (
         "_allowed", "_consumed", "_credit", "_credited_at", "_end_delivered", "_held", "_last", "_last_sent", "_owner",
-        "_paused", "_queue", "_queued", "_stopped", "_their_last", "id", "over", "sink", "window",
+        "_paused", "_queue", "_queued", "_remote_final_kind", "_stopped", "id", "over", "sink", "window",
     )  # fmt: skip
 
     def __init__(self, owner: StreamOwner, id_: int, sink: Sink = NOBODY) -> None:
@@ -120,7 +120,7 @@ class Stream:
         self._credited_at = 0.0
         self._held: deque[bytes] = deque()
         self._paused = False
-        self._their_last = 0
+        self._remote_final_kind = 0
         self._end_delivered = False
 
     def write(self, data: bytes) -> None:
@@ -180,7 +180,7 @@ class Stream:
     def take(self, data: bytes) -> None:
         """Handle part of a DATA frame. Raises ``RemoteProtocolError``."""
         self._allowed -= len(data)
-        if self._allowed < 0 or self._their_last:
+        if self._allowed < 0 or self._remote_final_kind:
             raise RemoteProtocolError("a stream received data beyond its window or after its end")
         held = self._held
         if not (self._paused or held):
@@ -192,7 +192,7 @@ class Stream:
 
     def take_last(self, kind: int) -> None:
         """Handle an END or CLOSE frame."""
-        self._their_last = max(kind, self._their_last)
+        self._remote_final_kind = max(kind, self._remote_final_kind)
         if kind == CLOSE:
             self._drop_queue()
             self._last_sent = END
@@ -227,7 +227,7 @@ class Stream:
 
         A stream that has already ended in both directions may still deliver its buffered data.
         """
-        if not (self._their_last and self._last_sent):
+        if not (self._remote_final_kind and self._last_sent):
             self.finish(why)
 
     def finish(self, why: str) -> None:
@@ -264,7 +264,7 @@ class Stream:
         if self._last > self._last_sent and not self._queue:
             self._last_sent = self._last
             self._owner.pipe.put(HEAD.pack(self._last, self.id, 0))
-        if self._their_last and not (self._held or self._paused or self._end_delivered):
+        if self._remote_final_kind and not (self._held or self._paused or self._end_delivered):
             self._end_delivered = True
             self.sink.ended()
         if self._last_sent == CLOSE or (self._last_sent and self._end_delivered):

@@ -50,7 +50,7 @@ class MigrationBarrier:
         while waiting and waiting[0][0] < next(iter(self._open), waiting[0][0] + 1):
             waiting.popleft()[1].callback(1)
 
-    def over(self) -> Deferred[int]:
+    def when_finished(self) -> Deferred[int]:
         """Return a Deferred that fires with 1 once all migrations started so far have ended."""
         if not self._open:
             return succeed(1)

@@ -40,7 +40,7 @@ FENCE_S: Final = 60.0
 If a link stalls for this long, it is closed and its backlog is discarded, so no late messages can arrive afterwards.
 """
 POLL_S: Final = 0.25
-HERE: Final = 0
+LOCAL: Final = 0
 """Represents this node in place of a node bitmask."""
 
 
@@ -89,7 +89,7 @@ class MigrationFences:
         if owner is None or owner.node == self._migrations.source.node:
             return False
         # Once the owner is lost, another node may publish the session's will.
-        return owner.node == HERE or bool(owner.node & self._migrations.others())
+        return owner.node == LOCAL or bool(owner.node & self._migrations.others())
 
     # --- messages from a session ------------------------------------------------------------------------------------
 
@@ -99,7 +99,7 @@ class MigrationFences:
         # not announce it, and the other nodes would drop its messages.
         if number > 1 or all(FENCES in each.knows for each in self._migrations.remote_nodes.others()):
             self.numbers[session] = number
-            self.announced(session.id, HERE, number)
+            self.announced(session.id, LOCAL, number)
             self._send(session, self._migrations.others())
 
     def _send(self, session: Session, nodes: int) -> None:

@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.moves.stopping")
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 QUIET_S: Final = 0.5
 """If no session has been fetched for this long, the remaining sessions are offered to other nodes."""
 OFFERED_MAX: Final = 200
 """The maximum number of outstanding offers."""
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """The delay before a session that was not taken is offered to the next node."""
 IDLE_ROUNDS: Final = 2
 """The number of round trips to make to the other nodes after the last session has left.
@@ -58,7 +58,7 @@ class ShutdownHandover:
         self._quiet_s = self._clock.seconds()
         self._left = len(migrations.hub.sessions)
         self._next_nodes: deque[int] = deque()
-        self._alone = False
+        self._is_last_node = False
         """Whether all other nodes are stopping too."""
         self._idle = 0
         """The number of round trips to the other nodes that have completed since the last session left."""
@@ -69,11 +69,11 @@ class ShutdownHandover:
         waiting = [each for each in migrations.hub.sessions.values() if migrations.movable(each)]
         if len(waiting) < self._left:
             self._left, self._quiet_s = len(waiting), now_s
-        gone = (each for known in migrations.gone.values() for each in known.values())
-        busy = waiting or migrations.arriving or any(each.busy or not each.arrived for each in gone)
+        departed = (each for known in migrations.departed.values() for each in known.values())
+        busy = waiting or migrations.arriving or any(each.busy or not each.arrived for each in departed)
         self._idle = 0 if busy else self._idle
         late = now_s >= min(self._quiet_s + self._timeout_s, self._until_s)
-        if self._alone or self._idle >= IDLE_ROUNDS or late or not self._ask(not busy):
+        if self._is_last_node or self._idle >= IDLE_ROUNDS or late or not self._query_nodes(not busy):
             if waiting:
                 log.warn(
                     "{count} sessions could not be handed over (timing.handover_s, handover_max_s): their clients "
@@ -84,13 +84,13 @@ class ShutdownHandover:
             return
         if now_s - self._quiet_s >= QUIET_S or self.offered:
             self._offer(waiting, now_s)
-        self._migrations.hub.wheel.after(LOOK_S, self._poll)
+        self._migrations.hub.wheel.after(POLL_S, self._poll)
 
-    def _ask(self, idle: bool) -> bool:
+    def _query_nodes(self, idle: bool) -> bool:
         """Ask the other nodes whether they will keep running. Return False if there are none."""
 
         def on_tally(tally: DeliveryTally) -> None:
-            self._alone = not (tally.reached or tally.unsure)
+            self._is_last_node = not (tally.reached or tally.unsure)
             self._idle += idle
 
         return (
@@ -102,14 +102,14 @@ class ShutdownHandover:
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""
-        here = {each.id for each in waiting}
-        self.offered = {name: at_s for name, at_s in self.offered.items() if name in here}
+        waiting_ids = {each.id for each in waiting}
+        self.offered = {name: at_s for name, at_s in self.offered.items() if name in waiting_ids}
         for session in waiting:
             if len(self.offered) >= OFFERED_MAX:
                 return
             if (
                 isinstance(session.moving, OutgoingMigration)
-                or now_s - self.offered.get(session.id, -AGAIN_S) < AGAIN_S
+                or now_s - self.offered.get(session.id, -RETRY_S) < RETRY_S
             ):
                 continue
             self.offered[session.id] = now_s
@@ -125,10 +125,10 @@ class ShutdownHandover:
         Some clients, such as MQTT clients, find their session by device rather than by session ID. Only worker 0 of
         each node serves those clients, so their sessions are offered to worker 0 of another node.
         """
-        remote_nodes, lasts = self._migrations.remote_nodes, session in self._migrations.dialects
+        remote_nodes, persistent = self._migrations.remote_nodes, session in self._migrations.dialects
         others = sum(
             each.bit for each in remote_nodes.others()
-            if node_of(each.node) != node_of(remote_nodes.node) and not (lasts and worker_of(each.node))
+            if node_of(each.node) != node_of(remote_nodes.node) and not (persistent and worker_of(each.node))
         ) or self._migrations.others()  # fmt: skip
         while self._next_nodes and not self._next_nodes[0] & others:
             self._next_nodes.popleft()

@@ -25,16 +25,21 @@ from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.internode.outbound import age_of
 from relay.core.permissions import Permissions
-from relay.core.queues.migration import take_over
+from relay.core.queues.migration import import_consumers
 from relay.core.realm import key_of
 from relay.core.rpc.pending_calls import RoutedCall, error_of
 from relay.core.sessions.manager import realm_of
 from relay.core.sessions.migration import messages, positions, presence
-from relay.core.sessions.migration.outgoing import LOOK_S
+from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
-from relay.core.sessions.migration.tables import leaves, never_came, waits, wakes
+from relay.core.sessions.migration.tables import (
+    announce_failed_arrival,
+    remove_departing,
+    show_in_presence,
+    start_resume_window,
+)
 from relay.core.sessions.positions import covered_by
-from relay.core.sessions.session import Session, kept_bytes
+from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.registry import ROWS
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions
@@ -49,7 +54,7 @@ log = Logger(namespace="relay.core.moves.arriving")
 
 ARRIVE_S: Final = 5.0
 """The timeout for an incoming migration."""
-ASK_AGAIN_S: Final = 0.25
+MARKER_RETRY_S: Final = 0.25
 """The delay before a request for markers is repeated. A slow node is usually just busy, and retries add to its load."""
 SEQ_GAP: Final = 1 << 20
 """The amount by which the session's call sequence number is increased when the session arrives.
@@ -57,7 +62,7 @@ SEQ_GAP: Final = 1 << 20
 The old node may still be numbering calls to the session, and the gap keeps the two nodes from using the same number. It
 is small enough that the sequence number wraps around only after many migrations.
 """
-NOTHING: Final = Message(0)
+EMPTY_MESSAGE: Final = Message(0)
 """An empty message, for notifications that consist only of a target."""
 
 Done = Callable[[Session | None, errors.RelayError | None], object]
@@ -71,12 +76,12 @@ class IncomingMigration:
         done: Called once, with the session or an error.
     """
 
-    def __init__(self, migrations: MigrationManager, node: int, wanted: messages.TakeoverRequest, done: Done) -> None:
-        self.name = wanted.move
+    def __init__(self, migrations: MigrationManager, node: int, request: messages.TakeoverRequest, done: Done) -> None:
+        self.name = request.move
         self._migrations = migrations
         self._ticket = migrations.arrivals.begin()
         self._mark: Target | None = None
-        self._asked, self._asked_s = 0, 0.0
+        self._requested, self._requested_s = 0, 0.0
         """The nodes most recently asked for markers, and when."""
         self._hub = migrations.hub
         self._node = node
@@ -91,10 +96,10 @@ class IncomingMigration:
         self._dialect = ""
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
-        self._exact = wanted.exact
+        self._exact = request.exact
         remote_nodes = self._remote_nodes = migrations.remote_nodes
-        ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
-        stop = remote_nodes.pull(node, "-", Target(TAKE, node=node), ask, None, self._on_reply)
+        message = Message(kinds.PULL, body=msgspec.json.encode(request))
+        stop = remote_nodes.pull(node, "-", Target(TAKE, node=node), message, None, self._on_reply)
         self._origin = PreviousNode(migrations.router, remote_nodes, node, self.name, stop)
         self._poll()
 
@@ -123,14 +128,14 @@ class IncomingMigration:
         if reply is None or reply.kind == kinds.ERROR:
             self._origin.lost = True
             if self._leaving is None or len(self._transferred) < self._leaving.kept:
-                gone = errors.Unavailable("the node of the session is gone", temporary=False)
-                self.fail(gone if reply is None else error_of(reply))
+                node_lost = errors.Unavailable("the node of the session is gone", temporary=False)
+                self.fail(node_lost if reply is None else error_of(reply))
             self._origin.forget()
         elif reply.flags & kinds.MORE:
             # This table is not kept in an attribute, because its bound methods would form a reference cycle that keeps
             # the session alive until garbage collection.
             steps: dict[int, Callable[[Message], object]] = {
-                messages.ENTER: self._on_initial_state, messages.KEPT: self._on_chunk,
+                messages.ENTER: self._on_initial_state, messages.BUFFER: self._on_chunk,
                 messages.LEFT: self._on_final_state,
                 messages.LATE: self._origin.late, messages.CLEAR: self._clear,
                 messages.CLOSE: partial(_close, self._migrations, self._session),
@@ -167,7 +172,7 @@ class IncomingMigration:
             self.fail(error)
             return
         if not entering.asleep:
-            wakes(self._migrations, session)
+            show_in_presence(self._migrations, session)
         if entering.node != self._migrations.prefix and not self._migrations.own(session.id):
             self._remote_nodes.moved(session.id, True)
         # Everything that this node has sent so far is buffered by the old node.
@@ -182,22 +187,22 @@ class IncomingMigration:
             # the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
                 self._send_marker(session, presence.linked(self._migrations))
-            self._ask_for_marks()
+            self._request_markers()
 
         presence.prepare(self._migrations, session, prepared)
 
     def _send_marker(self, session: Session, text: str) -> None:
         """Send a marker to the old node. See ``OutgoingMigration.marked`` for ``text``."""
         marked = Target.for_marked(session.id, text, self._node, self.name)
-        self._remote_nodes.tell("-", marked, NOTHING, None, None)
+        self._remote_nodes.tell("-", marked, EMPTY_MESSAGE, None, None)
 
-    def _ask_for_marks(self) -> None:
+    def _request_markers(self) -> None:
         others = self._migrations.others() & ~self._node & ~self._marked
         now_s = self._hub.clock.seconds()
-        due = others & ~self._asked or now_s >= self._asked_s + ASK_AGAIN_S
+        due = others & ~self._requested or now_s >= self._requested_s + MARKER_RETRY_S
         if others and due and self._mark is not None and self._done is not None:
-            self._asked, self._asked_s = others, now_s
-            self._remote_nodes.tell("-", msgspec.structs.replace(self._mark, node=others), NOTHING, None, None)
+            self._requested, self._requested_s = others, now_s
+            self._remote_nodes.tell("-", msgspec.structs.replace(self._mark, node=others), EMPTY_MESSAGE, None, None)
 
     def _create_session(self, entering: messages.InitialState) -> Session:
         hub, identity = self._hub, entering.proved.identity()
@@ -218,7 +223,7 @@ class IncomingMigration:
         session.moving = self
         hub.sessions[session.id] = session
         realm.enter(session)
-        self._migrations.sessions.proofs.watch(session)
+        self._migrations.sessions.tokens.watch(session)
         return session
 
     def _on_chunk(self, reply: Message) -> None:
@@ -249,17 +254,18 @@ class IncomingMigration:
             self.fail(errors.Unavailable("the migration timed out", temporary=False))
             return
         if self._mark is not None:
-            self._remote_nodes.when_told(self._ask_for_marks)
+            self._remote_nodes.when_told(self._request_markers)
         self._try_complete()
-        self._hub.wheel.after(LOOK_S, self._poll)
+        self._hub.wheel.after(POLL_S, self._poll)
 
     def _try_complete(self) -> None:
         """Complete the migration once all state and markers have arrived."""
         leaving = self._leaving
         if self._whole or self._done is None or leaving is None or len(self._transferred) < leaving.kept:
             return
-        unclear = leaving.clears and not (self._cleared or self._origin.lost)
-        if (unclear or self._migrations.others() & ~self._marked) and self._hub.clock.seconds() < self._soft_deadline_s:
+        uncleared = leaving.clears and not (self._cleared or self._origin.lost)
+        now_s = self._hub.clock.seconds()
+        if (uncleared or self._migrations.others() & ~self._marked) and now_s < self._soft_deadline_s:
             return
         if self._session is not None:
             self._whole = True
@@ -278,41 +284,41 @@ class IncomingMigration:
         known = set(filter(None, map(_deduplication_key, self._transferred)))
         continued = positions.Continuation(leaving.positions, own)
         covered = covered_by(leaving.memory or {})
-        wanted = [_deduplication_key(m) not in known and continued.includes(m) and not covered(m) for m in own]
-        places = list(accumulate(wanted))
-        own = deque(compress(own, wanted))
+        included = [_deduplication_key(m) not in known and continued.includes(m) and not covered(m) for m in own]
+        places = list(accumulate(included))
+        own = deque(compress(own, included))
         for pending in session.pending.values():
             assert isinstance(pending, RoutedCall)
             pending.index = leaving.sent + places[pending.index - 1]
         session.sent, session.handed, session.received = leaving.sent + len(own), leaving.handed, leaving.received
         session.unacked = deque([*self._transferred, *own])
-        session.unacked_bytes = sum(map(kept_bytes, session.unacked))
-        self._origin.stays(leaving.calls, leaving.pending)
+        session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
+        self._origin.restore_calls(leaving.calls, leaving.pending)
         will = None if leaving.will is None else leaving.will.left()
-        self._migrations.sessions.wills.take_over(session, will, [each.left() for each in leaving.wills])
+        self._migrations.sessions.wills.import_wills(session, will, [each.left() for each in leaving.wills])
         self._transferred = []
         session.moving = self._done = None
         continued.apply(self._migrations, session, leaving.lagging or not caught_up)
         self._migrations.fences.shield(session, self._marked)
         if leaving.announced or not self._confirmed:
             self._migrations.fences.announce(session, leaving.announced + 1)
-        waits(self._migrations, session, leaving.window_s)
+        start_resume_window(self._migrations, session, leaving.window_s)
         if leaving.memory is not None:
             restored = ROWS[self._dialect].restored
             assert restored is not None
             session.memory = restored(leaving.memory)
-            self._migrations.lasts(session, self._dialect)
+            self._migrations.announce_persistent(session, self._dialect)
             self._migrations.sessions.stored.take_over(session, self._dialect, leaving.window_s, leaving.memory)
         clients = self._migrations.router.queues.clients
         if clients is not None:
-            take_over(clients, session, leaving.consumed)
+            import_consumers(clients, session, leaving.consumed)
         self._send_marker(session, "")
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
             older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
-            self._remote_nodes.tell(session.realm.name, older, NOTHING, None, None)
+            self._remote_nodes.tell(session.realm.name, older, EMPTY_MESSAGE, None, None)
         presence.compare(self._migrations, session, presence.known(leaving.seen, own))
-        self._hub.wheel.after(LINGER_S, self._origin.rest)
+        self._hub.wheel.after(LINGER_S, self._origin.release_if_idle)
         self._migrations.arrivals.end(self._ticket)
         done(session, None)
         if not session.ended:
@@ -327,30 +333,34 @@ class IncomingMigration:
         if session is not None and not session.ended:
             session.moving = None
             self._migrations.router.procedures.lost(session)
-            never_came(self._migrations, session)
-            leaves(self._migrations, session)
+            announce_failed_arrival(self._migrations, session)
+            remove_departing(self._migrations, session)
             session.ended = True
-        self._origin.leave()
+        self._origin.release()
         self._migrations.arrivals.end(self._ticket)
         done(None, error)
 
 
 def _join(router: Router, session: Session, entering: messages.InitialState) -> None:
     """Recreate the session's subscriptions, shared subscriptions and registrations."""
-    for each in entering.subscriptions:
-        options = each.options
+    for record in entering.subscriptions:
+        options = record.options
         if options.info is not None:
             options = msgspec.structs.replace(options, info=msgspec.Raw(msgspec.json.encode(options.info)))
-        router.channels.join(session, each.name, options)
-        subscription = session.subscriptions[each.name]
-        subscription.since, subscription.id = each.since, each.id
-        if each.token is not None:
-            router.channels.permits.set(session, each.name, SubscriptionGrant.of(each.token.identity(), each.name))
-        elif each.ends_at is not None:
+        router.channels.join(session, record.name, options)
+        subscription = session.subscriptions[record.name]
+        subscription.since, subscription.id = record.since, record.id
+        if record.token is not None:
+            router.channels.permits.set(
+                session, record.name, SubscriptionGrant.of(record.token.identity(), record.name)
+            )
+        elif record.ends_at is not None:
             # An older node sends only the token's expiry, so the grant covers the subscription and nothing else.
-            permit = Permit(subscribe=(each.name,), presence=(each.name,) if options.presence else ())
-            token = Identity(session.user, session.realm.name, Permissions(permit), "migrated", expires_at=each.ends_at)
-            router.channels.permits.set(session, each.name, SubscriptionGrant.of(token, each.name))
+            permit = Permit(subscribe=(record.name,), presence=(record.name,) if options.presence else ())
+            token = Identity(
+                session.user, session.realm.name, Permissions(permit), "migrated", expires_at=record.ends_at
+            )
+            router.channels.permits.set(session, record.name, SubscriptionGrant.of(token, record.name))
     for name in entering.groups:
         router.channels.groups.join(session, name)
     for found in entering.registrations:

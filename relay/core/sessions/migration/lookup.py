@@ -24,7 +24,7 @@ from relay import errors
 from relay.core.sessions.connection import CHECKING, Connection
 from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.incoming import IncomingMigration
-from relay.core.sessions.migration.outgoing import LOOK_S
+from relay.core.sessions.migration.outgoing import POLL_S
 from relay.wire import kinds
 from relay.wire.internode import ORDER, SESSION, TAKE, Target
 from relay.wire.message import Message
@@ -59,9 +59,9 @@ def challenge(now_s: float) -> str:
     return f"{CHALLENGE}{now_s!r}"
 
 
-def is_confirmed(wanted: messages.TakeoverRequest, connection: Connection) -> bool:
+def is_confirmed(request: messages.TakeoverRequest, connection: Connection) -> bool:
     """Return whether a takeover request answers a challenge that was sent after ``connection`` was opened."""
-    return wanted.challenged_s is not None and wanted.challenged_s >= connection.opened_s
+    return request.challenged_s is not None and request.challenged_s >= connection.opened_s
 
 
 class RecentResumes:
@@ -114,60 +114,60 @@ class SessionLookup:
     """
 
     def __init__(
-        self, migrations: MigrationManager, wanted: messages.TakeoverRequest, done: Fetched,
+        self, migrations: MigrationManager, request: messages.TakeoverRequest, done: Fetched,
         connection: Connection | None
     ) -> None:
         self._migrations = migrations
-        self._wanted = wanted
+        self._request = request
         self._done = done
         self._connection = connection
-        self._began_s = migrations.hub.clock.seconds()
-        self._hello_s = migrations.resumes.held.get(connection, self._began_s)
+        self._started_s = migrations.hub.clock.seconds()
+        self._hello_s = migrations.resumes.held.get(connection, self._started_s)
         self._node = self._passed = 0
         self._challenges: dict[int, float] = {}
         """The time in the latest challenge from each node."""
 
-    def where(self) -> int:
+    def locate(self) -> int:
         """Locate the session.
 
         Returns:
             A bitmask of nodes, in which the bit of the remote node that has the session is set. The result is 0 if no
             other node has the session, and -1 if the session is migrating to or from this node.
         """
-        here = self._migrations.here(self._wanted)
-        if here is not None:
-            return -1 if here.moving is not None else 0
-        return self._migrations.remote_nodes.find("-", Target(SESSION, self._wanted.name), self._passed)
+        local = self._migrations.find_local(self._request)
+        if local is not None:
+            return -1 if local.moving is not None else 0
+        return self._migrations.remote_nodes.find("-", Target(SESSION, self._request.name), self._passed)
 
     def proceed(self) -> None:
         """Request the session, or wait until it can be requested."""
-        migrations, name = self._migrations, self._wanted.name
-        needs_welcome = self._wanted.device is None or self._challenges
+        migrations, name = self._migrations, self._request.name
+        needs_welcome = self._request.device is None or self._challenges
         if needs_welcome and self._connection is not None and self._connection.peer.hung_up():
             self._overtaken()  # reading is paused, so the connection has not noticed
         if self._connection is not None and self._connection.state != CHECKING:
             return
-        here = migrations.here(self._wanted)
-        node = self._node = self.where()
-        if here is not None and not node:
-            self._found(here)
+        local = migrations.find_local(self._request)
+        node = self._node = self.locate()
+        if local is not None and not node:
+            self._found(local)
         elif not node or self._waited_s() >= FETCH_S:
             self._give_up(node)
         elif node < 0 or name in migrations.arriving:
-            migrations.hub.wheel.after(LOOK_S, self.proceed)
-        elif migrations.crowded:
+            migrations.hub.wheel.after(POLL_S, self.proceed)
+        elif migrations.at_capacity:
             # Queue instead of polling: thousands of pollers would slow down the migrations that they wait for.
-            migrations.in_line[self] = migrations.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
+            migrations.queued_lookups[self] = migrations.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
         else:
-            wanted = msgspec.structs.replace(
-                self._wanted, move=migrations.name_a_move(), waited_s=self._age_s(), confirms=True,
+            request = msgspec.structs.replace(
+                self._request, move=migrations.new_migration_name(), waited_s=self._age_s(), confirms=True,
                 challenged_s=self._challenges.get(node),
             )  # fmt: skip
-            migrations.arriving[name] = IncomingMigration(migrations, node, wanted, self._on_migrated)
+            migrations.arriving[name] = IncomingMigration(migrations, node, request, self._on_migrated)
 
     def _leave_queue(self) -> None:
         """Stop waiting, because another migration may now start or the wait has timed out."""
-        self._migrations.in_line.pop(self).cancel()
+        self._migrations.queued_lookups.pop(self).cancel()
         self.proceed()
 
     def _give_up(self, node: int) -> None:
@@ -177,24 +177,24 @@ class SessionLookup:
         """
         remote_nodes = self._migrations.remote_nodes
         if node > 0 and self._connection is not None and remote_nodes.knows(ORDER):
-            wanted = msgspec.structs.replace(self._wanted, waited_s=self._age_s(), given_up=True)
-            ask = Message(kinds.PULL, body=msgspec.json.encode(wanted))
-            remote_nodes.pull(node, "-", Target(TAKE, node=node), ask, None, lambda reply: None)
+            request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
+            message = Message(kinds.PULL, body=msgspec.json.encode(request))
+            remote_nodes.pull(node, "-", Target(TAKE, node=node), message, None, lambda reply: None)
         self._done(None)
 
     def _waited_s(self) -> float:
-        return self._migrations.hub.clock.seconds() - self._began_s
+        return self._migrations.hub.clock.seconds() - self._started_s
 
     def _age_s(self) -> float:
         return self._migrations.hub.clock.seconds() - self._hello_s
 
     def _on_migrated(self, session: Session | None, error: errors.RelayError | None) -> None:
         migrations = self._migrations
-        del migrations.arriving[self._wanted.name]
-        while migrations.in_line and not migrations.crowded:
-            next(iter(migrations.in_line))._leave_queue()
+        del migrations.arriving[self._request.name]
+        while migrations.queued_lookups and not migrations.at_capacity:
+            next(iter(migrations.queued_lookups))._leave_queue()
         if session is not None:
-            migrations.came += 1
+            migrations.migrated_in += 1
             log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,
                      ms=self._waited_s() * 1000)  # fmt: skip
             self._found(session)
@@ -203,9 +203,9 @@ class SessionLookup:
         elif str(error).startswith(CHALLENGE):
             self._challenges[self._node] = float(str(error).removeprefix(CHALLENGE))
             self.proceed()
-        elif (error is not None and error.temporary) or self.where() not in (0, self._node):
+        elif (error is not None and error.temporary) or self.locate() not in (0, self._node):
             self._passed = 0
-            migrations.hub.wheel.after(LOOK_S, self.proceed)
+            migrations.hub.wheel.after(POLL_S, self.proceed)
         elif str(error) == NOT_HERE and not self._passed:
             self._passed = self._node  # that node may have restarted while taking the session
             self.proceed()
@@ -214,7 +214,7 @@ class SessionLookup:
 
     def _found(self, session: Session) -> None:
         resumes, connection, waited_s = self._migrations.resumes, self._connection, self._age_s()
-        hung_up = connection is not None and self._wanted.device is None and connection.peer.hung_up()
+        hung_up = connection is not None and self._request.device is None and connection.peer.hung_up()
         if hung_up or resumes.overtaken(session, waited_s):
             self._overtaken()
             return

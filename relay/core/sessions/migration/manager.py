@@ -61,19 +61,19 @@ class MigrationManager:
         self.sessions = sessions
         self.source = source
         self.prefix = prefix
-        self.gone: dict[str, dict[str, OutgoingMigration]] = {}
+        self.departed: dict[str, dict[str, OutgoingMigration]] = {}
         """The outgoing migrations that are still forwarding calls, by session ID and then by migration name."""
         self.dialects: dict[Session, str] = {}
         """The client protocol of each session that other nodes can request by its device name."""
         self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
         """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
-        self.came = self.went = 0
+        self.migrated_in = self.migrated_out = 0
         self.departures, self.arrivals = MigrationBarrier(), MigrationBarrier()
         self.resumes = RecentResumes(hub.wheel)
         self.fences = MigrationFences(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
-        self.in_line: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
+        self.queued_lookups: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
         """The lookups that are waiting because too many migrations are in progress, each with its timeout."""
         self._handing_over: ShutdownHandover | None = None
         self._catch_up: Callable[[CaughtUp], object] | None = None
@@ -85,7 +85,7 @@ class MigrationManager:
         return self.hub.remote_nodes
 
     @property
-    def crowded(self) -> bool:
+    def at_capacity(self) -> bool:
         """Whether the limit on concurrent incoming migrations has been reached."""
         return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
 
@@ -100,26 +100,26 @@ class MigrationManager:
 
     # --- requests from local clients --------------------------------------------------------------------------------
 
-    def fetch(self, wanted: messages.TakeoverRequest, done: Fetched, connection: Connection | None = None) -> bool:
+    def fetch(self, request: messages.TakeoverRequest, done: Fetched, connection: Connection | None = None) -> bool:
         """Migrate a session to this node for ``connection``.
 
         If no other node has the session, return False and do not call ``done``.
         """
-        fetch = SessionLookup(self, wanted, done, connection)
-        if not fetch.where() or not self.remote_nodes.knows("moves"):
+        fetch = SessionLookup(self, request, done, connection)
+        if not fetch.locate() or not self.remote_nodes.knows("moves"):
             return False
         fetch.proceed()
         return True
 
-    def here(self, wanted: messages.TakeoverRequest) -> Session | None:
+    def find_local(self, request: messages.TakeoverRequest) -> Session | None:
         """Return the requested session if it is on this node."""
-        if wanted.device is None:
-            return self.hub.sessions.get(wanted.session)
-        realm, user, device = wanted.device
+        if request.device is None:
+            return self.hub.sessions.get(request.session)
+        realm, user, device = request.device
         local_realm = self.hub.realms.get(realm)
         return None if local_realm is None else local_realm.devices.get((user, device))
 
-    def name_a_move(self) -> str:
+    def new_migration_name(self) -> str:
         """Return a unique name for a migration.
 
         The name keeps late messages of one migration from being mistaken for those of the session's next migration.
@@ -128,7 +128,7 @@ class MigrationManager:
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
 
-    def asked(self, node: int, message: Message, reply: Reply) -> Callable[[], None]:
+    def handle_request(self, node: int, message: Message, reply: Reply) -> Callable[[], None]:
         """Start migrating a session to ``node``, sending each step to ``reply``.
 
         Returns:
@@ -137,23 +137,23 @@ class MigrationManager:
         Raises:
             RelayError: If the session cannot be migrated.
         """
-        wanted = messages.read(message, messages.TakeoverRequest)
-        session = self.here(wanted)
+        request = messages.read(message, messages.TakeoverRequest)
+        session = self.find_local(request)
         if session is None:
-            moved = wanted.session in self.gone
+            moved = request.session in self.departed
             raise errors.NoReceiver(NOT_HERE, temporary=moved)
         offered = self._handing_over is not None and session.id in self._handing_over.offered
-        trusted = wanted.device is not None or (offered and not wanted.secret)
-        if not trusted and not hmac.compare_digest(session.secret_hash, wanted.secret):
+        trusted = request.device is not None or (offered and not request.secret)
+        if not trusted and not hmac.compare_digest(session.secret_hash, request.secret):
             raise errors.Denied("the secret is wrong")
-        if self.resumes.overtaken(session, wanted.waited_s) or session.is_past(wanted.received):
+        if self.resumes.overtaken(session, request.waited_s) or session.is_past(request.received):
             raise errors.Conflict(OVERTAKEN)
         connection = self.sessions.connections.get(session)
-        if connection is not None and wanted.given_up:
+        if connection is not None and request.given_up:
             raise errors.Conflict(OVERTAKEN)  # the request may have been delayed, and is never repeated
-        if connection is not None and wanted.confirms and not is_confirmed(wanted, connection):
+        if connection is not None and request.confirms and not is_confirmed(request, connection):
             raise errors.Unavailable(challenge(self.hub.clock.seconds()))
-        if wanted.given_up:
+        if request.given_up:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
             raise errors.NoReceiver("the session has ended", temporary=False)
         if session.moving is not None:
@@ -162,44 +162,46 @@ class MigrationManager:
             raise errors.Unavailable("the session has just been resumed")
         if not self.movable(session):
             raise errors.Unsupported("the session cannot move")
-        if wanted.received is not None and not can_resume(session, wanted.received):
-            if wanted.received <= session.sent:
+        if request.received is not None and not can_resume(session, request.received):
+            if request.received <= session.sent:
                 self.sessions.close(session, kinds.REPLACED, "it cannot be resumed; a new session replaces it")
             raise errors.NoReceiver("the session no longer has the frames that its client missed", temporary=False)
-        leaving = OutgoingMigration(self, session, node, wanted, reply)
+        leaving = OutgoingMigration(self, session, node, request, reply)
         return leaving.stop
 
     def movable(self, session: Session) -> bool:
         """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""
         queues = self.router.queues
-        alone = queues.clients is None and queues.hosted.consumes(session)
+        has_local_consumers = queues.clients is None and queues.hosted.consumes(session)
         known = session.secret_hash if session.memory is None else session in self.dialects
-        return bool(known) and session.unacked is not None and not alone
+        return bool(known) and session.unacked is not None and not has_local_consumers
 
-    def told(self, target: Target, message: Message) -> int:
+    def handle_message(self, target: Target, message: Message) -> int:
         """Handle a migration message from another node. Return 0 to decline an offer, and otherwise 1."""
-        node, what = self.source.node, target.what
+        node, kind = self.source.node, target.what
         self.source.node = 0  # any resulting messages originate from this node
-        gone = self.gone.get(target.name, {}).get(target.move)
-        if what == internode.MARK:
+        departed = self.departed.get(target.name, {}).get(target.move)
+        if kind == internode.MARK:
             old = self.remote_nodes.find("-", Target(internode.SESSION, target.origin_prefix))
             if old:  # otherwise both nodes would keep the same messages once the link to the old one recovers
                 both = Target(internode.MARKED, target.name, node=node | old, move=target.move)
                 self.remote_nodes.tell("-", both, message, None, None)
-        elif what == internode.MARKED:
+        elif kind == internode.MARKED:
             session = self.hub.sessions.get(target.name)
-            moving = gone if session is None or session.moving is None or (gone and target.move) else session.moving
+            moving = (
+                departed if session is None or session.moving is None or (departed and target.move) else session.moving
+            )
             if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
                 moving.marked(node, target.linked_nodes)
-        elif what == internode.OWNER:
+        elif kind == internode.OWNER:
             self.fences.announced(target.name, node, target.announcement)
-        elif what == internode.OFFER:
+        elif kind == internode.OFFER:
             if self._handing_over is not None:
                 return 0
             if target.name:
-                self.fetch(messages.TakeoverRequest(target.name), _nothing)
-        elif what == internode.FRAME_OF and gone is not None:
-            self.router.table[message.kind](gone.session, message)
+                self.fetch(messages.TakeoverRequest(target.name), _noop)
+        elif kind == internode.FRAME_OF and departed is not None:
+            self.router.table[message.kind](departed.session, message)
         return 1
 
     def hand_over(self, timeout_s: float, within_s: float = math.inf) -> Deferred[int]:
@@ -218,8 +220,10 @@ class MigrationManager:
 
         If none of ``channels`` can have a history, ``then`` is called immediately.
         """
-        kept = (is_pattern(name) or (name[0] != "$" and self.hub.rule(name).history is not None) for name in channels)
-        if self._catch_up is not None and any(kept):
+        has_history = (
+            is_pattern(name) or (name[0] != "$" and self.hub.rule(name).history is not None) for name in channels
+        )
+        if self._catch_up is not None and any(has_history):
             self._catch_up(then)
         else:
             then(True)
@@ -228,26 +232,27 @@ class MigrationManager:
         """Return a bitmask of the other nodes."""
         return self.remote_nodes.find("-", Target(internode.ALL))
 
-    def has_heirs(self) -> bool:
+    def has_successors(self) -> bool:
         """Return whether any other node can take over this node's sessions. This node's other workers do not count."""
         own = internode.node_of(self.remote_nodes.node)
         return any(each.bit and internode.node_of(each.node) != own for each in self.remote_nodes.others())
 
-    def jam(self) -> Callable[[], bool]:
+    def congestion_check(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.
 
         They are backed up if both of these conditions hold:
 
-        - The number of disconnected sessions has grown by at least ``moving_sessions_max`` since ``jam`` was called.
+        - The number of disconnected sessions has grown by at least ``moving_sessions_max`` since ``congestion_check``
+          was called.
 
         - A migration is in progress. Otherwise the sessions are waiting for their clients, not for a migration.
         """
 
-        def away() -> int:
+        def disconnected() -> int:
             return len(self.hub.sessions) - len(self.sessions.connections)
 
-        limit = away() + self.hub.config.limits.moving_sessions_max
-        return lambda: bool(self.departures) and away() >= limit
+        limit = disconnected() + self.hub.config.limits.moving_sessions_max
+        return lambda: bool(self.departures) and disconnected() >= limit
 
     def own(self, session: str) -> bool:
         """Return whether a session ID was issued by this node."""
@@ -255,13 +260,13 @@ class MigrationManager:
 
     def left(self, leaving: OutgoingMigration) -> None:
         """Forget an outgoing migration that has nothing left to forward."""
-        known = self.gone.get(leaving.session.id, {})
+        known = self.departed.get(leaving.session.id, {})
         known.pop(leaving.name, None)
         if not known:
-            self.gone.pop(leaving.session.id, None)
-        self.went += 1
+            self.departed.pop(leaving.session.id, None)
+        self.migrated_out += 1
 
-    def lasts(self, session: Session, dialect: str) -> None:
+    def announce_persistent(self, session: Session, dialect: str) -> None:
         """Announce a session to the cluster, so that any node can look it up by device.
 
         This is for sessions that hold the state of a third-party protocol.
@@ -281,9 +286,9 @@ class MigrationManager:
         moving = session.moving
         if isinstance(moving, IncomingMigration):
             moving.fail(errors.NoReceiver("the session has ended", temporary=False))
-        elif isinstance(moving, OutgoingMigration) and not moving.gone:
+        elif isinstance(moving, OutgoingMigration) and not moving.departed:
             moving.ended()
 
 
-def _nothing(session: Session | None) -> None:
+def _noop(session: Session | None) -> None:
     """Do nothing. A session that was accepted from a stopping node simply waits here for its client."""

@@ -13,7 +13,7 @@ import msgspec
 
 from relay.core.queues.migration import ConsumerRecord
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.core.sessions.stale_messages import GONE
+from relay.core.sessions.stale_messages import PLACEHOLDER
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.handshake import Members, SubscribeOptions
@@ -30,7 +30,7 @@ offsets. Such a gap is better than losing the session.
 LENGTH_BYTES: Final = 4
 
 ENTER: Final = 1
-KEPT: Final = 2
+BUFFER: Final = 2
 LEFT: Final = 3
 LATE: Final = 4
 CLOSE: Final = 5
@@ -206,9 +206,9 @@ def name_of(realm: str, user: str, device: str) -> str:
     return f"{realm}\n{user}\n{device}"
 
 
-def step(number: int, said: msgspec.Struct | bytes) -> Message:
+def step(number: int, payload: msgspec.Struct | bytes) -> Message:
     """Build a partial reply that carries one migration step."""
-    body = said if isinstance(said, bytes) else msgspec.json.encode(said)
+    body = payload if isinstance(payload, bytes) else msgspec.json.encode(payload)
     return Message(kinds.REPLY, "", body, kinds.RAW, kinds.MORE, number)
 
 
@@ -228,7 +228,7 @@ def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
         if until_s is not None:
             fields = {**(message.fields or {}), kinds.TTL_MS: max(1, int((until_s - now_s) * 1000))}
             message = msgspec.structs.replace(message, fields=fields)
-        frame = b"" if message is GONE else encode_frame(message)
+        frame = b"" if message is PLACEHOLDER else encode_frame(message)
         part += len(frame).to_bytes(LENGTH_BYTES) + frame
         if len(part) >= CHUNK_BYTES:
             yield bytes(part)
@@ -241,9 +241,9 @@ def unpack(part: bytes, now_s: float) -> Iterator[Message]:
     """Decode a chunk produced by ``pack``, converting TTLs back to local expiry times."""
     at = 0
     while at < len(part):
-        begins = at + LENGTH_BYTES
-        at = begins + int.from_bytes(part[at:begins])
-        message = decode_frame(part, begins, at) if at > begins else GONE
+        start = at + LENGTH_BYTES
+        at = start + int.from_bytes(part[at:start])
+        message = decode_frame(part, start, at) if at > start else PLACEHOLDER
         if message.fields is not None and kinds.TTL_MS in message.fields and message.kind != kinds.PULL:
             message.fields[kinds.WORTH_UNTIL] = now_s + message.fields[kinds.TTL_MS] / 1000
         yield message

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.hub import error_message
-from relay.core.queues.migration import hand_over
+from relay.core.queues.migration import export_consumers
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.pending_calls import LINGER_S
-from relay.core.sessions.migration.tables import is_remote_member, leaves, waits
-from relay.core.sessions.session import Session, kept_bytes
+from relay.core.sessions.migration.tables import is_remote_member, remove_departing, start_resume_window
+from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
 from relay.wire.internode import BEHIND, ORDER, DeliveryTally, Target
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.wire.handshake import Member
 
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 """The poll interval for conditions that have no callback."""
-LEAVE_S: Final = 2.0
+MARKER_TIMEOUT_S: Final = 2.0
 """How long the old node waits for markers. Messages from a node that has not sent its marker by then may be lost."""
-OVER_S: Final = 0.25
+CALLS_POLL_S: Final = 0.25
 """The poll interval for the in-flight calls of a session that has left."""
 
 Reply = Callable[[Message], object]
 
 
-class _Gone:
+class _FinishedMigration:
     """Replaces a finished ``OutgoingMigration``, to break the reference cycle with its session."""
 
     def sends(self, message: Message) -> bool:
@@ -59,7 +59,7 @@ class _Gone:
         return True
 
 
-_GONE: Final = _Gone()
+_FINISHED: Final = _FinishedMigration()
 
 
 class OutgoingMigration:
@@ -71,12 +71,12 @@ class OutgoingMigration:
     """
 
     def __init__(
-        self, migrations: MigrationManager, session: Session, node: int, wanted: messages.TakeoverRequest, reply: Reply
+        self, migrations: MigrationManager, session: Session, node: int, request: messages.TakeoverRequest, reply: Reply
     ) -> None:
         self.session = session
-        self.name = wanted.move
-        self._exact = wanted.exact
-        self.gone = False
+        self.name = request.move
+        self._exact = request.exact
+        self.departed = False
         """Whether the session now belongs to the new node."""
         self.arrived = False
         """Whether the new node has confirmed that it has the whole session."""
@@ -94,13 +94,13 @@ class OutgoingMigration:
         """The nodes that the new node is linked to (``presence.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
         """The session's entries in presence member lists, which are kept until it has arrived at the new node."""
-        self._until_s = migrations.hub.clock.seconds() + LEAVE_S
+        self._until_s = migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
         session.moving = self
         self._window_s = migrations.sessions.stored.left_s(session)
         if session.peer is not None:
             session.handed = session.sent
             migrations.router.queues.sessions.away(session)
-        migrations.sessions.loosen(session)
+        migrations.sessions.release_connection(session)
         session.peer = None
         self._start_when_idle()
 
@@ -108,18 +108,18 @@ class OutgoingMigration:
 
     def sends(self, message: Message) -> bool:
         """Forward a message to the new node if the session has already left."""
-        if self.gone:
+        if self.departed:
             self._reply(
                 messages.step(messages.LATE, next(messages.pack((message,), self._migrations.hub.clock.seconds())))
             )
-        return self.gone
+        return self.departed
 
     def misses(self, message: Message) -> bool | None:
         """Set a message aside if it comes from a node whose marker has arrived. The new node buffers such messages."""
-        if self.gone:
+        if self.departed:
             return self.sends(message)
         if self._migrations.source.node & self._marked:
-            self._missed_bytes += kept_bytes(message)
+            self._missed_bytes += buffered_bytes(message)
             if self._missed_bytes <= self._migrations.hub.config.timing.resume_bytes_max:
                 self._missed.append(message)
             return False
@@ -127,9 +127,9 @@ class OutgoingMigration:
 
     def closes(self, reason: int, text: str) -> bool:
         """Forward a close request to the new node if the session has already left."""
-        if self.gone:
+        if self.departed:
             self._reply(messages.step(messages.CLOSE, messages.CloseRecord(reason, text)))
-        return self.gone
+        return self.departed
 
     # --- progress ---------------------------------------------------------------------------------------------------
 
@@ -143,10 +143,10 @@ class OutgoingMigration:
         """
         if text:
             self._linked = text
-        elif self.gone and node & self._node and not self.arrived:
+        elif self.departed and node & self._node and not self.arrived:
             self.arrived = True
             self._members = []
-            self._migrations.hub.wheel.after(OVER_S, self._unstore)
+            self._migrations.hub.wheel.after(CALLS_POLL_S, self._unstore)
         self._marked |= node
         self._try_leave()
 
@@ -156,16 +156,18 @@ class OutgoingMigration:
             return
         self._done = True
         session, sessions, procedures = self.session, self._migrations.sessions, self._migrations.router.procedures
-        if self.gone:
+        if self.departed:
             self._migrations.left(self)
             for subscription, member in self._members:  # it never arrived
                 name = subscription.channel.name
                 # If it did arrive, only the link is lost.
-                here = not is_remote_member(self._migrations, session, name, member)
-                self._migrations.router.presence.tell_left(name, session, member, session.sender, here=here)
+                is_local = not is_remote_member(self._migrations, session, name, member)
+                self._migrations.router.presence.announce_left(
+                    name, session, member, session.sender, notify_local=is_local
+                )
             procedures.lost(session)
             procedures.forget(session)
-            session.moving = _GONE
+            session.moving = _FINISHED
             if not self.arrived:
                 self._unstore()
         elif not session.ended:
@@ -173,7 +175,7 @@ class OutgoingMigration:
             if self._missed_bytes > self._migrations.hub.config.timing.resume_bytes_max:
                 sessions.end(session, "the node it was migrating to was lost")
             else:
-                waits(self._migrations, session, self._window_s)
+                start_resume_window(self._migrations, session, self._window_s)
                 for message in self._missed:
                     session.missed(message, True)
         self._migrations.departures.end(self._ticket)
@@ -194,36 +196,36 @@ class OutgoingMigration:
         clients = router.queues.clients
         if (
             session in router.held
-            or session in router.channels.answering
-            or session in router.procedures.answering
+            or session in router.channels.pending_replies
+            or session in router.procedures.running_handlers
             or (backlog is not None and backlog.waiting)
             or any(each.recovery is not None and not each.recovery.filling for each in session.subscriptions.values())
             or (clients is not None and session in clients.sessions and clients.requests.asks(session))
         ):
             if self._migrations.hub.clock.seconds() < self._until_s:
-                self._migrations.hub.wheel.after(LOOK_S, self._start_when_idle)
+                self._migrations.hub.wheel.after(POLL_S, self._start_when_idle)
             else:
                 self._refuse("its client's requests are taking too long")
             return
         self._started = True
         self._ticket = self._migrations.departures.begin()
         self._reply(messages.step(messages.ENTER, self._initial_state()))
-        self._until_s = self._migrations.hub.clock.seconds() + LEAVE_S
+        self._until_s = self._migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
         self._wait()
 
-    def _refuse(self, why: str) -> None:
-        self._reply(error_message(errors.Unavailable(f"the session cannot move: {why}"), 0))
+    def _refuse(self, reason: str) -> None:
+        self._reply(error_message(errors.Unavailable(f"the session cannot move: {reason}"), 0))
         self.stop()
 
     def _wait(self) -> None:
         """Poll for progress, since a failed node never sends its marker."""
         self._try_leave()
-        if not (self.gone or self._done):
-            self._migrations.hub.wheel.after(LOOK_S, self._wait)
+        if not (self.departed or self._done):
+            self._migrations.hub.wheel.after(POLL_S, self._wait)
 
     def _try_leave(self) -> None:
         """Release the session once every node has sent its marker, or on timeout."""
-        if self.gone or self._done or not self._started:
+        if self.departed or self._done or not self._started:
             return
         late = self._migrations.hub.clock.seconds() >= self._until_s
         if not self._marked & self._node:
@@ -241,36 +243,36 @@ class OutgoingMigration:
         if self._exact and not caught_up:
             self._refuse("its node lags behind the histories")
             return
-        for each in session.subscriptions.values():
-            if each.selector is not None:
-                each.selector.flush()
+        for subscription in session.subscriptions.values():
+            if subscription.selector is not None:
+                subscription.selector.flush()
         session.settle()
-        kept = list(session.unacked or ())
+        buffered = list(session.unacked or ())
         clients = migrations.router.queues.clients
         # Leave the stored copy unchanged until the session has arrived.
         stored, session.stored = session.stored, None
-        will, waiting = migrations.sessions.wills.hand_over(session)
+        will, waiting = migrations.sessions.wills.export_wills(session)
         parts = {} if stored is None else stored.dump_positions()
         leaving = messages.FinalState(
-            session.sent, session.handed, session.received, len(kept), tuple(session.calls),
-            tuple((seq, getattr(each, "index", 0)) for seq, each in session.pending.items()),
-            () if clients is None else hand_over(clients, session),
+            session.sent, session.handed, session.received, len(buffered), tuple(session.calls),
+            tuple((seq, getattr(subscription, "index", 0)) for seq, subscription in session.pending.items()),
+            () if clients is None else export_consumers(clients, session),
             None if will is None else messages.WillRecord.of(will), tuple(map(messages.WillRecord.of, waiting)),
             self._window_s,
             {**session.memory.hand_over(), **parts} if isinstance(session.memory, PersistentSessionState) else None,
             presence.seen(migrations, session, self._missed), migrations.remote_nodes.knows(ORDER),
             positions.of(session), not caught_up, migrations.fences.numbers.get(session, 0),
         )  # fmt: skip
-        self._members = migrations.router.presence.told(session)
-        self.gone = True
+        self._members = migrations.router.presence.member_entries(session)
+        self.departed = True
         session.handed = session.sent  # its pending calls may now be executed on the new node
         self._missed = []
         self._until_s = migrations.hub.clock.seconds() + LINGER_S
-        leaves(migrations, session)
+        remove_departing(migrations, session)
         session.stored = stored
-        migrations.gone.setdefault(session.id, {})[self.name] = self
+        migrations.departed.setdefault(session.id, {})[self.name] = self
         self._reply(messages.step(messages.LEFT, leaving))
-        self._send(messages.pack(kept, migrations.hub.clock.seconds()))
+        self._send(messages.pack(buffered, migrations.hub.clock.seconds()))
         migrations.departures.end(self._ticket)
         if leaving.clears:
             self._clear()
@@ -285,14 +287,14 @@ class OutgoingMigration:
         if self._done or self.arrived:
             return
         if self.session in migrations.router.behind.lines:
-            migrations.hub.wheel.after(LOOK_S, self._clear)
+            migrations.hub.wheel.after(POLL_S, self._clear)
             return
 
         linked = all(each.bit for each in migrations.remote_nodes.others())
 
         def answered(tally: DeliveryTally) -> None:
             step = messages.step(messages.CLEAR, b"" if linked and not tally.unsure else messages.UNCONFIRMED)
-            migrations.departures.over().addCallback(lambda _: self._done or self._reply(step))
+            migrations.departures.when_finished().addCallback(lambda _: self._done or self._reply(step))
 
         if not migrations.remote_nodes.tell("-", Target(BEHIND), Message(0), None, answered):
             answered(DeliveryTally())
@@ -311,9 +313,9 @@ class OutgoingMigration:
     def _send(self, parts: Iterator[bytes]) -> None:
         """Send the resume buffer in chunks, pausing while the link is congested."""
         for part in parts:
-            self._reply(messages.step(messages.KEPT, part))
+            self._reply(messages.step(messages.BUFFER, part))
             if self._migrations.remote_nodes.crowded(self._node):
-                self._migrations.hub.wheel.after(LOOK_S, partial(self._send, parts))
+                self._migrations.hub.wheel.after(POLL_S, partial(self._send, parts))
                 return
 
     @property
@@ -328,12 +330,12 @@ class OutgoingMigration:
         if self._done:
             return
         if self.busy or self._migrations.hub.clock.seconds() < self._until_s:
-            self._migrations.hub.wheel.after(OVER_S, self._finish_when_idle)
+            self._migrations.hub.wheel.after(CALLS_POLL_S, self._finish_when_idle)
             return
         self._done = True
         self._migrations.left(self)
         session.ended = True
-        session.moving = _GONE
+        session.moving = _FINISHED
         if not self.arrived:
             self._unstore()
         self._reply(Message(kinds.REPLY))

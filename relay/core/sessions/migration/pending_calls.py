@@ -24,7 +24,7 @@ A request that the session made before it left may be waiting for nodes that do 
 can then take several seconds.
 """
 
-Tell = Callable[[Message], object]
+Send = Callable[[Message], object]
 
 
 class MigratedOutboundCall(PendingCall):
@@ -32,7 +32,7 @@ class MigratedOutboundCall(PendingCall):
 
     __slots__ = ("_forward",)
 
-    def __init__(self, session: Session, seq: int, forward: Tell) -> None:
+    def __init__(self, session: Session, seq: int, forward: Send) -> None:
         super().__init__(session.hub, session, seq)
         self._forward = forward
 
@@ -50,7 +50,7 @@ class MigratedInboundCall(RoutedCall):
 
     __slots__ = ("_forward",)
 
-    def __init__(self, session: Session, seq: int, index: int, forward: Tell) -> None:
+    def __init__(self, session: Session, seq: int, index: int, forward: Send) -> None:
         PendingCall.__init__(self, session.hub, None, seq)  # skip RoutedCall's, which allocates a new seq and index
         self.provider = session
         self.provider_seq = seq
@@ -95,17 +95,17 @@ class PreviousNode:
         for message in unpack(reply.body, session.hub.clock.seconds()):
             if self._router.queues.clients is not None and message.get(kinds.QUEUE) is not None:
                 continue  # the queue's leader knows that the session lacks it, and redelivers it
-            over: PendingCall | None = None
+            finished: PendingCall | None = None
             if message.kind in (kinds.REPLY, kinds.ERROR) and not message.flags & kinds.MORE:
-                over = session.calls.get(message.seq)
+                finished = session.calls.get(message.seq)
                 self._answered.add(message.seq)
             elif message.kind == kinds.CANCEL:
-                over = session.pending.get(message.seq)
-            if isinstance(over, MigratedOutboundCall | MigratedInboundCall):
-                over.finish()
+                finished = session.pending.get(message.seq)
+            if isinstance(finished, MigratedOutboundCall | MigratedInboundCall):
+                finished.finish()
             session.send(message)
 
-    def stays(self, calls: Iterable[int], pending: Iterable[tuple[int, int]]) -> None:
+    def restore_calls(self, calls: Iterable[int], pending: Iterable[tuple[int, int]]) -> None:
         """Recreate the session's in-flight calls, which the old node still tracks.
 
         ``calls`` are those that the session made, and ``pending`` are those that it must answer.
@@ -133,24 +133,24 @@ class PreviousNode:
 
     def forget(self) -> None:
         """Fail or discard the forwarded calls, because the old node is gone."""
-        for each in self._left():
-            if isinstance(each, MigratedOutboundCall):
-                each.refuse(errors.ProviderLost())
+        for call in self._left():
+            if isinstance(call, MigratedOutboundCall):
+                call.refuse(errors.ProviderLost())
             else:
-                each.finish()
+                call.finish()
 
-    def rest(self) -> None:
+    def release_if_idle(self) -> None:
         """Let the old node forget the session once no forwarded calls remain.
 
         The old node normally ends the migration by itself, with a final reply. This method is the fallback for when
         that reply is lost.
         """
         if self.session is not None and not self.lost and self._left():
-            self.session.hub.wheel.after(LINGER_S, self.rest)
+            self.session.hub.wheel.after(LINGER_S, self.release_if_idle)
         else:
-            self.leave()
+            self.release()
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Tell the old node that it can forget the session."""
         if not self.lost:
             self.lost = True

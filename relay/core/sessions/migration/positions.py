@@ -34,22 +34,22 @@ class Continuation:
         self._end = dict(positions)
         self._included: set[tuple[str, Position]] = set()
         for message in buffered:
-            place = self._place(message)
-            if place is not None and follows(self._end[message.name], *place):
-                self._end[message.name] = place
-                self._included.add((message.name, place))
+            position = self._position_of(message)
+            if position is not None and follows(self._end[message.name], *position):
+                self._end[message.name] = position
+                self._included.add((message.name, position))
 
     def includes(self, message: Message) -> bool:
         """Return whether to keep a buffered message. Events are dropped if they are duplicates or come after a gap."""
-        place = self._place(message)
-        return place is None or (message.name, place) in self._included
+        position = self._position_of(message)
+        return position is None or (message.name, position) in self._included
 
-    def apply(self, migrations: MigrationManager, session: Session, unsure: bool) -> None:
+    def apply(self, migrations: MigrationManager, session: Session, lagging: bool) -> None:
         """Set the arrived session's positions, and start filling any gaps.
 
         Args:
-            unsure: Whether either node was behind in delivering the histories. If so, events may be missing even though
-                the offsets show no gap yet.
+            lagging: Whether either node was behind in delivering the histories. If so, events may be missing even
+                though the offsets show no gap yet.
         """
         for name, end in self._end.items():
             subscription = session.subscriptions.get(name)
@@ -58,13 +58,17 @@ class Continuation:
             recovery, subscription.recovery = subscription.recovery, None
             if recovery is not None:
                 recovery.cancel()
-            here = subscription.channel.position
-            if unsure or recovery is not None or (here is not None and (here[0] != end[0] or here[1] > end[1])):
+            local_position = subscription.channel.position
+            if (
+                lagging
+                or recovery is not None
+                or (local_position is not None and (local_position[0] != end[0] or local_position[1] > end[1]))
+            ):
                 migrations.router.histories.continuity.gap(session, subscription, end)
             else:
                 continue_from(session, subscription, end)
 
-    def _place(self, message: Message) -> Position | None:
+    def _position_of(self, message: Message) -> Position | None:
         if message.kind != kinds.EVENT or message.name not in self._end or message.flags & kinds.RETAINED:
             return None
         offset = message.get(kinds.OFFSET)

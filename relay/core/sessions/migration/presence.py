@@ -62,24 +62,26 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         if not missing:
             then()
 
-    def heard(name: str, others: Others, unsure: int) -> None:
+    def on_members(name: str, others: Others, unanswered: int) -> None:
         for each in listing.pop((realm.name, name)):
             each()
 
-    asked = []
+    queries = []
     for name in _watched(session):
         if (realm.name, name) not in listing:
             if len(session.subscriptions[name].channel.watchers or ()) > 1:
                 continue
             listing[realm.name, name] = []
-            asked.append(name)
+            queries.append(name)
         missing.add(name)
         listing[realm.name, name].append(partial(known, name))
     if not missing:
         then()
-    for name in asked:
-        ask = partial(migrations.router.presence.ask_others, realm, name, True, partial(heard, name), watch=True)
-        migrations.remote_nodes.when_told(ask)
+    for name in queries:
+        query = partial(
+            migrations.router.presence.query_other_nodes, realm, name, True, partial(on_members, name), watch=True
+        )
+        migrations.remote_nodes.when_told(query)
 
 
 def seen(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
@@ -144,10 +146,10 @@ def _send_differences(migrations: MigrationManager, session: Session, name: str,
     now = migrations.router.presence.members(session.realm, name, True, others)
     if now.count != len(now.members):
         return
-    there = _by_key(now)
-    for kind, some, but in ((kinds.LEFT, before, there), (kinds.JOINED, there, before)):
-        for key, member in some.items():
-            if key not in but and key != subscription.id:
+    current = _by_key(now)
+    for kind, members, excluded in ((kinds.LEFT, before, current), (kinds.JOINED, current, before)):
+        for key, member in members.items():
+            if key not in excluded and key != subscription.id:
                 event = write(kind, member, 0, name)
                 event.sender = sender_of(session.realm.name, member.user, member.session, member.device)
                 migrations.hub.deliver(event, (session,))

@@ -21,31 +21,31 @@ if TYPE_CHECKING:
 MOVED: Final = Target(WATCHERS, text="moved")
 
 
-def wakes(migrations: MigrationManager, session: Session) -> None:
+def show_in_presence(migrations: MigrationManager, session: Session) -> None:
     """Make an arriving session visible in presence on this node."""
     session.asleep = False
     presence, realm = migrations.router.presence, session.realm
-    for each in session.subscriptions.values():
-        if each.channel.pattern:
+    for subscription in session.subscriptions.values():
+        if subscription.channel.pattern:
             continue
-        each.channel.asleep -= 1
-        if len(each.channel.members) - each.channel.asleep == 1:
-            presence.occupied(realm.name, each.channel.name)
-        _announce_move(migrations, session, each, kinds.JOINED)
-    if session.user and realm.awake(session.user) == 1:
-        presence.users.came(realm, session.user)
+        subscription.channel.asleep -= 1
+        if len(subscription.channel.members) - subscription.channel.asleep == 1:
+            presence.occupied(realm.name, subscription.channel.name)
+        _announce_move(migrations, session, subscription, kinds.JOINED)
+    if session.user and realm.count_online(session.user) == 1:
+        presence.users.user_connected(realm, session.user)
 
 
-def leaves(migrations: MigrationManager, session: Session) -> None:
+def remove_departing(migrations: MigrationManager, session: Session) -> None:
     """Remove a departing session from this node's tables. Its in-flight calls remain, so that they can finish."""
     router, realm = migrations.router, session.realm
-    awake, session.asleep = not session.asleep, True
-    for name, each in list(session.subscriptions.items()):
-        channel = each.channel
-        channel.asleep += awake and not channel.pattern
+    was_visible, session.asleep = not session.asleep, True
+    for name, subscription in list(session.subscriptions.items()):
+        channel = subscription.channel
+        channel.asleep += was_visible and not channel.pattern
         router.channels.part(session, name)
-        if awake and not channel.pattern:
-            _announce_move(migrations, session, each, kinds.LEFT)
+        if was_visible and not channel.pattern:
+            _announce_move(migrations, session, subscription, kinds.LEFT)
             if len(channel.members) == channel.asleep and not router.presence.absences.count(realm.name, name):
                 router.presence.vacated(realm.name, name)
     groups = router.channels.groups
@@ -55,7 +55,7 @@ def leaves(migrations: MigrationManager, session: Session) -> None:
     for key in list(session.registrations):
         router.procedures.withdraw(session, key)
     realm.leave(session)
-    if awake and session.user and not realm.awake(session.user):
+    if was_visible and session.user and not realm.count_online(session.user):
         router.presence.users.went(realm, session.user)
     migrations.sessions.forget(session)
 
@@ -63,29 +63,29 @@ def leaves(migrations: MigrationManager, session: Session) -> None:
 def is_remote_member(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
     """Return whether ``member`` is also listed on another node. If so, that node will report when the member leaves."""
     lists = migrations.remote_nodes.members(session.realm.name, name)
-    return any(each.key == member.key for found in lists for each in found.members)
+    return any(subscription.key == member.key for found in lists for subscription in found.members)
 
 
-def never_came(migrations: MigrationManager, session: Session) -> None:
+def announce_failed_arrival(migrations: MigrationManager, session: Session) -> None:
     """Tell local watchers that a session has left, after its migration to this node failed.
 
     During the migration, the session appeared to be on this node. Any ``left`` events for it from other nodes were
     therefore suppressed, and the watchers still believe that it is present.
     """
     presence = migrations.router.presence
-    for each, member in () if session.asleep else presence.told(session):
-        name = each.channel.name
+    for subscription, member in () if session.asleep else presence.member_entries(session):
+        name = subscription.channel.name
         if (
-            each.channel.watchers
+            subscription.channel.watchers
             and migrations.hub.rule(name).joined_left
             and not is_remote_member(migrations, session, name, member)
         ):
-            told = write(kinds.LEFT, member, 0, name)
-            told.sender = session.sender
-            presence.tell_watchers(session.realm, told, session)
+            event = write(kinds.LEFT, member, 0, name)
+            event.sender = session.sender
+            presence.notify_watchers(session.realm, event, session)
 
 
-def waits(migrations: MigrationManager, session: Session, window_s: float) -> None:
+def start_resume_window(migrations: MigrationManager, session: Session, window_s: float) -> None:
     """Start the session's resume window, and the grace period for its pending calls."""
     sessions, wheel = migrations.sessions, migrations.hub.wheel
     sessions.detached += 1
@@ -93,7 +93,7 @@ def waits(migrations: MigrationManager, session: Session, window_s: float) -> No
     session.window = window
     grace_s = sessions.grace_s(session)
     if session.awaited or grace_s > 0:  # otherwise its callers already know, or it is about to resume
-        wheel.after(grace_s, lambda: sessions.grace_over(session, window))
+        wheel.after(grace_s, lambda: sessions.grace_expired(session, window))
 
 
 def _announce_move(migrations: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
@@ -106,6 +106,6 @@ def _announce_move(migrations: MigrationManager, session: Session, subscription:
         return
     rule = hub.rule(name)
     if rule.presence and rule.joined_left:
-        told = write(kind, member_of(session, subscription), 0, name)
-        told.sender = session.sender
-        hub.remote_nodes.tell(session.realm.name, MOVED, told, None, None)
+        event = write(kind, member_of(session, subscription), 0, name)
+        event.sender = session.sender
+        hub.remote_nodes.tell(session.realm.name, MOVED, event, None, None)

@@ -16,7 +16,7 @@ from urllib.parse import parse_qs
 import msgspec
 from twisted.internet.defer import Deferred
 
-from relay.core.internode.outbound import take_commands
+from relay.core.internode.outbound import run_commands
 from relay.dialects.centrifuge import commands, http_streaming, protobuf
 from relay.errors import RemoteProtocolError
 from relay.http.message import Headers, HttpError, Request, Response
@@ -130,7 +130,7 @@ class EmulationEndpoint:
             text = f"expected session, node and data: {error}"
             raise HttpError(HTTPStatus.BAD_REQUEST, text, headers) from None
         realm, target = http_streaming.target_of(parsed.session)
-        if not (take_commands(self._hub, realm, target, commands) or await self._remote_nodes(realm, target, commands)):
+        if not (run_commands(self._hub, realm, target, commands) or await self._remote_nodes(realm, target, commands)):
             raise HttpError(HTTPStatus.NOT_FOUND, "there is no such session: connect again", headers)
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 

@@ -80,7 +80,7 @@ class DueLinkFactory(protocol.Factory):
 
     def warn(self, cause: str, text: str) -> None:
         """Log a warning, rate-limited per ``cause``."""
-        others = self._log_throttle.due(cause)
+        others = self._log_throttle.check(cause)
         if others is not None:
             log.warn("due_cluster: {sentence}{others}", sentence=text, others=and_others(others))
 

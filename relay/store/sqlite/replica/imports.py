@@ -87,7 +87,7 @@ def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> No
     # A record without rows is the channel's final one, so no client can take the offsets of records that follow it.
     if (exclusive or not record.rows) if channel is None else channel.epoch == record.epoch:
         retained = None if record.retained is None else append(record.retained)
-        writer.channels.take_over(record.realm, record.name, record.epoch, record.last, publications, retained)
+        writer.channels.import_channel(record.realm, record.name, record.epoch, record.last, publications, retained)
         channel = writer.names.channel(record.realm, record.name, 0)
         if channel is not None:  # it may have no publications, which would have set these
             channel.retention, channel.used_ms = retention, max(channel.used_ms, record.used_ms)
@@ -96,7 +96,7 @@ def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> No
     if record.retained is not None and channel is not None and not channel.retained_bytes:
         # The value's original offset means nothing in this history.
         value = structs.replace(append(record.retained), offset=channel.last)
-        writer.channels.take_over(record.realm, record.name, channel.epoch, 0, (), value)
+        writer.channels.import_channel(record.realm, record.name, channel.epoch, 0, (), value)
 
 
 def _queue(writer: SqliteWriter, record: QueueRecord, exclusive: bool) -> list[QueuePut | QueueSettlement | Pause]:
@@ -140,13 +140,13 @@ def _keys(writer: SqliteWriter, record: IdempotencyRecord) -> None:
     find = writer.names.queue if record.of_queue else writer.names.channel
     owner = find(record.realm, record.name, 0)
     if owner is not None:
-        for key, place, digest in record.rows:
-            writer.keys.add(owner.realm.number, owner.number, key, place, 0, digest)
+        for key, position, digest in record.rows:
+            writer.keys.add(owner.realm.number, owner.number, key, position, 0, digest)
 
 
 def _session(writer: SqliteWriter, record: SessionRecord) -> None:
     first = record.parts is not None
-    messages = [(place, at) for at, (place, _) in enumerate(record.messages)]
+    messages = [(position, at) for at, (position, _) in enumerate(record.messages)]
     row = SessionRow(record.number, record.owner if first else None, first, record.parts or {}, messages)
     row.ends_ms = record.ends_ms
     sessions.change(writer, UpdateSessions(HOLDER, [frame for _, frame in record.messages], [row]))

@@ -31,7 +31,7 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS sessions_device ON sessions (device, user, realm)",
 )
 _HELD: Final = "SELECT 1 FROM session_holders WHERE session = ? AND holder = ?"
-_LET_GO: Final = "DELETE FROM session_holders WHERE session = ?"
+_DELETE_HOLDER: Final = "DELETE FROM session_holders WHERE session = ?"
 _OF_DEVICE: Final = (
     "SELECT id, holder, dialect FROM sessions JOIN session_holders ON session = id"
     " WHERE realm = ? AND user = ? AND device = ?"
@@ -66,7 +66,7 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
         if row.first and row.owner is not None:
             for number, *_ in execute(_OF_DEVICE, row.owner[1:]).fetchall() if row.owner[3] else ():
                 changes[number] = SessionChange(number, ended=True)
-                execute(_LET_GO, (number,))
+                execute(_DELETE_HOLDER, (number,))
             execute("REPLACE INTO session_holders VALUES (?, ?)", (row.number, command.holder))
             # Write it now, because a later row may refer to the same device.
             execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (row.number, *row.owner, row.ends_ms))
@@ -74,8 +74,8 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
             lost.append(row.number)
             continue
         elif row.ended:
-            execute(_LET_GO, (row.number,))
-        messages = [(place, command.frames[at]) for place, at in row.messages if at < len(command.frames)]
+            execute(_DELETE_HOLDER, (row.number,))
+        messages = [(position, command.frames[at]) for position, at in row.messages if at < len(command.frames)]
         changes[row.number] = SessionChange(
             row.number, row.owner, row.parts, messages, row.done, row.ends_ms, row.ended
         )
@@ -106,23 +106,25 @@ class ReplicaSessions:
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
         """List the sessions that belong to ``holder``, as at most ``limit`` session numbers."""
         query = "SELECT session FROM session_holders WHERE holder = ? LIMIT ?"
-        self._ask(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
+        self._read_after_writes(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
 
     def of_device(self, device: tuple[str, str, str], done: Callable[[list[OwnedSession] | RelayError], None]) -> None:
         """Find the session of a (realm, user, device), if there is one."""
-        self._ask(lambda file: [OwnedSession(*row) for row in file.execute(_OF_DEVICE, device)], done)
+        self._read_after_writes(lambda file: [OwnedSession(*row) for row in file.execute(_OF_DEVICE, device)], done)
 
     def read(
         self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
     ) -> None:
         """Load those of the given sessions that belong to ``holder``."""
-        self._ask(lambda file: [found for each in numbers for found in _session(file, each, holder)], done)
+        self._read_after_writes(
+            lambda file: [found for each in numbers for found in _session(file, each, holder)], done
+        )
 
-    def _ask(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
-        self._store.submit(CallOp(lambda writer: None, lambda _: self._read(ask, done)))
+    def _read_after_writes(self, query: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
+        self._store.submit(CallOp(lambda writer: None, lambda _: self._read(query, done)))
 
-    def _read(self, ask: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
-        self._store.ask(ReadOp(lambda reader: reader.in_snapshot(ask), done, lambda error: error))
+    def _read(self, query: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
+        self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(query), done, lambda error: error))
 
 
 def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredSession]:
@@ -132,5 +134,5 @@ def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredS
     dialect, realm, user, device, ends_ms = row
     rows = file.execute("SELECT part, value, checksum FROM session_parts WHERE session = ?", (number,))
     parts = {part: verified(stored, value, number, part) for part, value, stored in rows}
-    messages = [(place, verified(*frame)) for place, *frame in file.execute(_MESSAGES, (number,))]
+    messages = [(position, verified(*frame)) for position, *frame in file.execute(_MESSAGES, (number,))]
     return [StoredSession(number, dialect, realm, user, device, ends_ms, parts, messages)]

@@ -47,7 +47,7 @@ from relay.store.sqlite.replica import snapshots
 from relay.store.sqlite.replica.expiry import INDEX, ExpirySearch
 from relay.store.sqlite.replica.sessions import TABLES, ReplicaSessions
 from relay.store.sqlite.replica.verification import BackgroundReader, digest_of, is_damage, verify
-from relay.store.sqlite.replica.writer import PLACE, PLACE_COLUMNS, EntryOp, ReplicaWriter
+from relay.store.sqlite.replica.writer import POSITION_COLUMNS, POSITION_TABLE, EntryOp, ReplicaWriter
 from relay.store.sqlite.schema import FORGOTTEN
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.replace import remove
@@ -89,21 +89,21 @@ class ReplicaFile(StoreFile):
                 os.replace(self.path + suffix, self.path + DAMAGED_SUFFIX + suffix)
         remove(self.path)
 
-    def _begin(self, connection: sqlite3.Connection) -> None:
+    def _mark_in_use(self, connection: sqlite3.Connection) -> None:
         execute = connection.execute
         execute("PRAGMA synchronous = NORMAL")
         for statement in (*TABLES, INDEX):
             execute(statement)
         columns = {name for _, name, *_ in execute("PRAGMA table_info(log_place)")}
-        if columns >= PLACE_COLUMNS.keys():
+        if columns >= POSITION_COLUMNS.keys():
             return
         execute("BEGIN IMMEDIATE")
         if not columns:
-            execute(PLACE)
+            execute(POSITION_TABLE)
             execute("INSERT INTO log_place VALUES (0, 0, NULL)")
             # A standalone store starts this counter at random, but replicas must agree on it.
             execute("UPDATE counters SET value = 1 WHERE name = ?", (FORGOTTEN,))
-        for name, initial in PLACE_COLUMNS.items():
+        for name, initial in POSITION_COLUMNS.items():
             execute(f"ALTER TABLE log_place ADD COLUMN {name} INTEGER NOT NULL DEFAULT {initial}")
         execute("COMMIT")
 
@@ -291,16 +291,16 @@ class SqliteReplica(SqliteStore):
             self._submitted += 1
         super().submit(op)
 
-    def ask(self, question: ReadOp) -> None:
+    def submit_read(self, op: ReadOp) -> None:
         """Queue a read operation, which runs after the buffered entries have been written.
 
         While the disk is full, those entries cannot be written, so the read runs at once and does not see them.
         """
         if self._buffered_bytes and self._stopped is None and not self.full:
-            self._delayed_reads.append(question)
+            self._delayed_reads.append(op)
             self._write_buffered()
         else:
-            super().ask(question)
+            super().submit_read(op)
 
     def complete(self, ops: Sequence[Op]) -> None:
         """Report the results of any buffered entries, and then those of the operations in a finished transaction."""
@@ -320,7 +320,7 @@ class SqliteReplica(SqliteStore):
         def found(rows: list[tuple[str, str, int]]) -> None:
             done(rows)
 
-        self.ask(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), found, lambda error: []))
+        self.submit_read(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), found, lambda error: []))
 
     def find_expired(self, now_ms: int, done: Callable[[bool], None]) -> None:
         """Report whether advancing the log's time to ``now_ms`` would let the replicas delete anything."""
@@ -328,7 +328,7 @@ class SqliteReplica(SqliteStore):
         def search(connection: sqlite3.Connection) -> bool:
             return self._expiry.step(connection, self.time_ms, now_ms)
 
-        self.ask(ReadOp(lambda reader: reader.in_snapshot(search), done, lambda error: False))
+        self.submit_read(ReadOp(lambda reader: reader.in_snapshot(search), done, lambda error: False))
 
     def settle(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are visible to readers."""
@@ -373,9 +373,9 @@ class SqliteReplica(SqliteStore):
             self.submit(CallOp(lambda writer: None, None))
 
     def _release_reads(self) -> None:
-        questions, self._delayed_reads = self._delayed_reads, []
-        for each in questions:
-            super().ask(each)
+        reads, self._delayed_reads = self._delayed_reads, []
+        for each in reads:
+            super().submit_read(each)
 
     # --- damage ---------------------------------------------------------------------------------------------------
 
@@ -383,14 +383,14 @@ class SqliteReplica(SqliteStore):
         """Start checking the whole file in the background."""
         self.submit(CallOp(lambda writer: self._verifier.run(verify), None))
 
-    def reject(self, why: str, *, diverged: bool = False) -> None:
+    def reject(self, reason: str, *, diverged: bool = False) -> None:
         """Stop using the file until it has been replaced.
 
-        ``why`` is appended to the file's path to form the error message, as in "PATH is damaged".
+        ``reason`` is appended to the file's path to form the error message, as in "PATH is damaged".
         """
         if not self.damage:
             self.diverged = diverged
-            self.damage = f"{self.path} {why}"
+            self.damage = f"{self.path} {reason}"
             log.error("{damage}; rebuilding it from another node", damage=self.damage)
 
     def _query_failed(self, error: sqlite3.Error) -> None:
@@ -457,15 +457,15 @@ class SqliteReplica(SqliteStore):
         for op in ops:
             op.fail(Unavailable(REBUILDING, outcome="unknown"))
 
-    def run_read(self, question: ReadOp) -> None:
+    def run_read(self, op: ReadOp) -> None:
         with self._reading:
             try:
                 if not self.damage:
-                    question.run(self.reader)
+                    op.run(self.reader)
                     return
             except Exception as error:  # noqa: BLE001 - as above
                 self._explain(error)
-        question.fail(Unavailable(REBUILDING))
+        op.fail(Unavailable(REBUILDING))
 
     def run_checkpoint(self) -> int:
         with self._checkpointing:
@@ -554,9 +554,9 @@ class SqliteReplica(SqliteStore):
         Returns:
             The index of the last entry that the store should contain, and whether the file is being replaced.
         """
-        rest = iter(chunks)
+        remaining = iter(chunks)
         head = b""
-        while len(head) < snapshots.HEADER.size and (chunk := next(rest, b"")):
+        while len(head) < snapshots.HEADER.size and (chunk := next(remaining, b"")):
             head += chunk
         kind, index = snapshots.read_header(head)
         source = snapshots.received_path(self.path, index)
@@ -566,7 +566,7 @@ class SqliteReplica(SqliteStore):
             return applied, False
         if kind == snapshots.FULL_COPY:
             incoming = self.receive()
-            for chunk in chain((head,), rest):
+            for chunk in chain((head,), remaining):
                 incoming.write(chunk)
             incoming.commit()
         if not os.path.exists(source):

@@ -20,7 +20,7 @@ import msgspec
 
 from relay.store.sqlite.checksums import MODULUS, ChecksumMismatch, mismatches
 from relay.store.sqlite.errors import is_corrupt, primary_code
-from relay.store.sqlite.tools.check import MISTAKES, REFERENCE_COUNTS
+from relay.store.sqlite.tools.check import CONSISTENCY_CHECKS, REFERENCE_COUNTS
 
 DIGEST_BYTES: Final = 16
 PAGE_ROWS: Final = 10_000
@@ -51,7 +51,7 @@ def verify(connection: sqlite3.Connection) -> None:
     found = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if found != "ok":
         raise sqlite3.DatabaseError(" ".join(found.split()))
-    for message, query in MISTAKES.items():
+    for message, query in CONSISTENCY_CHECKS.items():
         # A wrong reference count follows from the log, so it is the same on every replica and no copy would fix it.
         if message != REFERENCE_COUNTS and (row := connection.execute(f"{query} LIMIT 1").fetchone()):
             raise sqlite3.DatabaseError(message.format(row[0]))

@@ -77,9 +77,11 @@ A replica does not restrict its file any further, because the configured file si
 proposed.
 """
 
-PLACE: Final = "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
+POSITION_TABLE: Final = (
+    "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
+)
 NO_CHAIN: Final = -1
-PLACE_COLUMNS: Final = {"time_ms": 0, "chain": NO_CHAIN}
+POSITION_COLUMNS: Final = {"time_ms": 0, "chain": NO_CHAIN}
 """The columns that older files lack in the table ``log_place``, with their initial values.
 
 That table records how far the Raft log has been applied.
@@ -101,21 +103,21 @@ class ReplicaIdempotencyKeys(IdempotencyKeys):
 
     Attributes:
         index: The index of the entry being applied.
-        over: Keys added at or before this index have expired.
+        expired_index: Keys added at or before this index have expired.
     """
 
     index = 0
-    over = 0
+    expired_index = 0
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
-        place, index, digest = self._found.get((owner, key), (0, 0, 0))
-        return (place, digest) if index > self.over else None
+        position, index, digest = self._found.get((owner, key), (0, 0, 0))
+        return (position, digest) if index > self.expired_index else None
 
-    def add(self, realm: int, owner: int, key: str, place: int, until_ms: int, digest: int) -> None:
-        super().add(realm, owner, key, place, self.index, digest)
+    def add(self, realm: int, owner: int, key: str, position: int, until_ms: int, digest: int) -> None:
+        super().add(realm, owner, key, position, self.index, digest)
 
     def trim(self, rows_max: int) -> int:
-        return self._remove(self.over, rows_max)
+        return self._remove(self.expired_index, rows_max)
 
     @property
     def count(self) -> int:
@@ -228,18 +230,18 @@ class ReplicaWriter(SqliteWriter):
         random_bytes: Callable[[int], bytes], marks: RollbackMarkers, past: AgeClock,
     ) -> None:  # fmt: skip
         self._epoch_seed = b""  # epoch seed, identifying the current command
-        self._begun = 0  # channels created by the current command
+        self._channels_created = 0  # channels created by the current command
         self.time_ms = 0
         self._chain = NO_CHAIN  # a running checksum of the entries since the first audit
         super().__init__(connection, path, options, self._log_ms, self._fresh, marks, LogAgeClock(self._log_ms, past))
         self.stopping = threading.Event()
         self._lost = False
         self.applied = 0
-        self._noted = 0
+        self._saved_index = 0
         self._incarnations: dict[int, int] = {}
         """The number of the last executed command of each proposer. The most recently active proposer comes last."""
         self._buffered: list[tuple[int, bytes]] = []  # the index and data of each entry that ``buffer`` has applied
-        self._read_place()
+        self._read_position()
 
     def buffer(self, op: EntryOp) -> bool:
         """Try to apply an entry in memory, between transactions, and return whether that succeeded.
@@ -271,14 +273,14 @@ class ReplicaWriter(SqliteWriter):
         command = op.command
         if command is None:
             return False
-        life, number = command.life, command.number
-        if number != self._incarnations.get(life, 0) + 1:
+        incarnation, number = command.life, command.number
+        if number != self._incarnations.get(incarnation, 0) + 1:
             return False
-        self._incarnations.pop(life, None)
-        self._incarnations[life] = number
+        self._incarnations.pop(incarnation, None)
+        self._incarnations[incarnation] = number
         if len(self._incarnations) > INCARNATIONS_MAX:
             del self._incarnations[next(iter(self._incarnations))]
-        self._epoch_seed, self._begun = b"%x.%x" % (life, number), 0
+        self._epoch_seed, self._channels_created = b"%x.%x" % (incarnation, number), 0
         operation = command.operation
         if type(operation) is Appends:
             self.channels.append(op.batch)
@@ -295,7 +297,7 @@ class ReplicaWriter(SqliteWriter):
                 if channel is not None and channel.last == last:
                     self.channels.purge(realm, name)
         elif type(operation) is ForgetKeys:
-            self.keys.over = max(self.keys.over, operation.index)
+            self.keys.expired_index = max(self.keys.expired_index, operation.index)
         elif type(operation) is Puts:
             self.queues.put(op.batch)
         elif type(operation) is Settles:
@@ -338,7 +340,7 @@ class ReplicaWriter(SqliteWriter):
         known = self.names.channel(part.realm, part.channel, 0)
         if known is None or known.epoch == part.epoch:
             retained = None if part.retained is None else append(part.retained)
-            self.channels.take_over(part.realm, part.channel, part.epoch, part.last, publications, retained)
+            self.channels.import_channel(part.realm, part.channel, part.epoch, part.last, publications, retained)
         else:
             self.channels.append(publications)
 
@@ -367,26 +369,30 @@ class ReplicaWriter(SqliteWriter):
             op.fail(Unavailable("the node is stopping"))
 
     def _fresh(self, size: int) -> bytes:
-        self._begun += 1
-        return blake2b(b"%b.%x" % (self._epoch_seed, self._begun), digest_size=size).digest()
+        self._channels_created += 1
+        return blake2b(b"%b.%x" % (self._epoch_seed, self._channels_created), digest_size=size).digest()
 
-    def _note(self) -> None:
-        if self.applied != self._noted:
-            lives = _pack(list(self._incarnations.items()))
-            self._connection.execute(_WRITE, (self.applied, self.keys.over, lives, self.time_ms, self._chain))
-            self._noted = self.applied
+    def _before_commit(self) -> None:
+        if self.applied != self._saved_index:
+            incarnations = _pack(list(self._incarnations.items()))
+            self._connection.execute(
+                _WRITE, (self.applied, self.keys.expired_index, incarnations, self.time_ms, self._chain)
+            )
+            self._saved_index = self.applied
 
     def _roll_back(self) -> None:
         super()._roll_back()
         try:
-            self._read_place()
+            self._read_position()
         except sqlite3.Error as error:
             raise StoreFailed(f"{self._path}: {error}") from error
 
-    def _read_place(self) -> None:
-        self.applied, self.keys.over, lives, self.time_ms, self._chain = self._connection.execute(_READ).fetchone()
-        self._noted = self.applied
-        self._incarnations = dict(_incarnations.decode(lives)) if lives else {}
+    def _read_position(self) -> None:
+        self.applied, self.keys.expired_index, incarnations, self.time_ms, self._chain = self._connection.execute(
+            _READ
+        ).fetchone()
+        self._saved_index = self.applied
+        self._incarnations = dict(_incarnations.decode(incarnations)) if incarnations else {}
 
 
 def _reported(op: EntryOp) -> None:

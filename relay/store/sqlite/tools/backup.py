@@ -28,8 +28,8 @@ from relay.store.sqlite.checkpoint import log_bytes
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare
-from relay.store.sqlite.rollback_markers import next_moment, place_of
-from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, examine, look, opened
+from relay.store.sqlite.rollback_markers import advance_counter, generation_of
+from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, examine, opened
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
 
 PART_SUFFIX: Final = ".part"
@@ -65,7 +65,7 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
         source.close()
     connection = connect(part, CACHE_BYTES)
     try:
-        report = look(connection)
+        report = check_database(connection)
     finally:
         connection.close()
     _sync_and_rename(part, target)
@@ -119,7 +119,7 @@ def copy(source: sqlite3.Connection, target: str, between: Callable[[], object])
         source.execute("SELECT count(*) FROM realms").fetchone()  # starts the read snapshot
         source.backup(connection, pages=STEP_PAGES, progress=lambda *_: between(), sleep=0)
         connection.execute("PRAGMA journal_mode = DELETE")
-        next_moment(connection, 0, in_use=False)
+        advance_counter(connection, 0, in_use=False)
     except BaseException as error:
         connection.close()
         remove(target)
@@ -140,7 +140,7 @@ def _reset_epochs_in(path: str) -> None:
     connection = connect(path, CACHE_BYTES)
     try:
         prepare(connection, path)
-        next_moment(connection, 0, in_use=False, anew=True)
+        advance_counter(connection, 0, in_use=False, reset=True)
         connection.execute("PRAGMA journal_mode = DELETE")
     except sqlite3.Error as error:
         if is_full(error, path):
@@ -166,12 +166,12 @@ def _refuse_other(target: str) -> None:
     try:
         connection = opened(target, readonly=True)
         try:
-            place = place_of(connection)
+            generation = generation_of(connection)
         finally:
             connection.close()
     except (sqlite3.Error, ConfigError):
-        place = None
-    if place is None or place.lineage:
+        generation = None
+    if generation is None or generation.lineage:
         raise ConfigError(f"{target} already exists and is not a backup; choose a different name")
 
 

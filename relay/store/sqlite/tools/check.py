@@ -28,10 +28,10 @@ LOG_BYTES_MAX: Final = 1 << 30
 
 The WAL of a running node grows during a check, because SQLite cannot reset it while the file is being read.
 """
-STEPS_BETWEEN_LOOKS: Final = 1_000_000
+STEPS_BETWEEN_CHECKS: Final = 1_000_000
 """The number of SQLite instructions between checks of the WAL's size. That many take a few milliseconds."""
 COUNTERS_VERSION: Final = 4
-"""The oldest schema version that the queries in ``MISTAKES`` can read."""
+"""The oldest schema version that the queries in ``CONSISTENCY_CHECKS`` can read."""
 CHECKSUMS_VERSION: Final = 5
 SHOWN_MAX: Final = 20
 """The maximum number of problems that each check reports."""
@@ -44,7 +44,7 @@ _HELD_MESSAGES: Final = _HELD_QUEUE.format(table="messages", overhead=OVERHEAD_B
 _HELD_DEAD: Final = _HELD_QUEUE.format(table="dead", overhead=OVERHEAD_BYTES)
 
 REFERENCE_COUNTS: Final = "frame {} has a wrong reference count"
-MISTAKES: Final = {
+CONSISTENCY_CHECKS: Final = {
     "channel {} has a wrong publication count or size": (
         f"SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, sum({COUNT}) AS n, sum({BYTES}) AS size"
         " FROM publications GROUP BY realm, channel) p USING (realm, channel)"
@@ -145,23 +145,23 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
         connection.close()
         raise
     if readonly:
-        connection.set_progress_handler(lambda: log_bytes(path) > LOG_BYTES_MAX, STEPS_BETWEEN_LOOKS)
+        connection.set_progress_handler(lambda: log_bytes(path) > LOG_BYTES_MAX, STEPS_BETWEEN_CHECKS)
     return connection
 
 
 def examine(path: str) -> CheckReport:
     """Check the file at ``path``, which a running node may be using. Raises the same errors as ``opened``."""
-    alone = not log_bytes(path)
+    no_wal = not log_bytes(path)
     connection = opened(path, readonly=True)
     try:
-        report = look(connection)
-        problem = missing_log(connection, path) if alone and not report.problems else ""
+        report = check_database(connection)
+        problem = missing_log(connection, path) if no_wal and not report.problems else ""
     finally:
         connection.close()
     return attrs.evolve(report, problems=[problem]) if problem else report
 
 
-def look(connection: sqlite3.Connection) -> CheckReport:
+def check_database(connection: sqlite3.Connection) -> CheckReport:
     """Check the whole database.
 
     Each query runs in its own read transaction. Raises ``sqlite3.Error`` if the database is unreadable.
@@ -171,7 +171,7 @@ def look(connection: sqlite3.Connection) -> CheckReport:
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]
     read_as_packed(connection)
     if not problems and version >= COUNTERS_VERSION:
-        problems = mistakes(connection)
+        problems = inconsistencies(connection)
         if version >= CHECKSUMS_VERSION:
             problems += damaged_messages(connection)
 
@@ -202,10 +202,10 @@ def damaged_messages(connection: sqlite3.Connection) -> list[str]:
     return [f"row {', '.join(map(str, key))} of table {table.name} fails its checksum" for table, key in found]
 
 
-def mistakes(connection: sqlite3.Connection) -> list[str]:
+def inconsistencies(connection: sqlite3.Connection) -> list[str]:
     """Return the logical inconsistencies in a structurally intact file."""
     found = []
-    for sentence, question in MISTAKES.items():
-        rows = connection.execute(f"{question} LIMIT {SHOWN_MAX}").fetchall()
-        found += [sentence.format(row[0]) for row in rows]
+    for description, query in CONSISTENCY_CHECKS.items():
+        rows = connection.execute(f"{query} LIMIT {SHOWN_MAX}").fetchall()
+        found += [description.format(row[0]) for row in rows]
     return found

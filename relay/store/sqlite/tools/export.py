@@ -5,8 +5,8 @@
     relay.db ─▶ copied to import.db.part ─▶ the data is deleted from relay.db ─▶ renamed to import.db
     a cluster backup ─▶ copied to import.backup
 
-The function ``leave`` can safely be run again after a crash at any point. Either relay.db still has the data, or the
-copy is complete.
+The function ``stage_for_import`` can safely be run again after a crash at any point. Either relay.db still has the
+data, or the copy is complete.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def held_by(path: str) -> tuple[int, int]:
         raise StoreFile(path, 0).refusal(error) from None
 
 
-def leave(path: str, directory: str) -> tuple[int, int]:
+def stage_for_import(path: str, directory: str) -> tuple[int, int]:
     """Move histories and queues from the store at ``path`` to an import file in the cluster's ``directory``.
 
     Return the numbers of channels and queues. Raises ``ConfigError``.

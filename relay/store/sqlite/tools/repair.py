@@ -28,12 +28,12 @@ from relay.store.sqlite.file import prepare
 from relay.store.sqlite.packing import BYTES, COUNT
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, reset_epochs
 from relay.store.sqlite.schema import FORGOTTEN
-from relay.store.sqlite.tools.check import CACHE_BYTES, look, opened
+from relay.store.sqlite.tools.check import CACHE_BYTES, check_database, opened
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
 
 NEW_SUFFIX: Final = ".repaired"
 DAMAGED_SUFFIX: Final = ".damaged"
-ROWS_AT_ONCE: Final = 1000
+BATCH_ROWS: Final = 1000
 
 _KEYS: Final = {
     "realms": "id",
@@ -138,7 +138,7 @@ def repair(path: str) -> RepairReport:
     held = StoreLock(path)
     try:
         try:
-            problems = _in_place(path)
+            problems = _repair_in_place(path)
             return RepairReport("", problems, {}, [])
         except sqlite3.DatabaseError as error:
             if is_full(error, path):
@@ -168,7 +168,7 @@ def compact(path: str) -> tuple[int, int]:
     return before, os.path.getsize(path)
 
 
-def _in_place(path: str) -> list[str]:
+def _repair_in_place(path: str) -> list[str]:
     """Recompute the counters, and return the problems that this fixed.
 
     Raises ``sqlite3.DatabaseError`` if the file has other damage.
@@ -176,14 +176,14 @@ def _in_place(path: str) -> list[str]:
     connection = opened(path, readonly=False)
     try:
         prepare(connection, path)
-        report = look(connection)
+        report = check_database(connection)
         if not report.problems:
             return []
         found = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         if found != "ok":
             raise sqlite3.DatabaseError(found)
         _recount(connection)
-        left = look(connection).problems
+        left = check_database(connection).problems
         if left:
             raise sqlite3.DatabaseError(left[0])
         return report.problems
@@ -216,8 +216,8 @@ def _copy(path: str, problem: str) -> RepairReport:
     try:
         prepare(new, new_path)
         version = old.execute("PRAGMA user_version").fetchone()[0]
-        there = [table for table in _KEYS if version >= _NEW.get(table, 0)]
-        unread = [table for table in there if not _copy_table(old, new, table)]
+        tables = [table for table in _KEYS if version >= _NEW.get(table, 0)]
+        unread = [table for table in tables if not _copy_table(old, new, table)]
         _drop_damaged(new)
         _recount(new)
         new.execute("BEGIN IMMEDIATE")
@@ -292,9 +292,9 @@ class _Reading:
         self.complete = self.complete and before
 
     def _scan(
-        self, where: str, values: tuple[int, ...], key: str, way: str
+        self, where: str, values: tuple[int, ...], key: str, direction: str
     ) -> Iterator[tuple[Any, ...]]:
-        order = ", ".join(f"{each} {way}" for each in key.split(", "))
+        order = ", ".join(f"{each} {direction}" for each in key.split(", "))
         try:
             cursor = self._connection.execute(f"SELECT * FROM {self._table} {where} ORDER BY {order}", values)
             while rows := cursor.fetchmany(1):

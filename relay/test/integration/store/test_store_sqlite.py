@@ -23,7 +23,7 @@ from relay.store.sqlite.bulk_statements import INSERT, ROWS_MAX, BulkStatement
 from relay.store.sqlite.file import EXIT_STATUS_FATAL
 from relay.store.sqlite.retention import SHARE_MIN
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.check import mistakes
+from relay.store.sqlite.tools.check import inconsistencies
 from relay.test.support.models.store_contract import Contract
 from relay.test.unit.store.test_store import InFile
 
@@ -159,7 +159,7 @@ class RestartTests(FileCase):
         left = [execute(rows).fetchone()[0]]
         store.tick()
         while store.has_work():
-            store.writer.run(store.take())
+            store.writer.run(store.next_batch())
             left.append(execute(rows).fetchone()[0])
         self.assertEqual((left[0], left[-1]), (70, 0))
         self.assertTrue(all(0 <= before - after <= 10 for before, after in pairwise(left)), left)
@@ -212,13 +212,13 @@ class FullTests(FileCase):
         self.assertEqual([each.offset for each in batch], [0, 0])
         self.assertEqual(answers[1][0].error, None)
         self.assertEqual(await self.numbers(store), [])
-        self.assertEqual([store.figures()[name] for name in ("refusals", "full", "waiting_bytes")], [1, 1, 0])
+        self.assertEqual([store.statistics()[name] for name in ("refusals", "full", "waiting_bytes")], [1, 1, 0])
         self.assertEqual(len(self.flushLoggedErrors()), 0)
         Faulty.fault = None
         again = [self.publication(), self.publication(channel="new", key="k", key_until_ms=self.now_ms + 99)]
         self.assertEqual(await self.append(store, *again), [2, 1])
         self.assertEqual([each.repeated for each in again], [False, False])
-        self.assertEqual([store.figures()[name] for name in ("full", "messages")], [0, 7])
+        self.assertEqual([store.statistics()[name] for name in ("full", "messages")], [0, 7])
         held = dict(store.writer.budget.realms)
         self.assertEqual(self.restarted(store).writer.budget.realms, held)
 
@@ -340,7 +340,7 @@ class TrimmingTests(FileCase):
     def kept(self, store: SqliteStore) -> list[int]:
         """Rows of each channel, the first channel first; what the store has counted must be right."""
         connection = store.writer.connection
-        self.assertEqual(mistakes(connection), [])
+        self.assertEqual(inconsistencies(connection), [])
         return [count for (count,) in connection.execute("SELECT count(*) FROM publications GROUP BY realm, channel")]
 
     def filled(self, channel: str, count: int, most: int = 800) -> list[HistoryAppend]:

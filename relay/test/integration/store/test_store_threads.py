@@ -198,7 +198,7 @@ class ThreadTests(Contract, TestCase):
         reader.execute("SELECT count(*) FROM publications").fetchone()
         await write(20)
         self.assertTrue(self.log_bytes() > 2_000_000)
-        self.assertEqual(stores.figures()["log_bytes"], self.log_bytes())
+        self.assertEqual(stores.statistics()["log_bytes"], self.log_bytes())
         stores._tick()
         stores._tick()
         self.assertEqual([each["size"] for each in told], [self.log_bytes()])

@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.faults.settable_clock import SteppedClock
-from relay.util.monotonic_clock import asleep, make_steady, steady_clock
+from relay.util.monotonic_clock import make_steady, steady_clock, suspended_s
 
 HOUR_S = 3600
 
@@ -130,6 +130,6 @@ class ClockTests(SynchronousTestCase):
 
     def test_running_host_is_not_seen_as_suspended(self) -> None:
         """A machine that runs was not suspended meanwhile."""
-        before = asleep()
+        before = suspended_s()
         self.assertGreaterEqual(before, -0.001)
-        self.assertApproximates(asleep(), before, 0.01)
+        self.assertApproximates(suspended_s(), before, 0.01)

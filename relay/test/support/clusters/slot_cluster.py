@@ -48,8 +48,8 @@ class TimedView(SqliteReplica):
         if self._started:
             self.later(STEP_S, self._work)
 
-    def ask(self, question: ReadOp) -> None:
-        super().ask(question)
+    def submit_read(self, op: ReadOp) -> None:
+        super().submit_read(op)
         self.later(STEP_S, self._work)
 
     def _work(self) -> None:

@@ -64,8 +64,8 @@ class WholeCluster:
         core, member = self.cores[node], self.slots.nodes[node]
         core.durable = member.history
         core.set_clock(self.slots.now_ms() / 1000 - core.hub.wall())  # or the slots would trim publications as old
-        core.hub.clock_watch.look()  # or it would later shift the start times of new sessions too
-        member.on_told.append(core.histories.told)
+        core.hub.clock_watch.check()  # or it would later shift the start times of new sessions too
+        member.on_told.append(core.histories.deliver_locally)
         member.slots.on_skipped.append(core.histories.skipped)
 
         def catch_up(then: Callable[[bool], object]) -> None:

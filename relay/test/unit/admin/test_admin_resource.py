@@ -142,7 +142,7 @@ class ResourceTests(SynchronousTestCase):
                 closed.append(True)
 
         async def stream(request):
-            return Response(pieces(), beat=(15, b"beat"))
+            return Response(pieces(), heartbeat=(15, b"beat"))
 
         talk = ResourceTalk(Route("GET", "/a", stream))
         talk.transport.feed(get("/a"))

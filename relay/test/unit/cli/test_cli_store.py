@@ -206,7 +206,7 @@ class StoreCommandTests(TestCase):
         store.history.append([HistoryAppend("r", "new", b"x", 1, Retention())], lambda _: None)
         store.run_once()
         self.patch(check, "LOG_BYTES_MAX", 1000)
-        self.patch(check, "STEPS_BETWEEN_LOOKS", 10)
+        self.patch(check, "STEPS_BETWEEN_CHECKS", 10)
         error = self.run_command("check", self.path).exception
         self.assertRegex(str(error), "relay.db-wal has grown to more than .* run this on a copy made by `relay store")
 

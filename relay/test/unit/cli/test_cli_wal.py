@@ -63,7 +63,7 @@ class WalCommandTests(unittest.TestCase):
             result.output.splitlines(),
             [
                 f"{self.directory}: sound: segments 1 to 1, 1 spare; 6 records; ends at offset "
-                f"{self.log.group(7).places()[-1] - (1 << 32) + 69 + 37} of segment 1",
+                f"{self.log.group(7).positions()[-1] - (1 << 32) + 69 + 37} of segment 1",
                 "group 7: entries 1 to 3, snapshot 0, term 1, vote 9, commit 2",
             ],
         )
@@ -86,7 +86,7 @@ class WalCommandTests(unittest.TestCase):
     def test_damage_is_reported_with_file_and_offset(self):
         """Exit status 1, and file, offset and reason in one line or one object."""
         self.damage(4300, b"!")
-        offset = self.log.group(7).places()[2] & 0xFFFFFFFF
+        offset = self.log.group(7).positions()[2] & 0xFFFFFFFF
         result = self.run_command("check", self.directory)
         self.assertEqual(result.return_value, 1)
         self.assertTrue(result.stderr.startswith(f"{self.path}: offset {offset}: a record fails its checksum, but"))

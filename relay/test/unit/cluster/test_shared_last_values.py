@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.cluster.slots.last_values import SlotLastValues
-from relay.core.channels.replicated_last_values import HANDED_S, QUIET_MS, ReplicatedLastValues
+from relay.core.channels.replicated_last_values import DELETE_IMPORTED_S, QUIET_MS, ReplicatedLastValues
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue, Publication
@@ -164,11 +164,11 @@ class Learning(SynchronousTestCase):
         before = Disk()
         before.values = {("default", name): self.stored(name, b"before") for name in ("a", "b")}
         self.learnt.learn([self.stored("a", b"1")])
-        self.learnt.hand_over(before)
+        self.learnt.import_local(before)
         self.assertEqual(self.seen(), {"a": b"1", "b": b"before"})
         self.core.clock.advance(1)
         self.assertEqual([each.channel for batch, _ in self.disk.waiting for each in batch], ["b"])
-        self.core.clock.advance(HANDED_S)
+        self.core.clock.advance(DELETE_IMPORTED_S)
         before.work()
         self.assertEqual(before.values, {})
 
@@ -223,7 +223,9 @@ class Learning(SynchronousTestCase):
         core.router.histories.skipped(lambda realm, name: (realm, name) == ("default", "disk.1"))
         for name in ("disk.1", "disk.2"):
             frame = encode_frame(Message(kinds.EVENT, name, b"late"))
-            core.router.histories.told("default", name, "e", Publication(9, int(core.hub.wall() * 1000), 0, frame))
+            core.router.histories.deliver_locally(
+                "default", name, "e", Publication(9, int(core.hub.wall() * 1000), 0, frame)
+            )
         core.pass_time(0.1)
         self.assertEqual((ann.goodbye().reason, ann.take(kinds.EVENT)), (kinds.UNAVAILABLE, []))
         self.assertEqual([each.name for each in bob.take(kinds.EVENT, kinds.GOODBYE)], ["disk.2"])
@@ -233,6 +235,6 @@ class Learning(SynchronousTestCase):
         core: Core = self.core
         for offset, (retained, body) in enumerate(((True, b"1"), (False, b"2")), 1):
             frame = encode_frame(Message(kinds.EVENT, "disk.1", body))
-            told = partial(core.router.histories.told, "default", "disk.1", "e")
+            told = partial(core.router.histories.deliver_locally, "default", "disk.1", "e")
             told(Publication(offset, int(core.hub.wall() * 1000), 0, frame, retained))
         self.assertEqual(asked(core, core.guest("bob"), "disk.*")[0], {"disk.1": b"1"})

@@ -87,7 +87,9 @@ class ProcedureNameTests(SynchronousTestCase):
         shop = self.shop.connection.session
         call = Message(kinds.PULL, "hello", fields={kinds.SESSION: shop.id})
         target = target_of(guest(self.core, "eve", Permit(push=("shop",))).connection.session, call, "call")
-        error = self.assertRaises(errors.Denied, self.core.router.procedures.far.serve, shop.realm, target, call, print)
+        error = self.assertRaises(
+            errors.Denied, self.core.router.procedures.remote.serve, shop.realm, target, call, print
+        )
         self.assertIn(f"no permission `call` for session {shop.id}", str(error))
 
 

@@ -151,7 +151,7 @@ class InPassing(SynchronousTestCase):
                     each.fields[kinds.EPOCH] = "made at random"
             seen.append(got)
             plan = core.histories.plan("mem.a")
-            self.assertEqual(plan is not None and plan.keep is not None, passing)
+            self.assertEqual(plan is not None and plan.fast_append is not None, passing)
         self.assertEqual(*seen)
         self.assertEqual(offsets(seen[0][2]), list(range(1, 17)))
 

@@ -534,7 +534,7 @@ class Deciding(SynchronousTestCase):
         heard: list[str] = []
 
         class Asked:
-            async def ask(self, settings: Any, procedure: str, args: list[Any], type_: Any) -> bool:
+            async def call(self, settings: Any, procedure: str, args: list[Any], type_: Any) -> bool:
                 heard.append(args[1])
                 return True
 

@@ -22,7 +22,7 @@ from relay.core.fastpath import extension, route_cache
 from relay.core.identity import Identity
 from relay.core.observers import MessageObserver
 from relay.core.permissions import permissions_for
-from relay.core.sessions.session import NOTHING_KEPT, Session
+from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.test.campaigns.fastpath_fuzz import Walk, mutate
 from relay.test.support.models.fastpath_twins import Client, Side, Twins, slots_of
 from relay.test.support.requirements import require
@@ -174,9 +174,9 @@ class TakenTests(LaneCase):
         """A session whose client has everything gives back what it has kept frames in, until the next one."""
         self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received}))
         self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
-        self.assertEqual([session_of(side, "bob").unacked is NOTHING_KEPT for side in self.twins.sides], [True] * 2)
+        self.assertEqual([session_of(side, "bob").unacked is NO_RESUME_BUFFER for side in self.twins.sides], [True] * 2)
         self.assertEqual(self.ann.send(PUSH), 0)
-        self.assertEqual((len(session_of(self.twins.sides[0], "bob").unacked or ()), len(NOTHING_KEPT)), (1, 0))
+        self.assertEqual((len(session_of(self.twins.sides[0], "bob").unacked or ()), len(NO_RESUME_BUFFER)), (1, 0))
 
     def test_routes_are_bounded(self) -> None:
         """Whatever names a client makes up."""

@@ -10,7 +10,7 @@ from zope.interface import alsoProvides
 from relay import errors
 from relay.config import Config, Timing
 from relay.config.history import HistoryLimits
-from relay.core.sessions.session import NOTHING_KEPT
+from relay.core.sessions.session import NO_RESUME_BUFFER
 from relay.interfaces import ISharedHistory
 from relay.test.support.models.fastpath_twins import Side
 from relay.test.unit.core.test_fastpath import SAFE, LaneCase, asking, session_of
@@ -83,7 +83,7 @@ class SeriesTests(LaneCase):
             self.ann.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.ann.received}))
             self.assertEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 0)
             self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
-            self.assertEqual((self.answered(), len(NOTHING_KEPT)), ([7, 9], 0))
+            self.assertEqual((self.answered(), len(NO_RESUME_BUFFER)), ([7, 9], 0))
 
     def test_batch_without_acks_gets_no_replies(self) -> None:
         """A series of which none asks for an answer gets none."""

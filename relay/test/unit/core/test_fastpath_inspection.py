@@ -83,7 +83,7 @@ class ScopedHookTests(LaneCase):
         self.meet(alone=True)
         auditor = Auditor("add")
         self.twins.sides[0].core.hooks.add(auditor)
-        with mock.patch.object(procedures, "check_able"):  # only WAMP providers accept such calls
+        with mock.patch.object(procedures, "check_supported"):  # only WAMP providers accept such calls
             self.ann.send(*stream(self.pull()))
             self.assertEqual((len(self.bob.take()), auditor.seen), (3, ["add"] * 3))
             self.add("add")

@@ -195,9 +195,9 @@ class Subscribing(SynchronousTestCase):
         """What was kept of earlier ends of a value does not add up."""
         core = core_of()
         ann = core.guest("ann")
-        for _ in range(3 * last_values.ENDS_SPARE):
+        for _ in range(3 * last_values.STALE_EXPIRIES_MAX):
             keep(ann, "a", b"x", ttl_ms=10**6, seq=0)
-        self.assertLessEqual(len(core.router.last_values._expiries), last_values.ENDS_SPARE + 2)
+        self.assertLessEqual(len(core.router.last_values._expiries), last_values.STALE_EXPIRIES_MAX + 2)
         core.pass_time(1001)
         core.router.last_values.sweep()
         self.assertEqual((core.router.last_values.count, core.router.last_values._expiries), (0, []))

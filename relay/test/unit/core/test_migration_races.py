@@ -172,11 +172,11 @@ class StopTests(RaceTestCase):
 
     def test_dead_nodes_take_over_no_sessions(self):
         """Nodes that have died take nothing, though they are still remembered."""
-        self.assertTrue(moves(self.all.cores[1]).has_heirs())
+        self.assertTrue(moves(self.all.cores[1]).has_successors())
         self.all.kill(2)
         self.all.kill(3)
         self.all.settle(0.1)
-        self.assertFalse(moves(self.all.cores[1]).has_heirs())
+        self.assertFalse(moves(self.all.cores[1]).has_successors())
 
     def test_migration_backlog_delays_further_disconnects(self):
         """While too many wait to leave the others keep their connections, but not for longer than it can spare."""
@@ -225,7 +225,7 @@ class MeanwhileTests(RaceTestCase):
         """Who waits for the moves of a node waits for those that had begun, and for no later one."""
         in_flight = MigrationBarrier()
         first, second = in_flight.begin(), in_flight.begin()
-        over = in_flight.over()
+        over = in_flight.when_finished()
         in_flight.begin()
         in_flight.end(second)
         self.assertNoResult(over)

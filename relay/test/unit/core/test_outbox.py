@@ -16,7 +16,7 @@ from relay.core.sessions.outbox import (
     CONTROL,
     DROP_OLDEST,
     DROPPABLE,
-    EACH,
+    HAS_HISTORY,
     JOIN_BYTES_MAX,
     LATEST,
     UNTIL_SHIFT,
@@ -237,7 +237,7 @@ class SlowPeers(SynchronousTestCase):
 
     def test_newest_of_a_key_whatever_the_policy(self):
         """What a newer frame replaces is left out, unless a history has promised each."""
-        for flags, out in ((DROPPABLE, b"<skip 2>2x"), (DROPPABLE | EACH, b"012x"), (0, b"012x")):
+        for flags, out in ((DROPPABLE, b"<skip 2>2x"), (DROPPABLE | HAS_HISTORY, b"012x"), (0, b"012x")):
             box, turn, written, _ = outbox("disconnect")
             box.pauseProducing()
             for number in range(3):
@@ -292,7 +292,7 @@ class SlowPeers(SynchronousTestCase):
     def test_little_may_wait_for_long(self):
         """A peer that is paused early, to be sent the newest only, is no slow one while little waits for it."""
         box, _, _, overflows = outbox()
-        box.patient_bytes = 100
+        box.stall_bytes = 100
         box.pauseProducing()
         box.send(b"x" * 99)
         for now in (0.0, 50.0):

@@ -150,7 +150,7 @@ class MoveTests(MessageTestCase):
         here = self.all.cores[1]
         self.ask(self.all.guest(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
         others: list[Any] = []
-        self.patch(here.router.presence, "ask_others", lambda *args, **more: others.append(args[3]))
+        self.patch(here.router.presence, "query_other_nodes", lambda *args, **more: others.append(args[3]))
         self.ann.guest.send(kinds.SUBSCRIBE, "room", {"presence": True, "retained": True})
         self.ann.guest.send(kinds.SUBSCRIBE, "other")
         self.all.settle(0.1)
@@ -216,7 +216,7 @@ class MoveTests(MessageTestCase):
         self.assertEqual([each.seq for each in self.bob.take(kinds.CANCEL)], [asked[2].seq])
         self.assertEqual([(each.kind, each.seq) for each in self.ann.read()], [(kinds.ERROR, calls[2])])
         self.all.settle(6.0)
-        self.assertEqual([len(moves(core).gone) for core in self.all.cores.values()], [0, 0, 0])
+        self.assertEqual([len(moves(core).departed) for core in self.all.cores.values()], [0, 0, 0])
         self.assertEqual([len(each.delivery.calls) for each in self.all.messages.values()], [0, 0, 0])
 
     def test_incoming_calls_follow_session(self):

@@ -11,7 +11,7 @@ from relay.test.support.fixtures.http import Talk
 
 
 async def whole(request):
-    data = request.at_once()
+    data = request.read_nowait()
     return Response(await request.read() if data is None else data)
 
 

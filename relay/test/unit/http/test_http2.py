@@ -320,7 +320,7 @@ class Http2Tests(SynchronousTestCase):
     def test_stopped_listener_finishes_calls_in_flight(self):
         """A listener that was stopped: calls under way are answered, further ones refused, then it is closed."""
         answer = self.ask("/each", framed(b"a"), end=False)
-        self.transport.protocol.leave()
+        self.transport.protocol.close_gracefully()
         came = self.transport.take()
         self.assertEqual((came[3], self.transport.ended), (7, ""), "one frame, GOAWAY")
         late = self.ask("/echo")
@@ -331,7 +331,7 @@ class Http2Tests(SynchronousTestCase):
         self.pass_time(0.1)
         self.assertEqual(self.ends, 1)
         self.open()
-        self.transport.protocol.leave()
+        self.transport.protocol.close_gracefully()
         self.assertEqual(self.transport.ended, "lost")
 
     def test_header_cache_follows_hpack_table(self):

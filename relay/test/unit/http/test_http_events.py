@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.http.message import Request, Response
 from relay.http.site import Route
-from relay.http.sse import BEAT, ServerSentEvent, encode, events
+from relay.http.sse import HEARTBEAT, ServerSentEvent, encode, events
 from relay.http.static_memory import file
 from relay.test.support.fixtures.http import Talk
 
@@ -41,7 +41,7 @@ class EventTests(SynchronousTestCase):
                 closed.append(True)
 
         async def follow(request: Request) -> Response:
-            return events(source(), beat_s=3.0)
+            return events(source(), heartbeat_s=3.0)
 
         talk = Talk(Route("GET", "/", follow), idle_s=1.0)
         talk.transport.feed(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -50,7 +50,7 @@ class EventTests(SynchronousTestCase):
         news[-1].callback("one")
         self.assertEqual(talk.transport.take(), b"b\r\ndata: one\n\n\r\n")
         talk.pass_time(6.5)
-        self.assertEqual(talk.transport.take(), b"%x\r\n%b\r\n" % (len(BEAT), BEAT) * 2)
+        self.assertEqual(talk.transport.take(), b"%x\r\n%b\r\n" % (len(HEARTBEAT), HEARTBEAT) * 2)
         talk.transport.lose()
         self.assertEqual((closed, self.flushLoggedErrors()), ([True], []))
 

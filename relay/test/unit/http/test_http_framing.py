@@ -28,7 +28,7 @@ def taken(framing: Framing, data: bytes, cuts: list[int]) -> tuple[bytes, bytes]
     for start, end in itertools.pairwise(places):
         piece = data[start:end]
         if not framing.done:
-            found, piece = framing.take(piece)
+            found, piece = framing.split(piece)
             body.append(found)
         rest.append(piece)
     return b"".join(body), b"".join(rest)
@@ -120,8 +120,8 @@ class FramingTests(SynchronousTestCase):
 
     def test_extensions_and_trailers_are_limited(self):
         """Extensions and trailers have limits, on one line and together (CVE-2023-39326)."""
-        self.assertRaises(BadFraming, ChunkedFraming().take, b"5;" + b"x" * LINE_BYTES_MAX)
+        self.assertRaises(BadFraming, ChunkedFraming().split, b"5;" + b"x" * LINE_BYTES_MAX)
         chunk = b"1;" + b"x" * 200 + b"\r\ny\r\n"
-        self.assertRaises(BadFraming, ChunkedFraming().take, chunk * (EXTENSION_BYTES_MAX // 200 + 1))
-        self.assertRaises(BadFraming, ChunkedFraming().take, b"0\r\n" + b"X: y\r\n" * EXTENSION_BYTES_MAX)
-        self.assertRaises(BadFraming, ChunkedFraming().take, b"0\r\nX: " + b"y" * (EXTENSION_BYTES_MAX + 1))
+        self.assertRaises(BadFraming, ChunkedFraming().split, chunk * (EXTENSION_BYTES_MAX // 200 + 1))
+        self.assertRaises(BadFraming, ChunkedFraming().split, b"0\r\n" + b"X: y\r\n" * EXTENSION_BYTES_MAX)
+        self.assertRaises(BadFraming, ChunkedFraming().split, b"0\r\nX: " + b"y" * (EXTENSION_BYTES_MAX + 1))

@@ -36,7 +36,7 @@ class HeadTests(SynchronousTestCase):
             found.headers,
             [(b"host", b"relay.example"), (b"x-one", b"1"), (b"x-one", b"2"), (b"content-length", b"12")],
         )
-        self.assertTrue(found.keep)
+        self.assertTrue(found.keep_alive)
 
     def test_only_http_1_versions_are_accepted(self):
         """HTTP/1.1 and 1.0; not what claims to be another, and not a line without a version."""
@@ -119,7 +119,7 @@ class HeadTests(SynchronousTestCase):
     def test_unknown_upgrade_does_not_hide_body(self):
         """An upgrade that nobody here knows does not hide the body (httptools issue 124: Java's clients send h2c)."""
         found = head(fields=b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length: 5\r\n")
-        self.assertEqual((found.length, found.keep), (5, True))
+        self.assertEqual((found.length, found.keep_alive), (5, True))
 
     def test_keep_alive_follows_version_and_headers(self):
         """The connection goes on unless one side says otherwise; in HTTP/1.0 only when the client wants it."""
@@ -130,7 +130,7 @@ class HeadTests(SynchronousTestCase):
             (b"GET / HTTP/1.0", b"", False),
             (b"GET / HTTP/1.0", b"Connection: Keep-Alive\r\n", True),
         ):
-            self.assertEqual(head(first, fields).keep, keep, fields)
+            self.assertEqual(head(first, fields).keep_alive, keep, fields)
 
     def test_only_100_continue_is_accepted(self):
         """"100-continue" is met where there is a body to wait for; nothing else is."""

@@ -18,7 +18,7 @@ from relay.http.body import HELD_BYTES_MAX, RequestBody
 from relay.http.connection import LINGER_BYTES_MAX, HttpConnection
 from relay.http.exchange import HttpExchange
 from relay.http.message import HttpError, Request, Response, RouteLimits
-from relay.http.response_writer import PIECE_BYTES_MAX, TURN_BYTES_MAX
+from relay.http.response_writer import BYTES_PER_ITERATION_MAX, PIECE_BYTES_MAX
 from relay.http.site import Route
 from relay.test.support.fixtures.http import Later, Talk, answers, mirror, saying
 
@@ -210,10 +210,10 @@ class AnswerTests(SynchronousTestCase):
 
         talk = Talk(Route("GET", "/", give))
         talk.transport.feed(GET)
-        self.assertEqual(source.asked, TURN_BYTES_MAX // PIECE_BYTES_MAX + 1)
+        self.assertEqual(source.asked, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
         talk.transport.producer.pauseProducing()
         talk.clock.advance(0)
-        self.assertEqual(source.asked, TURN_BYTES_MAX // PIECE_BYTES_MAX + 1)
+        self.assertEqual(source.asked, BYTES_PER_ITERATION_MAX // PIECE_BYTES_MAX + 1)
         talk.transport.producer.resumeProducing()
         talk.pass_time(1)
         (answer,) = talk.ask(b"")

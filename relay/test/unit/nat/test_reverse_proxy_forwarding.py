@@ -147,7 +147,7 @@ class AnswerTests(ProxyCase):
             data = data[sizes[0] :]
         head, _, body = client.take().partition(b"\r\n\r\n")
         self.assertEqual(
-            (head + b"\r\n\r\n", ChunkedFraming().take(body), wire.disconnecting), (CHUNKS, (b"abcde", b""), False)
+            (head + b"\r\n\r\n", ChunkedFraming().split(body), wire.disconnecting), (CHUNKS, (b"abcde", b""), False)
         )
 
     def test_hop_by_hop_headers_are_removed(self):

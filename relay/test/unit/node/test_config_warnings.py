@@ -11,7 +11,7 @@ from relay.config import Config, Listener, Proxies
 from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
-from relay.core.auth.chain import asks_anonymous
+from relay.core.auth.chain import allows_anonymous
 from relay.node.checks.warnings import advise, anonymous_name_warnings
 
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
@@ -59,7 +59,7 @@ class AdviceTests(SynchronousTestCase):
         file = Path(self.mktemp() + ".yaml")
         file.write_text(f"auth:\n  {line.split('`')[1]}\n")
         restored = load(str(file), {}).auth
-        self.assertTrue(asks_anonymous(Auth(jwt=TOKENS, order=restored.order)))
+        self.assertTrue(allows_anonymous(Auth(jwt=TOKENS, order=restored.order)))
         for auth in (
             Auth(jwt=TOKENS, order=restored.order, anonymous=NAMELESS),
             Auth(jwt=TOKENS, order=("jwt",)),

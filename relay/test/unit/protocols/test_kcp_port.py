@@ -256,7 +256,7 @@ class DoorTests(SynchronousTestCase):
         late = Client(world)
         late.session.kcp.una = late.session.kcp.next_sn = 5
         silent = KcpSession(5, options_of(world.settings), cipher_for(world.settings), rng.randbytes)
-        silent.kcp._ask = True
+        silent.kcp._window_probe_due = True
         batch = [(rng.randbytes(rng.randrange(1, 200)), HOME) for _ in range(200)]
         batch += [(each, AWAY) for each in (*self.first(world, stranger), *self.first(world, late), *silent.flush(0))]
         good = self.first(world, Client(world, AWAY, 3))[0]

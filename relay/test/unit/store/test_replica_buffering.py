@@ -78,7 +78,7 @@ class BufferingTests(SynchronousTestCase):
         self.run_reactor()
         self.assertEqual((self.reported[-1].batch[0].offset, self.in_file()), (2, 2))
         pages = self.read()
-        self.assertEqual(len(self.view.questions), 0)  # the reader thread must not overtake the writer
+        self.assertEqual(len(self.view.pending_reads), 0)  # the reader thread must not overtake the writer
         self.view.run_once()
         self.assertEqual([each.frame for each in pages[0].publications], [b"1", b"2", b"3"])
 
@@ -107,7 +107,7 @@ class BufferingTests(SynchronousTestCase):
 
         def wait(seconds):
             self.view.tick()
-            released.append(len(self.view.questions))
+            released.append(len(self.view.pending_reads))
             connection.execute("PRAGMA max_page_count = 100000")
 
         self.patch(self.view.writer.stopping, "wait", wait)

@@ -152,7 +152,7 @@ class MarkTests(FileCase):
 
     async def test_file_of_earlier_version_gains_protection(self) -> None:
         """A file of an earlier relay, which has no moment, goes on; put back later, it is noticed."""
-        patches = [self.patch(StoreFile, name, lambda *_: None) for name in ("_begin", "end")]
+        patches = [self.patch(StoreFile, name, lambda *_: None) for name in ("_mark_in_use", "end")]
         store = await self.filled()
         epoch = (await self.page(store)).epoch
         store.stop()

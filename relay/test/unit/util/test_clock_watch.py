@@ -151,7 +151,7 @@ class WatchTests(SynchronousTestCase):
         core = Core(Config(limits=Limits()))
         watch = ClockWatch(core.clock, core.hub.wall)
         told: list[float] = []
-        watch.tell += [lambda by_s: 1 / 0, lambda by_s: told.append(round(by_s, 3))]
+        watch.listeners += [lambda by_s: 1 / 0, lambda by_s: told.append(round(by_s, 3))]
         watch.start()
         core.pass_time(10)
         core.ahead += 60

@@ -12,11 +12,11 @@ class LogThrottleTests(SynchronousTestCase):
 
     def test_one_message_per_key_and_period(self):
         throttle = LogThrottle(self.clock, 10)
-        self.assertEqual([throttle.due(key) for key in "aaba"], [0, None, 0, None])
+        self.assertEqual([throttle.check(key) for key in "aaba"], [0, None, 0, None])
         self.clock.advance(9)
-        self.assertIsNone(throttle.due("a"))
+        self.assertIsNone(throttle.check("a"))
         self.clock.advance(1)
-        self.assertEqual([throttle.due(key) for key in "aba"], [3, 0, None])
+        self.assertEqual([throttle.check(key) for key in "aba"], [3, 0, None])
 
     def test_logged_recently_does_not_count(self):
         throttle = LogThrottle(self.clock, 10)
@@ -25,17 +25,17 @@ class LogThrottleTests(SynchronousTestCase):
         self.assertTrue(throttle.logged_recently("a"))
         self.clock.advance(10)
         self.assertFalse(throttle.logged_recently("a"))
-        self.assertEqual(throttle.due("a"), 0)
+        self.assertEqual(throttle.check("a"), 0)
 
     def test_too_many_keys_evict_the_oldest(self):
         throttle = LogThrottle(self.clock)
-        self.assertEqual([throttle.due(0), throttle.due(0)], [0, None])
+        self.assertEqual([throttle.check(0), throttle.check(0)], [0, None])
         self.assertTrue(all(throttle.allows(key) for key in range(1, KEYS_MAX + 1)))
-        self.assertEqual([throttle.due(1), throttle.due(0)], [None, 0])
+        self.assertEqual([throttle.check(1), throttle.check(0)], [None, 0])
 
     def test_lines_max_counts_overflow_but_not_repeats(self):
         throttle = LogThrottle(self.clock, 10, lines_max=2)
-        self.assertEqual([throttle.due(key) for key in "abacd"], [0, 0, None, None, None])
+        self.assertEqual([throttle.check(key) for key in "abacd"], [0, 0, None, None, None])
         self.assertEqual(throttle.overflow, 2)
 
     def test_lines_max_applies_to_a_sliding_window(self):

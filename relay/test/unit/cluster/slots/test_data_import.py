@@ -34,7 +34,7 @@ from relay.store.sqlite.replica.imports import HOLDER
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import examine
-from relay.store.sqlite.tools.export import StagedData, held_by, leave
+from relay.store.sqlite.tools.export import StagedData, held_by, stage_for_import
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 
 CHANNELS = [f"c{number}" for number in range(4)]
@@ -125,7 +125,7 @@ class GrowthTests(ImportCase):
         store.run_once()
         store.stop()
         self.epochs = {each.channel: each.epoch for each in batch}
-        self.assertEqual(leave(path, str(slots_directory(data))), (len(CHANNELS), 3))
+        self.assertEqual(stage_for_import(path, str(slots_directory(data))), (len(CHANNELS), 3))
         return data
 
     def assert_imported(self, node):
@@ -148,7 +148,7 @@ class GrowthTests(ImportCase):
         data = self.standalone()
         directory = slots_directory(data)
         (directory / "import.db").rename(directory / "import.db.part")
-        leave(os.path.join(data, "relay.db"), str(directory))
+        stage_for_import(os.path.join(data, "relay.db"), str(directory))
         self.assertEqual(held_by(StagedData.find(str(directory)).path), (len(CHANNELS), 3))
 
     def test_requests_are_rejected_until_the_import_has_finished(self):
@@ -228,7 +228,7 @@ class GrowthTests(ImportCase):
         staged.write_bytes(staged.read_bytes().replace(b"old c0 7 ", b"odd c0 7 "))
         path = os.path.join(data, "damaged.db")
         Path(path).write_bytes(staged.read_bytes())
-        self.assertIn("fails its checksum", str(self.assertRaises(ConfigError, leave, path, self.mktemp())))
+        self.assertIn("fails its checksum", str(self.assertRaises(ConfigError, stage_for_import, path, self.mktemp())))
         self.assertEqual(held_by(path), (len(CHANNELS), 3))
         running = self.start_import(1, data)
         cluster.until(lambda: "fails its checksum" in next(running.problems()).message)

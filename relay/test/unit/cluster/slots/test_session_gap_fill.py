@@ -217,7 +217,7 @@ class GapFillTests(Case):
         self.ann = MqttNode(core=core).client("ann", clean=False)
         self.all.until(lambda: any(each.subscriptions for each in core.hub.sessions.values()))
         self.all.slots.nodes[3].on_told = deliver
-        core.histories.told(*late.pop())
+        core.histories.deliver_locally(*late.pop())
         _, *packets = self.all.until(self.ann.heard)
         self.receive(packets + self.said(self.ann))
         self.assertEqual(self.delivered, [b"1"])

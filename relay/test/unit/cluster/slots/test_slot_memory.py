@@ -86,7 +86,7 @@ class MemoryTests(SynchronousTestCase):
         self.assertEqual((places([again]), again.get(kinds.REPEATED)), (places([first[2]]), True))
         back, said = self.subscriber(self.leader, since={"offset": 0, "epoch": empty["epoch"]})
         self.assertEqual((said["recovered"], len(back.take(kinds.EVENT))), (True, 5))
-        self.assertEqual(self.all.stores[self.leader].figures(), {"memory_bytes": 0})
+        self.assertEqual(self.all.stores[self.leader].statistics(), {"memory_bytes": 0})
 
     def test_stopping_leader_waits_for_handover(self):
         """A leader that stops stays until the next one has it all, also while nobody leads for a moment."""
@@ -152,7 +152,7 @@ class MemoryTests(SynchronousTestCase):
         self.all.join(self.leader)
         self.all.run(1.0)
         self.assertEqual(hearer.goodbye().reason, kinds.UNAVAILABLE)
-        self.assertEqual(self.all.stores[self.leader].figures(), {"memory_bytes": 0})
+        self.assertEqual(self.all.stores[self.leader].statistics(), {"memory_bytes": 0})
         after = self.ask(ann, kinds.PUBLISH, b"3")
         self.assertNotEqual(during.get(kinds.EPOCH), before.get(kinds.EPOCH))
         self.assertEqual((after.get(kinds.EPOCH), after.get(kinds.OFFSET)), (during.get(kinds.EPOCH), 2))

@@ -23,7 +23,7 @@ def listener(name, **anonymous):
 
 def log_in(auth, listeners, on, user="", local=False, plugins=(), alone=True):
     clock = Clock()
-    chain = AuthenticatorChain(auth, clock, None, None, plugins, clock.seconds, alone=alone, listeners=listeners)
+    chain = AuthenticatorChain(auth, clock, None, None, plugins, clock.seconds, sole_source=alone, listeners=listeners)
     peer = FakePeer()
     peer.listener, peer.local = on, local
     return chain.identify(Hello(user=user), peer)

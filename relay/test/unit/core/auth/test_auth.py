@@ -104,7 +104,7 @@ class AnonymousTests(AuthTestCase):
         authentication = self.authentication(Auth(static=users))
         self.assertRaises(Unauthenticated, authentication.identify, Hello(user="bob"), self.peer)
         reactor: Any = self.reactor
-        beside = AuthenticatorChain(Auth(), reactor, None, reactor, (), self.reactor.seconds, alone=False)
+        beside = AuthenticatorChain(Auth(), reactor, None, reactor, (), self.reactor.seconds, sole_source=False)
         self.assertEqual(beside.methods, ())
 
     def test_remote_peer_needs_credentials_by_default(self):

@@ -363,7 +363,7 @@ class Failover(test_slot_queues.ThreeNodes):
         moved.sender = session.sender
         del old.core.hub.sessions[session.id]
         new.core.hub.sessions[session.id] = moved
-        migration.take_over(new.clients, moved, migration.hand_over(old.clients, session))
+        migration.import_consumers(new.clients, moved, migration.export_consumers(old.clients, session))
         return there
 
     def test_moves_between_two_attempts(self):

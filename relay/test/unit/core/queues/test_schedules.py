@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
-from relay.core.queues.schedules import AGAIN_S, CronTimes
+from relay.core.queues.schedules import RETRY_S, CronTimes
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.queue import QueueCore
@@ -137,7 +137,7 @@ class ScheduleTests(SynchronousTestCase):
         core.pass_time(self.wait_s + 1)
         self.assertEqual(len(self.jobs(core)), 9)
         core.command(core.guest("ann"), "purge")
-        core.pass_time(AGAIN_S + 1)
+        core.pass_time(RETRY_S + 1)
         self.assertEqual(len(self.jobs(core)), 1)
 
     def test_schedules_can_change_at_run_time(self) -> None:

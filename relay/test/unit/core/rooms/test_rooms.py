@@ -296,7 +296,7 @@ class PlayTests(RoomCase):
         self.assertEqual(sorted(Game.heard), ["away ann", "away bob", "expired ann", "expired bob"])
         self.wait(0.5)
         self.assertEqual(
-            (Game.heard[-1], [each.rooms.gateway.places for each in self.nodes]), ("closed", [{}] * self.count)
+            (Game.heard[-1], [each.rooms.gateway.locations for each in self.nodes]), ("closed", [{}] * self.count)
         )
 
     def test_room_placeholder_follows_membership(self):

@@ -104,7 +104,7 @@ class AloneTests(RoomCase):
                 del hub.sessions[ann.welcome.session]  # as when its node is lost
             self.wait(1)
             self.assertEqual(Game.heard, ["kicked bob"])
-            self.assertNotIn(hub.sessions[bob.welcome.session], self.nodes[0].rooms.gateway.places)
+            self.assertNotIn(hub.sessions[bob.welcome.session], self.nodes[0].rooms.gateway.locations)
 
     def test_name_of_a_closing_room(self):
         """It is free for a new one at once; the old one's players get its last state."""
@@ -120,7 +120,7 @@ class AloneTests(RoomCase):
         ann.join(), bob.join()
         loose: list[bytes] = []
         ann.guest.peer.apart, ann.guest.peer.loose = kinds.UNRELIABLE, lambda frame, key: loose.append(frame)
-        self.nodes[0].core.hub.apart = True
+        self.nodes[0].core.hub.has_out_of_band = True
         self.wait(0.05)
         loose.clear()
         bob.guest.take()

@@ -74,7 +74,7 @@ class Signing(SynchronousTestCase):
         self.key = Ed25519PrivateKey.generate()
         public = self.key.public_key().public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw).hex()
         self.public = public
-        hidden = wamp.hidden("correct horse")
+        hidden = wamp.derive_credentials("correct horse")
         users = (
             WampUser(name="ann", secret="shared"), WampUser(name="eve", public_keys=(public,)),
             WampUser(name="bob", secret=hidden["secret"], scram=hidden["scram"]),

@@ -52,7 +52,7 @@ def small_log() -> tuple[SimulatedFiles, list[int], State]:
         log.run_once()
     log.submit([GroupWrite(1, [Entry(0, 2, index, b"last") for index in (7, 8, 9)])])
     log.run_once()
-    starts = [place & 0xFFFFFFFF for place in log.group(1).places()[-3:]]
+    starts = [place & 0xFFFFFFFF for place in log.group(1).positions()[-3:]]
     state = state_of(log)
     disk.kill()
     return disk, [*starts, starts[-1] + 33], state

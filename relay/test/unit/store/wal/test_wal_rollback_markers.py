@@ -44,7 +44,7 @@ class LogMarkTests(TestCase):
                 index = storage.last_index() + 1
                 wal.submit([GroupWrite(1, [Entry(0, 1, index, bytes(100))], HardState(1, 0, index))])
                 wal.run_once()
-            clock.advance(rollback_markers.NOTED_S)
+            clock.advance(rollback_markers.UPDATE_INTERVAL_S)
         finally:
             wal.close()
         if not crash:
