@@ -245,11 +245,11 @@ class NodeCollector(Collector):
         events = CounterMetricFamily(
             "relay_queue_events", "Message events, by queue.", labels=["realm", "queue", "event"]
         )
-        for (realm, name), counts in sorted(registry.counts.lines.items()):
+        for (realm, name), counts in sorted(registry.counts.series.items()):
             for event in EVENTS:
                 events.add_metric([realm, name, event], getattr(counts, event))
         yield events
-        now = {label: [0, 0, 0] for label in registry.counts.lines}
+        now = {label: [0, 0, 0] for label in registry.counts.series}
         for (realm, name), queue in registry.queues.items():
             found = now.setdefault(registry.counts.label(realm, name), [0, 0, 0])
             found[0] += queue.waiting

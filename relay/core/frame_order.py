@@ -80,15 +80,15 @@ class FrameSequencer:
         self._hub = hub
         self._store_for = store_for
         self._held = held
-        self.lines: dict[Session, SessionBacklog] = {}
+        self.backlogs: dict[Session, SessionBacklog] = {}
 
     def begin(self, session: Session, store_name: str, count: int = 1) -> None:
         """Record ``count`` new writes to the store ``store_name``. Call ``end`` for them later, even if they fail."""
         if session.ended:
             return
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         if backlog is None:
-            backlog = self.lines[session] = SessionBacklog()
+            backlog = self.backlogs[session] = SessionBacklog()
         backlog.store_name = store_name if not backlog.in_flight or store_name == backlog.store_name else ""
         backlog.in_flight += count
         if backlog.in_flight >= self._hub.config.history.under_way_max:
@@ -96,7 +96,7 @@ class FrameSequencer:
 
     def end(self, session: Session, count: int = 1) -> None:
         """Record that ``count`` writes have finished and that their events and replies have been sent."""
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         if backlog is None:
             return  # the session has ended meanwhile
         backlog.in_flight -= count
@@ -107,7 +107,7 @@ class FrameSequencer:
 
     def waits(self, session: Session, message: Message) -> bool:
         """Return whether ``order`` would delay ``message``."""
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         return backlog is not None and (bool(backlog.waiting) or not self._can_start(backlog, session, message))
 
     def order(self, session: Session, message: Message, handler: Routed) -> None:
@@ -118,7 +118,7 @@ class FrameSequencer:
         if not self.waits(session, message):
             handler(session, message)
             return
-        backlog = self.lines[session]
+        backlog = self.backlogs[session]
         if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
             self._hub.refuse(
                 session, message,
@@ -135,7 +135,7 @@ class FrameSequencer:
         Use this for a frame that a hook has rewritten. That frame arrived before all the frames in the backlog, so it
         must be handled first.
         """
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         if backlog is None or self._can_start(backlog, session, message):
             handler(session, message)
         else:
@@ -144,7 +144,7 @@ class FrameSequencer:
 
     def after(self, session: Session, function: Callable[[], None]) -> None:
         """Call ``function`` after the waiting frames have been handled, or immediately if there are none."""
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         if backlog is None or not backlog.waiting:
             function()
         else:
@@ -152,7 +152,7 @@ class FrameSequencer:
 
     def drain(self, session: Session) -> None:
         """Handle waiting frames in order until one of them has to wait again."""
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         if backlog is None:
             return
         waiting = backlog.waiting
@@ -167,18 +167,18 @@ class FrameSequencer:
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
         if not waiting and not backlog.in_flight:
-            self.lines.pop(session, None)
+            self.backlogs.pop(session, None)
         self._update_pause(session, backlog)
 
     def attached(self, session: Session) -> None:
         """Pause the session's new connection if its previous one was paused."""
-        backlog = self.lines.get(session)
+        backlog = self.backlogs.get(session)
         if backlog is not None and backlog.paused and session.peer is not None:
             session.peer.pause(PAUSE)
 
     def forget(self, session: Session) -> None:
         """Discard the waiting frames of a session that has ended."""
-        self.lines.pop(session, None)
+        self.backlogs.pop(session, None)
 
     def _can_start(self, backlog: SessionBacklog, session: Session, message: Message) -> bool:
         """Return whether a frame can be handled now.

@@ -78,7 +78,7 @@ class Router:
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots)
         self.procedures = ProcedureRouter(hub, random)
         self.queues = Queues(hub, self.channels.send, self.behind)
-        self._storing = self.behind.lines
+        self._storing = self.behind.backlogs
         self.with_token: Callable[[Session, Message, str], None] | None = None
         """Handles a subscribe request that carries its own token. Set by admission control."""
         self.table: dict[int, Callable[[Session, Message], Any]] = {

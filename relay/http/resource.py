@@ -118,11 +118,11 @@ class RouteResource(Resource):
                 stall = None
 
         writer = ResponseWriter(lambda function: self._clock.callLater(0, function), lambda: watch(writer.blocked))
-        interval_s, beat = response.heartbeat or (0.0, b"")
-        heartbeat = LoopingCall(lambda: writer.blocked or web_request.write(beat))
+        interval_s, heartbeat_bytes = response.heartbeat or (0.0, b"")
+        heartbeat = LoopingCall(lambda: writer.blocked or web_request.write(heartbeat_bytes))
         heartbeat.clock = self._clock
         web_request.registerProducer(writer, True)
-        if beat:
+        if heartbeat_bytes:
             heartbeat.start(interval_s, now=False)
         try:
             await writer.send(web_request.write, body, response.length, chunked=False)  # twisted.web adds the chunks

@@ -123,7 +123,7 @@ class QueueActivity(Sampler):
         return list(self._samples.get((realm, name), ()))[-count:] if count else []
 
     def _sample(self, elapsed_s: float) -> None:
-        for key, counts in self._registry.counts.lines.items():
+        for key, counts in self._registry.counts.series.items():
             put, acked = self._totals.get(key, (0, 0))
             self._totals[key] = counts.put, counts.acked
             queue = self._registry.queues.get(key)

@@ -181,4 +181,4 @@ class QueueTransport:
 
     def _node_ready(self, node: int) -> None:
         self._drain(node)
-        self._clients.look()
+        self._clients.schedule_check()

@@ -128,8 +128,8 @@ class CredentialSources:
         if kind != ANONYMOUS:
             raise Unauthenticated("the credentials were changed or removed in the server's configuration")
         # There was no credential to verify, so the login can simply be repeated.
-        where, _, listener = detail.partition(":")
-        origin = cast("IPeer", _AnonymousOrigin(where == "local", listener))
+        section, _, listener = detail.partition(":")
+        origin = cast("IPeer", _AnonymousOrigin(section == "local", listener))
         hello = Hello(user=identity.owner, realm=identity.realm)
         found = None if self._anonymous is None else self._anonymous.authenticate(hello, origin)
         if not isinstance(found, Identity):

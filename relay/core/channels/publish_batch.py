@@ -41,7 +41,7 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and no hook may apply.
     """
     hub, histories = session.hub, router.histories
-    plan, backlog, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
+    plan, backlog, size = histories.plan(name), router.behind.backlogs.get(session), sum(map(len, frames))
     counter = hub.metrics.publications
     if counter is not None:
         counter.end_batch(len(frames))

@@ -154,7 +154,7 @@ class FastPath:
     def __init__(self, hub: Hub, router: Router) -> None:
         self.hub = hub
         self.held = router.held
-        self.storing = router.behind.lines
+        self.storing = router.behind.backlogs
         self.paths = [0] * len(PATHS)
         self._router = router
         self.refresh()

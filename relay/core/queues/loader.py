@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.queues.cluster.claims import READ_AGAIN_S, claimed
+from relay.core.queues.cluster.claims import READ_RETRY_S, claimed
 from relay.core.queues.window import DELAYED, RETRYING, WindowEntry
 from relay.interfaces.records import is_end
 
@@ -125,7 +125,7 @@ class QueueLoader:
     ) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            self._registry.wheel.after(READ_AGAIN_S, partial(_retry_read, queue))
+            self._registry.wheel.after(READ_RETRY_S, partial(_retry_read, queue))
             return
         queue.reading = False
         # If the cursor was rewound during the read, earlier messages (perhaps with the same ordering key) must come
@@ -152,13 +152,13 @@ class QueueLoader:
 
         The counts can be corrected only when all waiting messages are in memory.
         """
-        known = len(window.entries) + len(window.gone)
+        known = len(window.entries) + len(window.settling)
         if not window.skipped_from and not window.skipped_keys and known < queue.waiting:
             self._registry.metrics.queue_expired += queue.waiting - known
             queue.counts.expired += queue.waiting - known
             queue.waiting = known
             if not queue.dead:
-                queue.bytes = sum(each.size for group in (window.entries, window.gone) for each in group.values())
+                queue.bytes = sum(each.size for group in (window.entries, window.settling) for each in group.values())
 
 
 def _retry_read(queue: Queue) -> None:

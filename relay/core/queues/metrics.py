@@ -28,24 +28,24 @@ class Counts:
 
 
 class QueueCounts:
-    """A node's queue counters. ``lines`` maps (realm, label) to ``Counts``."""
+    """A node's queue counters. ``series`` maps (realm, label) to ``Counts``."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self.lines: dict[tuple[str, str], Counts] = {}
+        self.series: dict[tuple[str, str], Counts] = {}
 
     def label(self, realm: str, name: str) -> tuple[str, str]:
         """Return the (realm, label) under which to count the queue with this stored name."""
         if name.startswith("$"):
             name = name.partition(".")[0]
-        if (realm, name) not in self.lines and len(self.lines) >= self._hub.config.queue_limits.metrics_max:
+        if (realm, name) not in self.series and len(self.series) >= self._hub.config.queue_limits.metrics_max:
             return "", OTHERS
         return realm, name
 
     def of(self, realm: str, name: str) -> Counts:
         """Return a queue's counters, creating them if needed."""
         label = self.label(realm, name)
-        counts = self.lines.get(label)
+        counts = self.series.get(label)
         if counts is None:
-            counts = self.lines[label] = Counts()
+            counts = self.series[label] = Counts()
         return counts

@@ -265,7 +265,7 @@ class Queue:
         """Reset the window and counts after all waiting messages were purged."""
         window = self.window
         if window is not None:
-            for entry in (*window.entries.values(), *window.gone.values()):
+            for entry in (*window.entries.values(), *window.settling.values()):
                 entry.cancel()
                 entry.state = -1
                 if entry.consumer is not None:

@@ -118,7 +118,7 @@ class QueueSessions:
         """Start consuming a queue, or update the credits and lease of an existing consumer."""
         _start_consuming(self._hub, self._enter(session, message), message.seq)
 
-    def consume_anew(
+    def register_consumer(
         self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
     ) -> None:
         """Register a consumer in a cluster. ``held`` lists all the messages that its client currently holds.

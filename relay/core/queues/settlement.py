@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.queues.cluster.claims import prevails
+from relay.core.queues.cluster.claims import reassign
 from relay.core.queues.window import DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
 from relay.util.backoff import backoff_s
@@ -109,11 +109,11 @@ class SettlementHandler:
         """
         window = consumer.queue.window
         if window is not None and number in window.entries:
-            prevails(window.entries[number], consumer)
+            reassign(window.entries[number], consumer)
             return False
         self._drop(consumer, number)
-        if done is not None and window is not None and number in window.gone:
-            self._extra_callbacks.setdefault(window.gone[number], []).append(done)
+        if done is not None and window is not None and number in window.settling:
+            self._extra_callbacks.setdefault(window.settling[number], []).append(done)
         elif done is not None:
             done(None)
         return True

@@ -27,8 +27,8 @@ message does not block the other messages with its key until it is due.
 
 Two invariants hold:
 
-- A message is never in both ``entries`` and ``gone``. The latter holds settled messages until the store has confirmed
-  their settlement.
+- A message is never in both ``entries`` and ``settling``. The latter holds settled messages until the store has
+  confirmed their settlement.
 - If a message has been skipped because it was blocked, no later message with the same ordering key is in memory.
 """
 
@@ -137,8 +137,8 @@ class QueueWindow:
     """
 
     __slots__ = (
-        "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "gone", "high", "key_queues",
-        "memory", "missed", "ready", "rescan_keys", "seen", "size", "skipped_due_ms", "skipped_from", "skipped_keys",
+        "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "high", "key_queues", "memory",
+        "missed", "ready", "rescan_keys", "seen", "settling", "size", "skipped_due_ms", "skipped_from", "skipped_keys",
         "stale", "total",
     )  # fmt: skip
 
@@ -153,7 +153,7 @@ class QueueWindow:
         self.counts = [0] * STATES
         self.delayed: dict[WindowEntry, None] = {}
         self.key_queues: dict[str, OrderingKeyQueue] = {}
-        self.gone: dict[int, WindowEntry] = {}
+        self.settling: dict[int, WindowEntry] = {}
         self.stale: set[int] = set()
         """The numbers of messages that were settled during the current store read. The read may still return them."""
         self.cursor = 0
@@ -175,7 +175,7 @@ class QueueWindow:
 
     def knows(self, number: int) -> bool:
         """Return whether a message is in the window or has just been settled."""
-        return number in self.entries or number in self.gone or number in self.stale
+        return number in self.entries or number in self.settling or number in self.stale
 
     def load_count(self) -> int:
         """Return how many messages to load.
@@ -303,14 +303,14 @@ class QueueWindow:
         self.move(entry, LEASED)
 
     def settle(self, entry: WindowEntry) -> WindowEntry | None:
-        """Start settling a message, whatever its state. It stays in ``gone`` until the store confirms.
+        """Start settling a message, whatever its state. It stays in ``settling`` until the store confirms.
 
         Returns the next message with the same ordering key if that message is now unblocked, otherwise None.
         """
         entry.cancel()
         number = entry.number
         del self.entries[number]
-        self.gone[number] = entry
+        self.settling[number] = entry
         self.move(entry, SETTLING)
         return self._leave_key_queue(entry) if entry.key else None
 
@@ -319,7 +319,7 @@ class QueueWindow:
 
         ``reading`` is whether a store read is in progress.
         """
-        if self.gone.pop(entry.number, None) is not None:
+        if self.settling.pop(entry.number, None) is not None:
             self.move(entry, OUT)
             if reading:
                 self.stale.add(entry.number)

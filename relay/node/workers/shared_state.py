@@ -166,7 +166,7 @@ class SharedStateService(NodeService):
 
         core, hub, section = self._core, self._core.hub, self._node.config.cluster
         assert section is not None
-        known = ClusterView(work, lambda: None if clients is None else clients.look())
+        known = ClusterView(work, lambda: None if clients is None else clients.schedule_check())
         clients: QueueProxy | None = None
         self.member = RemoteClusterBackend(known)
         ProcedureProxy(hub, work, section.api == "local")

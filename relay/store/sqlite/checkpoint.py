@@ -53,7 +53,7 @@ class Checkpointer:
     """Runs checkpoints for the database at ``path``. It may be used from any thread, but runs one checkpoint at a time.
 
     Commits are identified by a counter that is stored in the file and only increases (see
-    ``relay.store.sqlite.rollback_markers``). The argument ``counter`` is the counter's initial value. The file must be
+    ``relay.store.sqlite.rollback_markers``). The argument ``counter`` gives its initial value. The file must be
     fully checkpointed at that point.
     """
 

@@ -47,7 +47,7 @@ class IdempotencyKeys:
 
     def look_up(self, keys: Sequence[tuple[int, int, str]]) -> None:
         """Load the given (realm, owner, key) entries for ``find``. The owner identifies a channel or queue."""
-        rows = [(place, *each) for place, each in enumerate(keys)]
+        rows = [(number, *each) for number, each in enumerate(keys)]
         numbers = [int(each) for each in _FIND.texts(self._connection, rows)]
         for index in range(0, len(numbers), 4):
             _, owner, key = keys[numbers[index]]

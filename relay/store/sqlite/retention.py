@@ -438,8 +438,8 @@ def cut(
         are deleted if some had already expired, or if the last ones share a row with publications that must stay.
     """
     channels = {each.number: each for each in counts}
-    wanted = [(each.realm.number, each.number, count) for each, count in counts.items()]
-    numbers = map(int, _MEASURE.texts(connection, wanted))
+    limits = [(each.realm.number, each.number, count) for each, count in counts.items()]
+    numbers = map(int, _MEASURE.texts(connection, limits))
     removed, ends = {}, []
     for number, rows, count, size, last in zip(*(numbers,) * 5, strict=True):
         channel = channels[number]

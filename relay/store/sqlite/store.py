@@ -281,8 +281,8 @@ class SqliteStore:
         self.complete(lost)
         reads = [*self.pending_reads]
         self.pending_reads.clear()
-        for question in reads:
-            question.fail(Unavailable("the store has failed"))
+        for read in reads:
+            read.fail(Unavailable("the store has failed"))
         self.answered(reads)
         self._close()
         if self._stopped is not None:

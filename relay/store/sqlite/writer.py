@@ -221,7 +221,7 @@ class SqliteWriter:
     def _commit(self, *, advancing: bool) -> None:
         """Commit the transaction.
 
-        If ``advancing`` is true, also increment the file's generation counter (``counter``). This guarantees that the
+        If ``advancing`` is true, also increment the file's change counter. This guarantees that the
         commit writes to the WAL. SQLite writes nothing if no row has changed.
         """
         execute = self._connection.execute

@@ -113,7 +113,7 @@ class LinkedCluster(Cluster):
         cuts, self.cuts = self.cuts, set()
         for node in self.living:
             if any(node in each for each in cuts):
-                self.nodes[node].clients.look()
+                self.nodes[node].clients.schedule_check()
 
     def kill(self, node: int) -> None:
         """Kill a node. The writes that it has already submitted to the store still complete."""

@@ -150,8 +150,8 @@ class World:
             for client in self.clients:
                 self.take(client)
         for node in cluster.living:
-            joins = Counter(each.consuming for each in cluster.nodes[node].clients.requests._asked.values()
-                            if each.ask.anew)  # fmt: skip
+            joins = Counter(each.consuming for each in cluster.nodes[node].clients.requests._pending.values()
+                            if each.request.anew)  # fmt: skip
             self.check(max(joins.values(), default=0) < 2, f"node {node} asks twice at once for one consumer")
 
     def safe(self, client: Client, place: Place) -> bool:

@@ -7,7 +7,7 @@ The new leader finds each claimed message in memory, or loads it with ``read_cla
 A claim can arrive too late for that:
 
 - If the message has been delivered to another consumer, an acknowledgement from either consumer is accepted
-  (``prevails``).
+  (``reassign``).
 - If the message has already been settled, the consumer's acknowledgement succeeds but changes nothing.
 """
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.queue_reading")
 
-READ_AGAIN_S: Final = 1.0
+READ_RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed store read."""
 
 
@@ -77,7 +77,7 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
     def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
         if isinstance(items, errors.RelayError):
             log.warn("reading queue {queue}: {error}", queue=queue.name, error=str(items))
-            queue.registry.wheel.after(READ_AGAIN_S, partial(read_claimed, queue, then))
+            queue.registry.wheel.after(READ_RETRY_S, partial(read_claimed, queue, then))
             return
         if queue.window is window:
             now_ms, last = queue.registry.now_ms(), None if is_end(items, limit) else items[-1].number
@@ -92,7 +92,7 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
     queue.registry.store.load(queue.realm, queue.name, min(numbers) - 1, limit, False, loaded)
 
 
-def prevails(entry: WindowEntry, consumer: Consumer) -> None:
+def reassign(entry: WindowEntry, consumer: Consumer) -> None:
     """Reassign a claimed message to ``consumer``, so that its acknowledgement is accepted.
 
     The message is reassigned even if the new leader has already delivered it to another consumer.

@@ -35,7 +35,7 @@ class QueueFailover:
         self._queues = queues
         self._host = host
         self._clients = clients
-        self.look = clients.look
+        self.look = clients.schedule_check
 
     def take_over(self, states: Sequence[QueueState]) -> None:
         """Start leading the queues in ``states``. Delivery starts after ``CLAIMS_S``."""
@@ -113,6 +113,6 @@ def _give_up(queue: Queue) -> None:
     window, queue.window = queue.window, None
     queue.drop_alarm()
     if window is not None:
-        for entry in (*window.entries.values(), *window.gone.values()):
+        for entry in (*window.entries.values(), *window.settling.values()):
             entry.cancel()
         window.memory.bytes -= window.total

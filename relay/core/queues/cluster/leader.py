@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from relay.interfaces import IQueueRouting
     from relay.util.timer_wheel import TimerEntry
 
-GONE_S: Final = 30.0
+PROXY_GRACE_S: Final = 30.0
 """How many seconds to keep the session proxies of a node that has become unreachable."""
 
 
@@ -107,37 +107,37 @@ class QueueLeader:
         """Proxies by session ID."""
         self._broken = BrokenPipelines(hub.wheel)
 
-    def asked(self, node: int, realm: str, ask: QueueRequest, message: Message) -> None:
+    def asked(self, node: int, realm: str, request: QueueRequest, message: Message) -> None:
         """Handle a queue request or session state change that ``node`` has forwarded."""
         sender = message.sender
         session = "" if sender is None else sender.session
-        if ask.what != internode.FRAME:
+        if request.what != internode.FRAME:
             known = self._proxies.get(session)
             if known is not None and known.node != node:
                 return  # the session has migrated away from that node
-            if known is not None and ask.what == internode.LEFT:
+            if known is not None and request.what == internode.LEFT:
                 self._queues.hosted.left(_session(known), message.name, "its consumer has left")
                 self._release(known)
             elif known is not None:
-                self._update_state(known, ask.what)
+                self._update_state(known, request.what)
             return
         if message.kind == kinds.PUSH:
-            self._put(node, session, realm, ask, message)
+            self._put(node, session, realm, request, message)
             return
         try:
-            self._check_leadership(realm, ask.queue)
+            self._check_leadership(realm, request.queue)
             if message.kind == kinds.QUEUE_KIND:
-                asks = _session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
-                self._queues.admin.execute(asks, message, ask.queue)
+                temporary = _session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
+                self._queues.admin.execute(temporary, message, request.queue)
             else:
-                stand_in = self._stand_in(node, realm, sender)
+                proxy = self._proxy_for(node, realm, sender)
                 try:
                     if message.kind == kinds.CONSUME:
-                        self._consume(stand_in, node, ask, message)
+                        self._consume(proxy, node, request, message)
                     else:
-                        self._queues.table[message.kind](stand_in, message)
+                        self._queues.table[message.kind](proxy, message)
                 finally:
-                    self._release(stand_in)
+                    self._release(proxy)
         except errors.RelayError as error:
             self._refuse(node, session, message.seq, error)
 
@@ -145,17 +145,17 @@ class QueueLeader:
         if not self._nodes.leads(realm, queue):
             raise errors.Unavailable("this node does not lead the queue")
 
-    def _consume(self, session: Any, node: int, ask: QueueRequest, message: Message) -> None:
-        session.peer = None if ask.away else CONNECTED
+    def _consume(self, session: Any, node: int, request: QueueRequest, message: Message) -> None:
+        session.peer = None if request.away else CONNECTED
         if session.node != node:
             # The session seems to have migrated, but this may be a delayed request from its old node. In that case,
             # UNCONSUME makes the node that really has the session register its consumers again.
             for name in list(self._queues.hosted.sessions.get(session, ())):
                 session.send(Message(kinds.UNCONSUME, name))
             session.node = node
-        if ask.anew or ask.held:  # older versions do not send ``anew``
+        if request.anew or request.held:  # older versions do not send ``anew``
             refuse = partial(self._refuse, node, session.id, message.seq)
-            self._queues.hosted.consume_anew(session, message, ask.held, refuse)
+            self._queues.hosted.register_consumer(session, message, request.held, refuse)
         else:
             self._queues.hosted.consume(session, message)
 
@@ -171,14 +171,14 @@ class QueueLeader:
             self._proxies.pop(session.id, None)
 
     def lost(self, node: int) -> None:
-        """Handle the loss of a node or its link. Its session proxies end unless they are used within ``GONE_S``."""
+        """Handle the loss of a node or its link. Its session proxies end unless used within ``PROXY_GRACE_S``."""
         for each in list(self._proxies.values()):
             if each.node == node and each.ending is None:
                 each.peer = None
                 self._update_state(each, internode.CUT)
-                each.ending = self._hub.wheel.after(GONE_S, partial(self._update_state, each, internode.ENDED))
+                each.ending = self._hub.wheel.after(PROXY_GRACE_S, partial(self._update_state, each, internode.ENDED))
 
-    def _stand_in(self, node: int, realm: str, sender: Any) -> Any:
+    def _proxy_for(self, node: int, realm: str, sender: Any) -> Any:
         found = self._proxies.get(sender.session)
         if found is None:
             found = self._proxies[sender.session] = RemoteSessionProxy(self._hub, self._nodes, node, realm, sender)
@@ -189,22 +189,22 @@ class QueueLeader:
         found.user, found.sender = sender.user, sender  # the session may have been bound to another user
         return found
 
-    def _update_state(self, session: Any, what: int) -> None:
+    def _update_state(self, session: Any, change: int) -> None:
         queues = self._queues.hosted
-        if what == internode.AWAY:
+        if change == internode.AWAY:
             session.peer = None
-        elif what == internode.BACK:
+        elif change == internode.BACK:
             session.peer = CONNECTED
             queues.resumed(session)
-        elif what == internode.CUT:
+        elif change == internode.CUT:
             queues.cut(session)
-        elif what == internode.ENDED:
+        elif change == internode.ENDED:
             session.ended = True
             queues.ended(session)
             self._release(session)
 
-    def _put(self, node: int, session: str, realm: str, ask: QueueRequest, message: Message) -> None:
-        number, pipeline = message.seq, (node, realm, ask.queue)
+    def _put(self, node: int, session: str, realm: str, request: QueueRequest, message: Message) -> None:
+        number, pipeline = message.seq, (node, realm, request.queue)
 
         def failed(error: errors.RelayError) -> None:
             if isinstance(error, errors.Unavailable):  # the sender retries only these
@@ -219,10 +219,10 @@ class QueueLeader:
             self._nodes.tell(node, session, Message(kinds.REPLY, seq=number, fields=fields))
 
         try:
-            self._check_leadership(realm, ask.queue)
-            if not self._broken.admit(pipeline, ask.pipelined):
+            self._check_leadership(realm, request.queue)
+            if not self._broken.admit(pipeline, request.pipelined):
                 raise errors.Unavailable("an earlier message to the queue has to be stored first")
-            self._queues.puts.store(realm, ask.queue, message, message.sender, ask.key, done, ask.key_s)
+            self._queues.puts.store(realm, request.queue, message, message.sender, request.key, done, request.key_s)
         except errors.RelayError as error:
             failed(error)
 
@@ -230,5 +230,5 @@ class QueueLeader:
         self._nodes.tell(node, session, error_message(error, number))
 
 
-def _session(stand_in: RemoteSessionProxy) -> Any:
-    return stand_in
+def _session(proxy: RemoteSessionProxy) -> Any:
+    return proxy

@@ -19,7 +19,7 @@ import msgspec
 from relay import errors
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.idempotency import check_key
-from relay.core.queues.cluster.requests import Answered, LeaderRequests, RemoteConsumer, unheard
+from relay.core.queues.cluster.requests import Answered, LeaderRequests, RemoteConsumer, discard_response
 from relay.core.queues.registry import INBOX
 from relay.core.queues.sessions import QueueSessions, Settlement
 from relay.core.rpc.pending_calls import error_of
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import IQueueRouting
 
-LOOK_S: Final = 1.0
+LEADER_POLL_S: Final = 1.0
 """Seconds between attempts to register a consumer whose queue has no leader."""
 
 
@@ -43,36 +43,38 @@ class QueueProxy:
 
     Args:
         names: Resolves and authorizes the queue names that sessions use.
-        life: A unique ID that changes whenever the node restarts.
+        incarnation: A unique ID that changes whenever the node restarts.
     """
 
-    def __init__(self, hub: Hub, nodes: IQueueRouting, names: QueueSessions, behind: FrameSequencer, life: str) -> None:
+    def __init__(
+        self, hub: Hub, nodes: IQueueRouting, names: QueueSessions, sequencer: FrameSequencer, incarnation: str
+    ) -> None:
         self._hub = hub
         self._nodes = nodes
         self._names = names
-        self._behind = behind
-        self.requests = LeaderRequests(hub, nodes, life, self._joined)
+        self._sequencer = sequencer
+        self.requests = LeaderRequests(hub, nodes, incarnation, self._joined)
         self.sessions: dict[Session, dict[str, RemoteConsumer]] = {}
         """Each session's consumers, by the queue name that the session uses."""
-        self._looks = False
+        self._check_scheduled = False
 
     # --- session lifecycle --------------------------------------------------------------------------------------------
 
     def away(self, session: Session) -> None:
         """Suspend deliveries to a session that is waiting to be resumed."""
-        self._tell(session, internode.AWAY)
+        self._report_state(session, internode.AWAY)
 
     def resumed(self, session: Session) -> None:
         """Restart the leases of a resumed session."""
-        self._tell(session, internode.BACK)
+        self._report_state(session, internode.BACK)
 
     def cut(self, session: Session) -> None:
         """Report that a session's connection closed without a goodbye frame."""
-        self._tell(session, internode.CUT)
+        self._report_state(session, internode.CUT)
 
     def ended(self, session: Session) -> None:
         """Requeue the messages that an ended session held."""
-        self._tell(session, internode.ENDED)
+        self._report_state(session, internode.ENDED)
         for consuming in list(self.sessions.get(session, {}).values()):
             self._forget(consuming)
 
@@ -80,20 +82,20 @@ class QueueProxy:
         """Stop consuming the previous user's inbox after a session is bound to another user."""
         self.left(session, INBOX, "its consumer is bound to another user")
 
-    def left(self, session: Session, name: str, why: str) -> None:
+    def left(self, session: Session, name: str, reason: str) -> None:
         """Remove a session's consumer of one queue, so that the leader requeues the consumer's messages.
 
-        ``why`` is ignored, because the leader supplies the reason itself.
+        ``reason`` is ignored, because the leader supplies the reason itself.
         """
         consuming = self.sessions.get(session, {}).get(name)
         if consuming is not None:
             self._forget(consuming)
             _left(self._nodes, consuming, consuming.node)
 
-    def _tell(self, session: Session, what: int) -> None:
+    def _report_state(self, session: Session, change: int) -> None:
         """Report a change in the session's state to the leaders of the queues that it consumes."""
         for node in {each.node for each in self.sessions.get(session, {}).values() if each.node}:
-            self._nodes.ask(node, session.realm.name, QueueRequest(what), Message(0, sender=session.sender))
+            self._nodes.ask(node, session.realm.name, QueueRequest(change), Message(0, sender=session.sender))
 
     def leads(self, realm: str, queue: str) -> bool:
         """Return whether this node leads the queue with this stored name."""
@@ -132,8 +134,8 @@ class QueueProxy:
         elif found is not None and kind == kinds.CREDIT:
             answered = partial(_credited, found, found.consume, answered)
         copy = msgspec.structs.replace(message, sender=session.sender)
-        ask = QueueRequest(queue=stored, away=kind == kinds.CONSUME and session.peer is None)
-        self.requests.begin(session.realm.name, copy, ask, found, answered)
+        request = QueueRequest(queue=stored, away=kind == kinds.CONSUME and session.peer is None)
+        self.requests.submit(session.realm.name, copy, request, found, answered)
         if found is not None and kind == kinds.UNCONSUME:
             found.stopped = True
             if not found.held:
@@ -171,16 +173,16 @@ class QueueProxy:
 
         def answered(answer: Message) -> None:
             self._answer(session, message, answer)
-            self._behind.end(session)
+            self._sequencer.end(session)
 
         # Idempotency keys are scoped to the user, and shared by that user's sessions.
-        ask = QueueRequest(queue=queue, key=self.requests.key(f"{session.user}\n{key}" if key else ""))
+        request = QueueRequest(queue=queue, key=self.requests.key(f"{session.user}\n{key}" if key else ""))
         copy = msgspec.structs.replace(message, sender=session.sender)
-        self._behind.begin(session, QUEUE)
+        self._sequencer.begin(session, QUEUE)
         try:
-            self.requests.begin(session.realm.name, copy, ask, None, answered)
+            self.requests.submit(session.realm.name, copy, request, None, answered)
         except errors.RelayError:
-            self._behind.end(session)
+            self._sequencer.end(session)
             raise
 
     def put(
@@ -195,8 +197,8 @@ class QueueProxy:
             done(put)
 
         copy = msgspec.structs.replace(message, kind=kinds.PUSH)
-        ask = QueueRequest(queue=queue, key=self.requests.key(key), key_s=key_s)
-        self.requests.begin(realm, copy, ask, None, answered)
+        request = QueueRequest(queue=queue, key=self.requests.key(key), key_s=key_s)
+        self.requests.submit(realm, copy, request, None, answered)
 
     def _answer(self, session: Session, message: Message, answer: Message) -> None:
         """Pass the leader's response to the client, with the ``seq`` of the client's request."""
@@ -208,15 +210,15 @@ class QueueProxy:
 
     # --- consumers ------------------------------------------------------------------------------------------------
 
-    def join(self, consuming: RemoteConsumer, answered: Answered = unheard) -> None:
+    def join(self, consuming: RemoteConsumer, answered: Answered = discard_response) -> None:
         """Register a consumer with the queue's leader, claiming the messages that it already holds."""
         session = consuming.session
-        ask = QueueRequest(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None, anew=True)
-        consuming.joining, consuming.away = True, ask.away
+        request = QueueRequest(queue=consuming.queue, held=tuple(consuming.held), away=session.peer is None, anew=True)
+        consuming.joining, consuming.away = True, request.away
         copy = msgspec.structs.replace(consuming.consume, sender=session.sender)
         if consuming.stopped:  # it registers only to settle the messages that it holds
             copy.fields = {**(copy.fields or {}), kinds.CREDITS: 0}
-        self.requests.begin(session.realm.name, copy, ask, consuming, answered)
+        self.requests.submit(session.realm.name, copy, request, consuming, answered)
 
     def _joined(self, consuming: RemoteConsumer, node: int, answer: Message) -> None:
         consuming.joining = False
@@ -233,7 +235,7 @@ class QueueProxy:
                     node, session.realm.name, QueueRequest(internode.BACK), Message(0, sender=session.sender)
                 )
         elif consuming.known:
-            self._hub.wheel.after(LOOK_S, self.look)  # retry until the queue has a leader
+            self._hub.wheel.after(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader
             return
         else:
             self._forget(consuming)
@@ -242,7 +244,7 @@ class QueueProxy:
     def told(self, node: int, session_id: str, message: Message) -> None:
         """Handle a response or a delivery from the leader ``node``."""
         if message.kind not in (kinds.PUSH, kinds.UNCONSUME):
-            self.requests.take(message)
+            self.requests.handle_response(message)
             return
         session = self._hub.sessions.get(session_id)
         name = message.get(kinds.QUEUE, message.name)
@@ -254,7 +256,7 @@ class QueueProxy:
         if message.kind == kinds.UNCONSUME:  # the node lost leadership, and may have regained it
             consuming.node = 0
             self.requests.moved(consuming)
-            self.look()
+            self.schedule_check()
         else:
             consuming.deliveries += 1
             consuming.held[message.get(kinds.OFFSET, 0)] = consuming.deliveries
@@ -269,24 +271,24 @@ class QueueProxy:
                 if each.node == node:
                     each.node = 0
         self.requests.lost(node)
-        self.look()
+        self.schedule_check()
 
-    def look(self) -> None:
+    def schedule_check(self) -> None:
         """Schedule a check for leader changes."""
-        if not self._looks:
-            self._looks = True
-            self._hub.clock.callLater(0, self._look)
+        if not self._check_scheduled:
+            self._check_scheduled = True
+            self._hub.clock.callLater(0, self._check_leaders)
 
-    def _look(self) -> None:
+    def _check_leaders(self) -> None:
         """Register consumers again wherever the leader has changed."""
-        self._looks = False
+        self._check_scheduled = False
         moving = [
             each for session, consumers in self.sessions.items() for each in consumers.values()
             if not each.joining and self._nodes.leader(session.realm.name, each.queue) != each.node
         ]  # fmt: skip
         for each in moving:
             each.node = 0
-        self.requests.look()
+        self.requests.check_leaders()
         for each in moving:
             if not each.ended and not each.node:
                 self.join(each)

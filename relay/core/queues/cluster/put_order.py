@@ -36,26 +36,26 @@ class PutOrder:
 
     Args:
         send: Sends one put to the leader.
-        flows_to: A node that is known to accept puts, or 0 if there is none. Puts to that node are pipelined.
+        pipelined_to: A node that is known to accept puts, or 0 if there is none. Puts to that node are pipelined.
     """
 
-    __slots__ = ("_send", "_sending", "flows_to", "in_flight", "resting", "waiting")
+    __slots__ = ("_send", "_sending", "in_flight", "paused", "pipelined_to", "waiting")
 
-    def __init__(self, send: Callable[[PendingRequest], object], flows_to: int) -> None:
+    def __init__(self, send: Callable[[PendingRequest], object], pipelined_to: int) -> None:
         self._send = send
         self._sending = False
-        self.flows_to = flows_to
-        self.resting = False
+        self.pipelined_to = pipelined_to
+        self.paused = False
         """True during the pause after a failed put, when nothing is sent."""
         self.in_flight = 0
         self.waiting: list[tuple[int, PendingRequest]] = []
         """A heap ordered by ``PendingRequest.serial``."""
 
-    def wait(self, asked: PendingRequest) -> None:
+    def wait(self, put: PendingRequest) -> None:
         """Add a new or failed put to ``waiting``."""
-        heapq.heappush(self.waiting, (asked.serial, asked))
+        heapq.heappush(self.waiting, (put.serial, put))
 
-    def take(self) -> PendingRequest:
+    def pop(self) -> PendingRequest:
         """Remove and return the oldest waiting put."""
         return heapq.heappop(self.waiting)[1]
 
@@ -65,9 +65,9 @@ class PutOrder:
             return  # re-entered because this node is the leader and responded synchronously
         self._sending = True
         try:
-            while self.waiting and not self.resting and (not self.in_flight or 0 != leader == self.flows_to):
-                put = self.take()
-                put.ask = msgspec.structs.replace(put.ask, pipelined=self.in_flight > 0)
+            while self.waiting and not self.paused and (not self.in_flight or 0 != leader == self.pipelined_to):
+                put = self.pop()
+                put.request = msgspec.structs.replace(put.request, pipelined=self.in_flight > 0)
                 self.in_flight += 1
                 self._send(put)
         finally:

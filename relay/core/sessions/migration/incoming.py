@@ -285,11 +285,11 @@ class IncomingMigration:
         continued = positions.Continuation(leaving.positions, own)
         covered = covered_by(leaving.memory or {})
         included = [_deduplication_key(m) not in known and continued.includes(m) and not covered(m) for m in own]
-        places = list(accumulate(included))
+        included_counts = list(accumulate(included))
         own = deque(compress(own, included))
         for pending in session.pending.values():
             assert isinstance(pending, RoutedCall)
-            pending.index = leaving.sent + places[pending.index - 1]
+            pending.index = leaving.sent + included_counts[pending.index - 1]
         session.sent, session.handed, session.received = leaving.sent + len(own), leaving.handed, leaving.received
         session.unacked = deque([*self._transferred, *own])
         session.unacked_bytes = sum(map(buffered_bytes, session.unacked))

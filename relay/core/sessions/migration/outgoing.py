@@ -192,7 +192,7 @@ class OutgoingMigration:
         if self._done or self._started:
             return
         router, session = self._migrations.router, self.session
-        backlog = router.behind.lines.get(session)
+        backlog = router.behind.backlogs.get(session)
         clients = router.queues.clients
         if (
             session in router.held
@@ -200,7 +200,7 @@ class OutgoingMigration:
             or session in router.procedures.running_handlers
             or (backlog is not None and backlog.waiting)
             or any(each.recovery is not None and not each.recovery.filling for each in session.subscriptions.values())
-            or (clients is not None and session in clients.sessions and clients.requests.asks(session))
+            or (clients is not None and session in clients.sessions and clients.requests.has_pending(session))
         ):
             if self._migrations.hub.clock.seconds() < self._until_s:
                 self._migrations.hub.wheel.after(POLL_S, self._start_when_idle)
@@ -286,7 +286,7 @@ class OutgoingMigration:
         migrations = self._migrations
         if self._done or self.arrived:
             return
-        if self.session in migrations.router.behind.lines:
+        if self.session in migrations.router.behind.backlogs:
             migrations.hub.wheel.after(POLL_S, self._clear)
             return
 
@@ -322,7 +322,7 @@ class OutgoingMigration:
     def busy(self) -> bool:
         """Whether this node still has a request from the session, or a call to it, in flight."""
         router, session = self._migrations.router, self.session
-        return bool(session.calls or session.pending) or session in router.behind.lines or session in router.held
+        return bool(session.calls or session.pending) or session in router.behind.backlogs or session in router.held
 
     def _finish_when_idle(self) -> None:
         """Finish the migration once nothing is in flight and at least ``LINGER_S`` seconds have passed."""

@@ -98,7 +98,7 @@ class Cluster:
         self.dead.discard(number)
         for other, each in self.nodes.items():
             if other != number and other not in self.dead:
-                each.clients.look()
+                each.clients.schedule_check()
 
     def carry(self, source: int, node: int, take: Callable[[Node, Message], object], message: Message) -> bool:
         """Deliver a message. If it is for another node, encode it and deliver it in the next reactor iteration."""

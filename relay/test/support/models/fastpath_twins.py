@@ -192,7 +192,10 @@ class Side:
                 )
                 for slot, bucket in core.hub.wheel._buckets.items()
             },
-            "storing": (core.histories.waiting_bytes, [each.in_flight for each in core.router.behind.lines.values()]),
+            "storing": (
+                core.histories.waiting_bytes,
+                [each.in_flight for each in core.router.behind.backlogs.values()],
+            ),
             "stored": [(each.channel, each.frame, each.at_ms, each.offset) for each in core.durable.appended[-100:]],
             "remembered": self._remembered(),
             "reading": [each.producerState for each in self.transports],

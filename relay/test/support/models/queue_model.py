@@ -329,7 +329,7 @@ class Run:
         assert (queue.waiting, queue.dead, queue.settling, queue.putting) == (0, len(dead), 0, 0), queue.waiting
         assert self.core.queues.registry.settling == self.core.queues.registry.putting == 0
         window = queue.window
-        assert window is not None and not window.entries and not window.gone and not window.bytes
+        assert window is not None and not window.entries and not window.settling and not window.bytes
         assert not window.total and not self.core.queues.registry.memory.bytes
 
 

@@ -254,7 +254,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(ann.peer.pauses, set())
         core.store()
         self.assertEqual(said(bob), [("event", "5")])
-        self.assertEqual(core.router.behind.lines, {})
+        self.assertEqual(core.router.behind.backlogs, {})
 
     def test_others_do_not_wait(self):
         """A session with stores under way holds up nobody else."""
@@ -335,7 +335,7 @@ class OnDisk(SynchronousTestCase):
         core.sessions.close(ann.connection.session, kinds.KICKED)
         core.store()
         self.assertEqual(said(bob), [("event", "x")])
-        self.assertEqual(core.router.behind.lines, {})
+        self.assertEqual(core.router.behind.backlogs, {})
 
     def test_stored_event_reaches_recreated_realm(self):
         """An event that was stored while its realm was away reaches the realm's new members."""
@@ -372,7 +372,7 @@ class OnDisk(SynchronousTestCase):
         waits[0].callback(Message(kinds.PUBLISH, "plain", b"waited"))
         core.store()
         self.assertEqual(said(bob), [("event", "waited"), ("event", "3")])
-        self.assertEqual((core.router.behind.lines, core.router.held, ann.peer.pauses), ({}, {}, set()))
+        self.assertEqual((core.router.behind.backlogs, core.router.held, ann.peer.pauses), ({}, {}, set()))
 
     def test_key_repeated_in_flight_is_stored_once(self):
         """A key whose first publication is still on its way to the disk is not stored twice."""

@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.queues import QueueRule
 from relay.core.queues import migration
 from relay.core.queues.cluster.failover import CLAIMS_S
-from relay.core.queues.cluster.requests import ANSWER_S, ASK_S
+from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S, RESPONSE_TIMEOUT_S
 from relay.errors import Unavailable
 from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
 from relay.test.support.clusters.queue_cluster import Cluster, take_over
@@ -148,7 +148,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(OVER_S)
         self.assertEqual(len(self.got(eve)), 2)
         self.cluster.believed.clear()
-        self.cluster.nodes[3].clients.look()
+        self.cluster.nodes[3].clients.schedule_check()
         self.cluster.run(0.2)
         turns = ((self.bob, 1), (eve, 1), (eve, 2), (self.bob, 2))
         self.assertEqual([self.ack(*each).kind for each in turns], [kinds.REPLY] * 4)
@@ -163,7 +163,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.consume(eve)
         self.cluster.clock.advance(5.0)
         self.cluster.believed.clear()
-        self.cluster.nodes[3].clients.look()
+        self.cluster.nodes[3].clients.schedule_check()
         self.cluster.run(OVER_S)
         self.assertEqual((self.got(eve), self.got(self.bob)), ([], []))
 
@@ -317,7 +317,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.kill(1)
         self.cluster.run(2.0)
         seq = self.bob.send(kinds.ACK, "jobs", offset=1)
-        self.cluster.run(ASK_S + 1.2)
+        self.cluster.run(ACCEPT_TIMEOUT_S + 1.2)
         self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
         self.cluster.lead(2)
         self.cluster.run(OVER_S)
@@ -327,7 +327,7 @@ class Failover(test_slot_queues.ThreeNodes):
         """A leader that stays, and says nothing, keeps no client waiting for ever."""
         self.cluster.mute.add(1)
         seq = self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
-        self.cluster.run(ANSWER_S + 1.5)
+        self.cluster.run(RESPONSE_TIMEOUT_S + 1.5)
         self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
 
     def test_forwarded_puts_count_against_pending_bytes(self):
@@ -370,7 +370,7 @@ class Failover(test_slot_queues.ThreeNodes):
         """The old node had found no leader, and does not take the consumer back from the new one."""
         self.consume(self.bob)
         self.cluster.believed[3] = 0
-        self.cluster.nodes[3].clients.look()
+        self.cluster.nodes[3].clients.schedule_check()
         self.cluster.run()
         bob = self.move()
         self.cluster.believed.clear()
@@ -405,12 +405,12 @@ class Failover(test_slot_queues.ThreeNodes):
         (session,) = node.core.hub.sessions.values()
         self.cluster.kill(1)
         self.cluster.run()
-        self.assertFalse(node.clients.requests.asks(session))
+        self.assertFalse(node.clients.requests.has_pending(session))
         self.bob.send(kinds.ACK, "jobs", offset=1)
-        self.assertTrue(node.clients.requests.asks(session))
+        self.assertTrue(node.clients.requests.has_pending(session))
         self.cluster.lead(2)
         self.cluster.run(0.3)
-        self.assertFalse(node.clients.requests.asks(session))
+        self.assertFalse(node.clients.requests.has_pending(session))
 
 
 class SeveralGroups(SynchronousTestCase):

@@ -46,7 +46,7 @@ class Store(SynchronousTestCase):
             here.store()
         self.assertEqual([each.body for each in worker.take(kinds.PUSH, kinds.EVENT)], [b"1", b"2", b"3", b"4", b"6"])
         self.assertEqual([each.kind for each in ann.take()], [kinds.ERROR])
-        self.assertEqual((here.router.behind.lines, ann.peer.pauses), ({}, set()))
+        self.assertEqual((here.router.behind.backlogs, ann.peer.pauses), ({}, set()))
 
     def test_unrequested_ack_is_retried_after_store_error(self):
         """The store could not take it for now, and nobody is told: it is tried again, the message does not come

@@ -378,4 +378,4 @@ class Restarts(SynchronousTestCase):
         self.assertEqual([m.kind for m in eve.take()], [kinds.REPLY])
         self.assertEqual([(m.kind, m.name) for m in ann.take()],
                          [(kinds.REPLY, ""), (kinds.PUSH, "job"), (kinds.REPLY, ""), (kinds.PUSH, "told")])  # fmt: skip
-        self.assertEqual((early.router.behind.lines, ann.peer.pauses), ({}, set()))
+        self.assertEqual((early.router.behind.backlogs, ann.peer.pauses), ({}, set()))
