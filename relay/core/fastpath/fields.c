@@ -48,7 +48,7 @@ static bool starts_with(struct span text, const char *prefix)
     return text.size >= strlen(prefix) && memcmp(text.at, prefix, strlen(prefix)) == 0;
 }
 
-/* Return the cost of the metadata `map` in a resume buffer, as kept_bytes does, or -1 if Python must handle it. */
+/* Return the cost of the metadata `map` in a resume buffer, as buffered_bytes does, or -1 to leave it to Python. */
 static int64_t metadata_cost(struct span map)
 {
     struct span keys[METADATA_ENTRIES_MAX], value;

@@ -24,7 +24,7 @@ enum { UNRELIABLE = 0x0004 };
 enum { RAW = 0, TEXT = 1, JSON = 2 };
 enum { BINARY_STREAM = 0, WS_BINARY = 4, WS_JSON = 5 }; /* relay/wire/contracts.py */
 enum { OPEN = 2 };                                      /* relay/core/sessions/connection.py */
-enum { KEPT_OVERHEAD = 128, KEPT_ENTRY = 160 };         /* relay/core/sessions/session.py */
+enum { KEPT_OVERHEAD = 128, KEPT_ENTRY = 160 };         /* see buffered_bytes in relay/core/sessions/session.py */
 enum { RATE_HEAD_BYTES = 16 };                          /* relay/core/sessions/rate_limit.py */
 enum { NO_DEADLINE = -1 };                              /* relay/core/fastpath/route_cache.py */
 enum { ONLY_HERE, CHOSEN_HERE };                        /* relay/core/fastpath/remote_routes.py */

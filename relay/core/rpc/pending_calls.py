@@ -223,7 +223,7 @@ class RoutedCall(PendingCall):
 
     def finish(self) -> None:
         """Mark the call as done and remove it from the caller's and the provider's tables."""
-        # Inlines PendingCall.finish, cancel and _leave to save three function calls.
+        # Inlines PendingCall.finish, cancel and _detach_provider to save three function calls.
         self.done = True
         if self.bucket is not None:
             self.bucket.pop(self, None)
