@@ -225,21 +225,21 @@ class RoomProcedures:
         self._joining: Counter[Session] = Counter()
 
     @app.pull
-    async def join(self, ctx: app.Context, criteria: JoinCriteria) -> Seat:
+    async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
         """Join or create a room, and return the seat."""
         session, most = ctx.session, self._hub.config.rooms.rooms_per_session_max
-        pattern = await self._check(ctx, criteria.room)
-        if criteria.key and (criteria.create or criteria.room == pattern):
+        pattern = await self._check(ctx, wish.room)
+        if wish.key and (wish.create or wish.room == pattern):
             raise errors.BadBody("a seat key requires a specific room name, and cannot be combined with create")
-        if criteria.private and (criteria.join or not criteria.create):
+        if wish.private and (wish.join or not wish.create):
             raise errors.BadBody("private only applies when creating a room; others join it by name and code")
-        if criteria.spectator and criteria.create:
+        if wish.spectator and wish.create:
             raise errors.BadBody("a spectator cannot create a room")
         if len(self._gateway.locations.get(session, ())) + self._joining[session] >= most:
             raise errors.LimitExceeded(f"a session may be in at most {most} rooms (rooms.rooms_per_session_max)")
-        realm, match = session.realm.name, messages.MatchRequest(criteria, session.id, session.user)
+        realm, match = session.realm.name, messages.MatchRequest(wish, session.id, session.user)
         try:
-            msgspec.msgpack.encode(criteria)
+            msgspec.msgpack.encode(wish)
         except OverflowError:
             raise errors.BadBody("integers in properties and info must fit in 64 bits") from None
         # If the caller cancels, the other nodes still complete the join. It must therefore count against the limit

@@ -22,5 +22,5 @@ class QueueSimulation(SynchronousTestCase):
 
     def test_a_bug_is_found(self):
         """Consumers that do not look for another leader are noticed."""
-        with mock.patch.object(QueueProxy, "_look", lambda self: None):
+        with mock.patch.object(QueueProxy, "_check_leaders", lambda self: None):
             self.assertTrue(any(World(seed).run() for seed in SEEDS))
