@@ -44,3 +44,8 @@ def monotonic_with_suspend() -> float:
 def suspended_s() -> float:
     """Return the seconds for which the host has been suspended since boot, or 0.0 if the system cannot tell."""
     return 0.0 if _BOOTTIME is None else time.clock_gettime(_BOOTTIME) - time.monotonic()
+
+
+# The names under which earlier releases exported these functions.
+asleep = suspended_s
+awake_or_asleep = monotonic_with_suspend
