@@ -140,7 +140,10 @@ class IQueueStore(Interface):
     """
 
     def put(batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        """Store messages, setting each record's ``number``, or its ``error`` (``Full`` or ``Unavailable``)."""
+        """Store messages, setting each record's ``number``, or its ``error`` (``Full`` or ``Unavailable``).
+
+        Each record is passed to ``done`` once. A cluster's store may report rejected records before the others.
+        """
 
     def settle(batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None) -> None:
         """Delete, postpone, dead-letter or requeue messages. ``done`` may be None if no confirmation is needed."""

@@ -12,7 +12,7 @@ from zope.interface import implementer
 
 from relay.cluster.slots.batching import CommandBatcher
 from relay.cluster.slots.manager import SlotManager
-from relay.errors import Full, RelayError
+from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces import IQueueStore
 from relay.interfaces.records import QueueItem, QueuePut, QueueSettlement, QueueState
 from relay.interfaces.slot_commands import Pause, PurgeQueue, puts_of, settles_of
@@ -33,14 +33,28 @@ class SlotQueues:
         )  # fmt: skip
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        """Store messages. The results for messages in the same queue are reported in order."""
+        """Store messages. Stored messages of the same queue are reported in order.
+
+        Messages for a group that is unavailable are reported at once, in a separate call to ``done``. If they waited
+        for the rest of the batch, the group could recover, and a later message could overtake their retries.
+        """
         fitting = []
         for each in batch:
             if each.queue_bytes_max and self._size_after(each) > each.queue_bytes_max:
                 each.error = Full(f"the queue is at its limit of {each.queue_bytes_max} bytes (bytes_max in its rule)")
             else:
                 fitting.append(each)
-        self._puts.send(fitting, lambda _: done(batch))
+        unreported = batch
+
+        def finished(_: object) -> None:
+            nonlocal unreported
+            rest, unreported = unreported, ()
+            done(rest)
+
+        self._puts.send(fitting, finished)
+        if rejected := [each for each in unreported if isinstance(each.error, Unavailable)]:
+            unreported = [each for each in unreported if not isinstance(each.error, Unavailable)]
+            done(rejected)
 
     def _size_after(self, put: QueuePut) -> int:
         """Return the size that the queue would have after ``put``."""

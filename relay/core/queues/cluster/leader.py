@@ -207,7 +207,7 @@ class QueueLeader:
         number, pipeline = message.seq, (node, realm, request.queue)
 
         def failed(error: errors.RelayError) -> None:
-            if isinstance(error, errors.Unavailable):  # the sender retries only these
+            if isinstance(error, errors.Unavailable):  # the sender will retry it
                 self._broken.add(pipeline)
             self._refuse(node, session, number, error)
 

@@ -430,3 +430,15 @@ class SeveralGroups(SynchronousTestCase):
         slow.held = False
         slow.run_once()
         self.assertEqual([each.frame for each in reported if each.queue == "a"], [b"1", b"2"])
+
+    def test_rejected_put_does_not_wait_for_another_group(self):
+        """The leader learns of a temporary rejection at once, before it can accept a later put to that queue."""
+        cluster = SlotCluster(self.mktemp())
+        self.addCleanup(cluster.close)
+        other = next(name for name in "bcdefgh" if cluster.slot(1, name) is not cluster.slot(1, "a"))
+        self.patch(cluster.slot(1, "a").supervisor, "refusal", lambda: "the replica is being rebuilt")
+        reported: list[QueuePut] = []
+        cluster.nodes[1].queues.put([QueuePut("r", name, b"1", NOW_MS) for name in ("a", other)], reported.extend)
+        self.assertEqual([each.queue for each in reported], ["a"])
+        cluster.groups.run(0.2)
+        self.assertEqual([(each.queue, each.error is None) for each in reported], [("a", False), (other, True)])
