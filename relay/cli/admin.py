@@ -3,6 +3,8 @@
 Request fields become options. A field with the same name as the command group becomes a positional argument instead,
 like ``session`` in ``relay session end ID``. If a field has the same name as one of the connection options, such as
 ``--user``, its option gets the prefix ``--of-``, as in ``--of-user ann``.
+
+The ``cluster`` group also gets hand-written commands, such as ``init`` and ``backup``.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ def _option(key: str, field: inspect.Field) -> click.Option:
 def admin_group(*nouns: click.Group) -> click.Group:
     """Build the ``relay admin`` group, which has every operation except those that send messages.
 
-    ``nouns`` contains command groups that have already been built, which are added instead of being built again.
+    Each argument is an existing command group, such as ``session``, which is reused as a subcommand.
     """
     help_text = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
     built = click.Group("admin", help=help_text)

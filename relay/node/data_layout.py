@@ -1,7 +1,7 @@
 """Locates a cluster's files in a node's data directory.
 
-It also stops a node from starting without that data by mistake, as it would if its configuration had lost the
-``cluster`` section.
+A node refuses to start if it would ignore those files, for example because its configuration has lost the ``cluster``
+section.
 """
 
 from __future__ import annotations

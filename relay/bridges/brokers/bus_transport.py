@@ -15,11 +15,13 @@ peer, it picks a new number and sends it in the field ``local_id``. It repeats t
 either number changes. Packets from an earlier link are therefore ignored, and both ends agree on which data was lost.
 
 The sender numbers its fragments in the field ``sent``, and buffers them until the peer acknowledges them in the field
-``received``. Retransmission works in rounds, and each packet carries the sender's current ``round``. If the receiver
-detects a gap, it copies that round number into the field ``gap_round`` of its reply. The sender then starts a new
-round, and resends everything from the first missing fragment. Nothing is retransmitted because of a timeout, so a slow
-broker receives no extra load. Data that is sent during a broker outage is delivered afterwards, unless the link has
-timed out.
+``received``. The receiver detects a gap when a number is skipped. It reports the gap, and the sender resends everything
+from the first missing fragment. Nothing is retransmitted because of a timeout, so a slow broker receives no extra load.
+
+Each retransmission increments a counter, which every packet carries in the field ``round``. A gap report repeats the
+packet's counter in the field ``gap_round``, so the sender can ignore reports that predate its last retransmission.
+
+Data that is sent during a broker outage is delivered afterwards, unless the link has timed out.
 """
 
 from __future__ import annotations

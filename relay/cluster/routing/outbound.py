@@ -321,7 +321,7 @@ class RemoteNodes:
     # --- sessions -------------------------------------------------------------------------------------------------
 
     def moved(self, session: str, here: bool) -> None:
-        """Announce that a session has migrated to this node, or has left it again."""
+        """Announce that this node hosts a migrated session. If ``here`` is false, withdraw the announcement."""
         self._announcements.set((SESSION, "", session), HERE, here)
 
     def knows(self, what: str) -> bool:

@@ -45,9 +45,9 @@ class ReplicaLastValueStore(Protocol):
     """The replicated last values (retained messages) of one group."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Ignore ``batch``, which is a request to delete the values that this node considers expired.
+        """Do nothing. On a single node, this method deletes the expired values in ``batch``.
 
-        A replica deletes expired values according to the time recorded in its Raft log, not this node's clock.
+        A replica instead deletes expired values according to the time recorded in its Raft log, not this node's clock.
         """
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:

@@ -99,7 +99,7 @@ class SlotGroup:
         view: The store that holds this node's copy of the group's data.
         proposer: Proposes this node's commands to the group.
         ages: Expires the group's idempotency keys.
-        supervisor: Advances the time in the group's log, and checks the replica for damage.
+        supervisor: Checks the replica for damage, and proposes the timestamps by which all replicas expire data.
         caught_up: Whether ``catch_up`` has succeeded. It is reset when this node loses contact with a majority of the
             group.
     """

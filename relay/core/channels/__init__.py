@@ -7,6 +7,8 @@
     memberships                             subscriptions that apply to all sessions of a user
     histories, publish_batch                storing publications before delivery
     history_requests, recovery              reading history, and replaying missed events on subscribe
+    continuity                              keeping events of a cluster-wide history in order and without gaps
+    recent_channels                         the cluster-wide histories that had publications recently
     last_values, last_value_requests        storing and reading last values
     replicated_last_values                  last values in a cluster
     presence, presence_grace                channel members, and join and leave events

@@ -76,7 +76,7 @@ class RecoveryLimiter:
         self._queue: deque[Callable[[], None]] = deque()
 
     def acquire(self, begin: Callable[[], None]) -> None:
-        """Call ``start`` as soon as a read slot is free. The reader must then call ``release`` exactly once."""
+        """Call ``begin`` as soon as a read slot is free. The reader must then call ``release`` exactly once."""
         if self._active < self._hub.config.history.recoveries_max:
             self._active += 1
             begin()
@@ -193,8 +193,9 @@ class Recovery:
     def start(self, after: Callable[[Callable[[], None]], object]) -> None:
         """Start intercepting live events.
 
-        ``after`` is called with a callback. The first read starts once that callback has been called and a read slot is
-        free.
+        Args:
+            after: Delays the first read of the history. It receives a function, and must call it when the read may
+                start. The read then waits for a free slot.
         """
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)

@@ -35,7 +35,8 @@ def locate(
     """Choose the node for a call, as ``RemoteCallRouter.pull`` does.
 
     Args:
-        is_ready: Whether the C code can pass the call to any local provider that has registered exactly ``name``.
+        is_ready: Whether the C code can deliver the call locally, should a provider on this node be chosen. This
+            covers only providers that registered exactly ``name``, not a pattern.
     """
     remote_nodes, realm = session.hub.remote_nodes, session.realm
     assert remote_nodes is not None
@@ -73,7 +74,7 @@ def await_counts(
 
     Args:
         addressed: For a push, the number of local sessions that the user has.
-        requests: The seq of each message, and the number of local sessions that it has reached.
+        requests: One pair for each message: the client's sequence number, and the number of local sessions reached.
 
     Returns:
         One request number per message. The C code includes it in the record that it sends to the other nodes.

@@ -44,7 +44,8 @@ class OutboundPublishes:
         wall: Returns the Unix time in seconds.
 
     Attributes:
-        counts: Whether the session is resumable, so that every frame must be counted.
+        counts: Whether the session is resumable. If so, the adapter tracks which messages the client has received, so
+            that it can resend the others after a reconnect.
         bytes_max: The client's maximum packet size. Larger packets are dropped and count as delivered.
         welcome: The welcome from the core.
     """

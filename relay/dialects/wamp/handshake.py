@@ -140,7 +140,7 @@ class Handshake:
         }
 
     def _realm(self, requested: str) -> str:
-        """Check the requested realm and return it. Raises ``HandshakeAborted`` if it is unknown.
+        """Return the requested realm. Raises ``HandshakeAborted`` if an anonymous client requests an unknown one.
 
         If the requested realm is empty, the realm comes from the listener or from the client's credentials.
         """

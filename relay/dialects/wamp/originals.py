@@ -38,8 +38,10 @@ def tail_of(serializer: Serializer, message: Message, parts: payload.Parts | Non
     """Return the original args and kwargs of ``message`` if the sender used ``serializer``, or else None.
 
     The original cannot simply be trusted, because a hook may have replaced the body, and any client can set metadata.
-    It is therefore converted to JSON, and used only if the result equals the message's body. If ``parts`` is given, the
-    result must equal the body that is built from ``parts`` instead.
+    It is therefore converted to JSON, and used only if the result equals the message's body.
+
+    Args:
+        parts: The decoded args and kwargs to compare with, instead of the message's body.
     """
     if not isinstance(serializer, MsgPackSerializer):
         return None

@@ -22,7 +22,7 @@ from relay.wire.files import check_file_name
 
 READ_BYTES: Final = 131_072
 BLOCK_BYTES: Final = 4096
-"""The number of bytes that each file counts towards the quota, in addition to the size of its content."""
+"""A fixed overhead in bytes, which is added to each file's size when the quota is checked."""
 PARTS: Final = ".relay-*.part"
 
 InThread = Callable[..., Awaitable[Any]]
