@@ -96,7 +96,7 @@ class TlsMixin:
 
 
 def tls_class(plain: type[Stream]) -> type[Stream]:
-    """Return the TLS subclass of the stream class ``plain``, which has the same memory layout."""
+    """Return the TLS subclass of the stream class ``plain``. The two classes have the same memory layout."""
     if plain not in _tls_classes:
         subclass = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
         _tls_classes[plain] = implementer(ISSLTransport)(subclass)

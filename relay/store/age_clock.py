@@ -71,6 +71,7 @@ class AgeClock:
     def end_ms(self, length_ms: int) -> int:
         """Return the time to use as "now" when checking whether an item has expired.
 
-        ``length_ms`` is the item's lifetime.
+        ``length_ms`` is the item's lifetime. Compare the result with the item's expiry time. The result is the wall
+        clock's time, adjusted for any jumps within the last ``length_ms`` so that the item never expires early.
         """
         return self.before_ms(length_ms) + length_ms

@@ -1,10 +1,11 @@
 """Marker files that reveal when a data file or directory was restored from an older copy.
 
-The data contains a random ID, called its *lineage*, and a counter that only increases, called its *moment*. A marker
-file next to the data, ``NAME.mark-N``, records the latest values of both. The marker also records its own inode number,
-so that a copied marker can be recognized. At each start-up, the node creates a marker with a new name and deletes the
-others. If a backup that contains an old marker is copied into the directory, the current marker is therefore not
-overwritten.
+The data contains a random ID, called its *lineage*, and a *counter* that only increases. A marker file next to the
+data, ``NAME.mark-N``, records the latest values of both. The marker also records its own inode number, so that a copied
+marker can be recognized.
+
+Restoring a backup that contains an old marker must not overwrite the current marker. At each start-up, the node
+therefore creates a marker with a new name, and deletes the others.
 
 A marker is written after the data that it describes, so it is never ahead of the data. It is synced only when it is
 created, so it may be behind the data after a power failure.
@@ -30,7 +31,7 @@ CONTENT_BYTES_MAX: Final = 512
 _CONTENT: Final = "{:020} {:020} {:020} {:020} {:020}\n"
 """The format of a marker file, which has a fixed length and fits in one disk sector.
 
-The fields are the data's lineage and moment, ``RollbackMarker.copied``, and the marker's own inode number and inode
+The fields are the data's lineage and counter, ``RollbackMarker.copied``, and the marker's own inode number and inode
 generation.
 """
 _GET_GENERATION: Final = 0x80087601
@@ -55,9 +56,10 @@ class FileGeneration:
 class RollbackMarker:
     """The contents of a marker file.
 
-    ``generation`` holds the data file's random ID (``lineage``) and change ``counter``. ``copied`` is also a
-    value of that counter. All changes up to ``copied`` are known to be in the main data file, and not only in its
-    write-ahead log.
+    Attributes:
+        generation: The data file's random ID and change counter.
+        copied: The counter value up to which all changes are known to have been copied from the data file's
+            write-ahead log into the main file.
     """
 
     generation: FileGeneration

@@ -1,11 +1,14 @@
 """Times application code (hooks, handlers and rooms), and logs slow calls.
 
-    a synchronous step               ──▶ spent(label, seconds)
-    a suspended hook that is awaited ──▶ begin ─▶ end     logged once it exceeds ``slow_s``, and again when it ends
+Report code that ran synchronously with ``CallTimer.spent``.
 
-A call is suspended while it waits for an asynchronous result. The warning about a slow call gives the call's label, the
-total time, and the time for which the call blocked the reactor before it first suspended. One timer watches all
-suspended calls. A background call that merely waits does not count as slow.
+A call is *suspended* while it waits for an asynchronous result. If the node has to wait for a suspended call, as it
+does for a hook, call ``CallTimer.begin`` and later ``CallTimer.end``. Such a call is logged once it has taken longer
+than ``slow_s`` (the setting ``slow_operation_ms`` in seconds), and again when it ends. One timer watches all of these
+calls. A background call that merely waits does not count as slow.
+
+The warning about a slow call gives the call's label, the total time, and the time for which the call blocked the
+reactor before it first suspended.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ class ClockWatch:
     any recent jump.
 
     Attributes:
-        listeners: The listeners. Each is called with the size of a jump in seconds, which is negative if the clock went
-            back.
+        listeners: The functions to call after a jump. Each receives the size of the jump in seconds, which is negative
+            if the clock went back.
     """
 
     def __init__(self, clock: IReactorTime, wall: Callable[[], float]) -> None:

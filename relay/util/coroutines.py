@@ -30,9 +30,9 @@ def run(
 ) -> T | Deferred[T]:
     """Run a coroutine until it first suspends. Return its result if it finished, or else a Deferred for the result.
 
-    An exception that is raised before the first suspension propagates to the caller. The time for which the coroutine
-    runs after that is recorded in ``operations`` under ``label``. Cancelling the Deferred cancels whatever the
-    coroutine is awaiting, so that ``CancelledError`` is raised inside the coroutine.
+    An exception that is raised before the first suspension propagates to the caller. The time that the coroutine spends
+    running after its first suspension is recorded under ``label`` in the timer ``operations``. Cancelling the Deferred
+    cancels whatever the coroutine is awaiting, so that ``CancelledError`` is raised inside the coroutine.
     """
     try:
         awaited = coroutine.send(None)

@@ -443,9 +443,9 @@ class BinaryDecoder:
         return messages
 
     def joined(self, data: bytes) -> bytes:
-        """Append ``data`` to the buffer. If enough bytes have now arrived, empty the buffer and return its contents.
+        """Append ``data`` to the buffer, and return the buffered bytes once there are enough to continue parsing.
 
-        Otherwise, return b"".
+        The buffer is then emptied. Until then, the result is b"".
         """
         self.held += data
         if len(self.held) < self._need:

@@ -257,8 +257,8 @@ class NodeInfo(NamedTuple):
     Attributes:
         bit: The bit that stands for this node in bitmasks of nodes, or 0 if the node is unreachable.
         knows: The feature flags that the node's version supports.
-        unlisted: Whether the local node is still refreshing its copy of this peer's presence lists. It keeps such lists
-            for the channels whose presence its own sessions watch.
+        unlisted: Whether the local node is still refreshing its copy of this peer's presence lists. The local node
+            keeps a copy for each channel whose presence a local session watches.
     """
 
     node: int
@@ -272,7 +272,8 @@ class MessageOrigin:
 
     Attributes:
         node: A bitmask with only the sending node's bit set, or 0 if there is no such node.
-        sent_after: For a ``DEVICE`` target, the earliest time at which the other node may have sent it.
+        sent_after: For a device claim (a ``DEVICE`` target), the earliest time at which the other node may have sent
+            the claim.
         when_stored: None, unless persistent sessions have changed in the current reactor iteration. In that case,
             ``when_stored(callback)`` runs ``callback`` once those changes are durable.
     """

@@ -71,9 +71,12 @@ class Message(msgspec.Struct, gc=False):
 def counted(message: Message, apart: int) -> Message:
     """Return a version of ``message`` that is sent on the session's ordered stream rather than out of band.
 
-    ``apart`` is a bitmask of the flags that make the transport send a message out of band. They are cleared in the
-    result, which is therefore included in the frame count that is used to resume the session. Use this function for
-    messages that must stay in order, because they are resent after a reconnect or replayed from a channel's history.
+    ``apart`` is a bitmask of the flags that make the transport send a message out of band. These flags are cleared in
+    the result. Like every frame on the ordered stream, the result is included in the frame count that is used to resume
+    the session.
+
+    Use this function for a message that is resent after a reconnect or replayed from a channel's history, because such
+    messages must stay in order.
     """
     if not is_loose(message, apart):
         return message

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class _Node(Generic[T]):
-    """A trie node, which holds the names that have one more segment than its prefix.
+    """A trie node. It holds the names that consist of its prefix and exactly one more segment.
 
     A node at the maximum depth, ``DEPTH``, holds all names that start with its prefix.
     """

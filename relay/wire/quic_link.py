@@ -40,7 +40,7 @@ FLAGS_AT: Final = 2
 """The offset of a frame's two flag bytes."""
 NO_ERROR: Final = 0
 PROTOCOL_ERROR: Final = 1
-"""Application error codes for closing a connection."""
+"""The application error code for closing a connection whose peer violated the protocol."""
 
 _HALF_U16: Final = 0x8000
 

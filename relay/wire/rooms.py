@@ -160,7 +160,10 @@ def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str
 
 
 def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> State:
-    """Apply a delta and return the new state. ``old`` is not modified, and shares unchanged values with the result."""
+    """Apply the delta ``found`` to ``old``, delete the keys at the paths in ``gone``, and return the new state.
+
+    ``old`` is not modified, and shares unchanged values with the result.
+    """
     new = dict(old)
     for key, value in found.items():
         before = old.get(key)

@@ -25,7 +25,8 @@ class CallInvite(msgspec.Struct, omit_defaults=True):
     Attributes:
         stun: STUN servers, from which a client can learn its public address.
         ways: The transports that the remote party supports.
-        address: The recipient's own address as the node sees it, if port prediction is allowed.
+        address: The remote party's address, as its node sees it. It is set only if port prediction (guessing a NAT's
+            next public port) is allowed.
         turn: Whether ``$turn.credentials`` is available.
     """
 

@@ -348,7 +348,7 @@ class UdpLink:
     def acknowledged(self, content: bytes, now: float) -> tuple[int, int, int]:
         """Process only the acknowledgements in a packet's payload, ``content``.
 
-        Return the ``number``, ``kind`` and ``position`` fields of its header. Raises ``RemoteProtocolError`` if the
+        Return the ``number``, ``kind`` and ``place`` fields of its header. Raises ``RemoteProtocolError`` if the
         payload is invalid.
         """
         if len(content) < CONTENT_BYTES:

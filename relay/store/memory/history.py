@@ -209,8 +209,8 @@ class MemoryHistory:
     always_reports_purges = False
     """Whether every read result includes the counter of deleted channels (see ``relay.store.purge_counters``).
 
-    By default, it is included only in reads from the start. A subclass sets this if clients need the counter to tell
-    one store from another.
+    By default, the counter is included only in reads from the start of a channel's history. A subclass sets this
+    attribute if clients need the counter to tell one store from another.
     """
 
     def __init__(

@@ -2,9 +2,9 @@
 
 ::
 
-    history ─▶ MemoryHistory   realm ─▶ channel ─▶ list of Publications      ╮
-    queues ──▶ MemoryQueues    realm ─▶ queue ─▶ number ─▶ QueueItem         ├─ one quota, one clock
-    presence ▶ MemoryPresence  realm ─▶ user ─▶ ms                           ╯
+    history ─▶ MemoryHistory   realm ─▶ channel ─▶ list of Publications      ╮ one quota,
+    queues ──▶ MemoryQueues    realm ─▶ queue ─▶ number ─▶ QueueItem         ╯ one clock
+    presence ▶ MemoryPresence  realm ─▶ user ─▶ last-seen time in ms
 
 Count and size limits are enforced when data is added. Age and expiry are enforced by ``sweep``, which runs every
 ``store.trim_interval_s`` and visits a batch of channels and queues each time.

@@ -53,8 +53,8 @@ class Checkpointer:
     """Runs checkpoints for the database at ``path``. It may be used from any thread, but runs one checkpoint at a time.
 
     Commits are identified by a counter that is stored in the file and only increases (see
-    ``relay.store.sqlite.rollback_markers``). The argument ``counter`` gives its initial value. The file must be
-    fully checkpointed at that point.
+    ``relay.store.sqlite.rollback_markers``). Pass the counter's current value as ``counter``. The file must be fully
+    checkpointed when this object is created.
     """
 
     def __init__(self, path: str, counter: int) -> None:

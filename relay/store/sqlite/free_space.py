@@ -14,9 +14,10 @@ from typing import Final
 
 RESERVE_BYTES: Final = 4_194_304
 RESERVE_SHARE: Final = 20
-"""SQLite's hard limit exceeds the configured limit by ``RESERVE_BYTES`` plus the limit divided by this number.
+"""The divisor in the size of the reserve, which is ``RESERVE_BYTES + file_bytes_max // RESERVE_SHARE``.
 
-The reserve is for operations that free space.
+The reserve is the amount by which SQLite's hard limit exceeds the configured limit. It is for operations that free
+space.
 """
 MEASURE_EVERY: Final = 64
 """Number of transactions between measurements."""

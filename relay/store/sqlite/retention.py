@@ -407,8 +407,8 @@ def prune(
 def _shorten(connection: sqlite3.Connection, key: tuple[int, int, int], count: int, size: int) -> tuple[int, int]:
     """Remove the oldest publications from a packed row: at least ``count`` of them, and at least ``size`` bytes.
 
-    Return the number and total size of the publications removed. If that would be all of them, the row is left
-    unchanged, and the caller must delete it.
+    Return the number and total size of the publications removed. If every publication in the row has to go, they are
+    counted in the result but the row is left unchanged, and the caller must delete it.
     """
     select = f"SELECT frame, more, checksum FROM publications {_ONE_ROW}"
     packed, more, stored = connection.execute(select, key).fetchone()

@@ -54,12 +54,12 @@ PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
 DEAD_MESSAGES: Final = "dead"
 FORGOTTEN: Final = "forgotten"
-"""The name of the counter that counts deleted channels (see ``relay.store.purge_counters``).
+"""The name of the base value for the counts of deleted channels (see ``relay.store.purge_counters``).
 
-This is the base counter, which all channels share. Deleting a channel increments a separate counter, ``forgotten.N``,
-where N is a hash of the channel's realm and name. The count that is reported for a channel is the sum of the two.
+Deleting a channel increments the counter ``forgotten.N``, where N is a hash of the channel's realm and name. The count
+that is reported for a channel is that counter plus the base value, which all channels share.
 
-The base counter starts at a random value, so that clients can tell if the file is lost and replaced by a new one.
+The base value is initially random, so that clients can tell if the file is lost and replaced by a new one.
 """
 
 ADVANCE: Final = (

@@ -98,8 +98,8 @@ def write(
     """Apply session changes in the current transaction. If the store is full, apply only the deletions.
 
     Args:
-        frames: The encoded messages that ``batch`` adds. Maps each one's Python ``id()`` to its row ID in
-            ``session_frames`` and its bytes.
+        frames: The encoded messages that ``batch`` adds, as ``{id(frame): (row_id, frame)}``. ``row_id`` identifies the
+            frame in the table ``session_frames``.
     """
     connection = writer.connection
     execute = connection.execute

@@ -2,10 +2,9 @@
 
 ::
 
-    reactor   writes ─▶ submit ─▶ waiting ─▶ take           complete ─▶ done(batch), in order
-              reads ──▶ ask ────▶ questions                 answered ─▶ done(result), in order
-    threads                       run ─▶ SqliteWriter ──────╯
-                                  run ─▶ SqliteReader
+             reactor                        writer or reader thread       reactor
+    writes   submit ──────▶ waiting ──────▶ run_writes ─▶ SqliteWriter ─▶ complete ─▶ done(batch), in order
+    reads    submit_read ─▶ pending_reads ▶ run_read ───▶ SqliteReader ─▶ answered ─▶ done(result), in order
 
 ``open`` is called in the node's start-up thread, before any listener starts. Tests can drive the same code without
 threads through ``run_once``. See ``docs/internals/storage.md`` for guarantees, limits and measurements.

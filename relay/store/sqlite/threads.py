@@ -2,9 +2,9 @@
 
 ::
 
-    reactor ─ submit ─▶ writer: all pending writes in one transaction ─▶ reactor, once per transaction
-    reactor ─ ask ────▶ reader: one query at a time                   ─▶ reactor, once per batch of results
-                        writer ─ the WAL is large enough ─▶ checkpointer
+    reactor ─ submit ──────▶ writer: all pending writes in one transaction ─▶ reactor, once per transaction
+    reactor ─ submit_read ─▶ reader: one query at a time                   ─▶ reactor, once per batch of results
+                             writer ─ the WAL is large enough ─▶ checkpointer
 
 Writes submitted during a commit go into the next one (group commit). The checkpointer runs concurrently with the
 writer. SQLite resets the WAL only when all of it has been checkpointed, which may never happen while commits keep

@@ -180,7 +180,8 @@ def encode_entries(
     This inlines :func:`encode_record`, because every payload passes through this loop.
 
     Args:
-        position: The position of the first record, as ``sequence << 32 | offset``.
+        position: The position of the first record, as ``sequence << 32 | offset``. ``sequence`` is the segment's
+            number, and ``offset`` is the byte offset in that segment.
         shift: Added to an entry's type to get its record type.
     """
     put, note, seal, pack = out.append, positions.append, _SEALED.pack, _RECORD.pack
@@ -199,8 +200,8 @@ def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 
     """Decode the record at ``offset`` of a segment, where ``data`` holds the segment's bytes from ``base`` on.
 
     Returns:
-        The record, which may be of an unknown type. If the records end here, because ``len`` is 0 or fewer than four
-        bytes remain, the result is None. If the bytes are invalid, it is a string that explains why.
+        The record, which may be of an unknown type. None if the records end here, because ``len`` is 0 or fewer than
+        four bytes remain. If the bytes are invalid, a string that explains why.
     """
     at = offset - base
     left = len(data) - at

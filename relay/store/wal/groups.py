@@ -74,7 +74,7 @@ class GroupTable:
             log.forget()
 
     def settle(self) -> None:
-        """After recovery, initialize each group's record of where its log ends and which segment it still needs."""
+        """After recovery, set each group's ``tail`` (its last index) and ``pin`` (the oldest segment that it needs)."""
         for log in self._logs.values():
             log.tail = log.last_index()
             self._pin(log)

@@ -350,7 +350,7 @@ class GroupLog:
         return Entry((record.kind - 1) & 3, record.term, record.index, record.payload)
 
     def _truncate(self, at: int) -> None:
-        """Drop the entries from position ``at`` on."""
+        """Drop the entries from array index ``at`` on. ``at`` is not a Raft log index."""
         removed = len(self._terms) - at
         self.overwritten = True
         del self._terms[at:]

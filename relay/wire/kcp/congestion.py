@@ -66,8 +66,8 @@ class Congestion:
 
     Attributes:
         window: The number of segments that may be in flight.
-        recover: The next unused sequence number at the time the window was last reduced. The loss of an earlier segment
-            does not reduce the window again.
+        recover: The sequence number of the first new segment after the window was last reduced. The loss of an earlier
+            segment does not reduce the window again.
     """
 
     __slots__ = ("_before", "_bytes", "_mss", "_threshold", "recover", "window")

@@ -210,7 +210,8 @@ class Mux:
     def growth(self, window: int, since: float) -> tuple[int, float]:
         """Return the number of bytes by which a stream's window should grow, and the current time.
 
-        ``since`` is the time at which the stream began to consume the last half of its window.
+        A stream calls this each time it has consumed half of its ``window``. ``since`` is the time that its previous
+        call returned, so it shows how quickly that half was consumed.
         """
         now = self._now()
         more = min(window, self._windows.stream_bytes_max - window, self._growth_budget)

@@ -62,7 +62,8 @@ class StreamOwner(Protocol):
     def growth(self, window: int, since: float) -> tuple[int, float]:
         """Return the number of bytes by which a stream's window should grow, and the current time.
 
-        ``since`` is the time at which the stream began to consume the last half of its window.
+        A stream calls this each time it has consumed half of its ``window``. ``since`` is the time that its previous
+        call returned, so it shows how quickly that half was consumed.
         """
 
     def forget(self, stream: Stream) -> None:

@@ -37,7 +37,7 @@ class ExpirySearch:
         self._after = (0, 0)
 
     def step(self, connection: sqlite3.Connection, log_ms: int, now_ms: int) -> bool:
-        """Return whether something is due at ``now_ms``. ``log_ms`` is the latest time in the log."""
+        """Return whether this step finds data that expires if the log's time goes from ``log_ms`` to ``now_ms``."""
         realms = connection.execute(_AGED, (*self._after, now_ms)).fetchall()
         more = sum(count for count, *_ in realms) == SWEEP_CHANNELS
         self._after = (realms[-1][2], realms[-1][1]) if more else (0, 0)

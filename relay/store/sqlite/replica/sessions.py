@@ -93,7 +93,8 @@ def adopt(writer: SqliteWriter, command: AdoptSessions) -> list[int]:
 class ReplicaSessions:
     """Queries for replicated sessions.
 
-    Results reflect all entries applied before the call. If the store is closed, ``done`` receives an error.
+    Each method passes its result to ``done``, or an error if the store is closed. Except for ``holders``, the result
+    reflects all Raft entries that were applied before the call.
     """
 
     def __init__(self, store: SqliteStore) -> None:
@@ -104,7 +105,7 @@ class ReplicaSessions:
         self._read(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
 
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
-        """List the sessions that belong to ``holder``, as at most ``limit`` session numbers."""
+        """List the numbers of up to ``limit`` sessions that belong to ``holder``."""
         query = "SELECT session FROM session_holders WHERE holder = ? LIMIT ?"
         self._read_after_writes(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
 

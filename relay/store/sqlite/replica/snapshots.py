@@ -123,7 +123,10 @@ class IncomingCopy:
         self._file.write(chunk[missing:])
 
     def commit(self) -> bytes:
-        """Make the copy durable, and return the marker with which ``SqliteReplica.restore`` installs it."""
+        """Make the copy durable, and return a marker snapshot (a header without data) that refers to it.
+
+        Pass the marker to ``SqliteReplica.restore`` to install the copy.
+        """
         kind, index = read_header(self._header)
         if kind != FULL_COPY:
             raise InternalError("the snapshot contains no data")

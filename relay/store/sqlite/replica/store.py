@@ -523,7 +523,9 @@ class SqliteReplica(SqliteStore):
         return snapshots.HEADER.pack(snapshots.MARKER, applied)
 
     def export(self, index: int, *, schema: int | None = None) -> Generator[bytes, None, None]:
-        """Yield a verified copy of the file, which must have every command up to ``index``. Each step blocks.
+        """Yield a verified copy of the file in chunks. Getting each chunk blocks.
+
+        The file must already contain every command up to the log index ``index``.
 
         Raises ``Unavailable`` if the file is damaged, and ``ConfigError`` if the disk is full.
         """

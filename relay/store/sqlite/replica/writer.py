@@ -396,4 +396,7 @@ class ReplicaWriter(SqliteWriter):
 
 
 def _reported(op: EntryOp) -> None:
-    """Do nothing; the entry's outcome was reported when it was first applied."""
+    """Ignore the outcome of a buffered entry that is applied a second time after a rollback.
+
+    The outcome was already reported when the entry was buffered.
+    """

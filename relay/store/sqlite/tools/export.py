@@ -140,7 +140,7 @@ class StagedData:
         return next((cls(path) for path in paths if os.path.exists(path)), None)
 
     def origin(self) -> Origin:
-        """Describe the data."""
+        """Return the ``Origin`` that describes the staged data as a whole, including its ID and size."""
         if self.is_backup:
             with open(self.path, "rb") as file:
                 return BackupReader(file).origin
