@@ -62,7 +62,10 @@ ANSWER_BYTES_MAX: Final = 65_536
 RETRY_AFTER_S_MAX: Final = 3600.0
 """The longest ``Retry-After`` delay that is honoured. Such a delay may exceed the webhook's ``retry_s_max``."""
 UNAVAILABLE: Final = frozenset((429, 502, 503, 504))
-"""The statuses that indicate a problem with the receiver and not with the events, so the batch is not split."""
+"""The HTTP statuses that indicate a problem with the receiver and not with the events.
+
+After other rejections, a batch of events is split in half to isolate a bad event. After these statuses, it is not.
+"""
 REFUSALS_MAX: Final = 12
 """The number of consecutive rejections after which the receiver is considered down.
 

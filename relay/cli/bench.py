@@ -262,7 +262,7 @@ def _validate_url(url: str) -> str:
 
 
 def _progress(seen: list[tuple[float, float]], enabled: bool) -> Callable[[float, float], None]:
-    """Return a callback that records the rate every second, and displays it if ``enabled`` is true."""
+    """Return a callback that appends the time and the rate to ``seen``, and displays them if ``enabled`` is true."""
 
     def progress(at_s: float, rate: float) -> None:
         seen.append((at_s, rate))

@@ -49,7 +49,7 @@ async def _report(client: Client, options: dict[str, Any]) -> int:
 
 
 def describe_network(network: NatReport) -> list[str]:
-    """Describe the report and its consequences as a list of sentences."""
+    """Return sentences that describe the NAT in ``network``, and what it means for peer-to-peer connections."""
     if not network.servers:
         return [
             "The node has no STUN server, so only clients on the same network can connect directly.",

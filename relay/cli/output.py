@@ -30,9 +30,9 @@ from relay.util.backoff import Backoff
 PIECE_BYTES: Final = 512
 """The number of bytes that can be written to a writable pipe without blocking (POSIX PIPE_BUF)."""
 TURNS: Final = 20
-"""How many event loop iterations to poll for before starting to sleep between polls.
+"""How many times ``Output`` polls standard output without a delay, before it starts to sleep between polls.
 
-If the reader is already waiting for input, it consumes the line within that time.
+It polls once per event loop iteration. A reader that is already waiting for input consumes the line within that time.
 """
 PAUSE_S_MIN: Final = 0.0005
 PAUSE_S_MAX: Final = 0.05

@@ -43,7 +43,7 @@ class QueueWorker:
         self.behind: deque[Delivery] = deque()
 
     def take(self, delivery: Delivery) -> None:
-        """Handle a message now, or buffer it if the worker is catching up."""
+        """Handle a message now, or append it to ``behind`` if the worker is still catching up after a slow call."""
         if self._catching_up:
             self.behind.append(delivery)
             return

@@ -70,10 +70,11 @@ class UnhandledEvents:
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
     ) -> Position | None:
-        """Return the position of the last handled event. ``found`` is the position of the last received event.
+        """Return the position up to which the application has handled the events of channel ``name``.
 
         The result is just before the first unhandled event. That event is either buffered by one of ``listeners``, or
-        still waiting for delivery in ``queue``.
+        still waiting for delivery in ``queue``. If every event has been handled, the result is ``found``, the position
+        of the last received event.
         """
         waiting = [each.waiting(name) for each in (*listeners, *self.ended)]
         messages = [each for each in waiting if each is not None]

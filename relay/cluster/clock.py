@@ -91,7 +91,10 @@ class ClusterClock:
         return skew_s if abs(skew_s) > SKEW_S_MAX else 0.0
 
     def is_from_system_clock(self, at_ms: int) -> bool:
-        """Return whether a recent timestamp is closer to the system clock than to the time that this node uses."""
+        """Return whether the recent timestamp ``at_ms`` appears to come from the system clock instead of ``now()``.
+
+        The two differ if the system clock is far from the cluster's time. The closer one is taken to be the source.
+        """
         return abs(at_ms / 1000 - self.system_s()) < abs(at_ms / 1000 - self.now())
 
     @property

@@ -23,7 +23,7 @@ from relay.cluster.links.handshake import Hello
 from relay.errors import RelayError, Unavailable
 
 LEVEL_1: Final = 1
-"""The first feature level. It covers the log, snapshot and link formats added at the same time as levels."""
+"""The first feature level. It covers the log, snapshot and link formats that were introduced along with this module."""
 LEVEL_2: Final = 2
 """The second feature level, which allows several consecutive publications to be stored together.
 

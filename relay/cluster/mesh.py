@@ -34,7 +34,7 @@ class Mesh:
 
     Args:
         node: This node's unique ID.
-        direct_max: The number of nodes up to which all nodes link directly to each other (see ``PeerFinderOptions``).
+        direct_max: The largest mesh in which every node links directly to every other (see ``PeerFinderOptions``).
             If it is 0, this node links to every other node.
     """
 

@@ -32,8 +32,10 @@ ATTEMPTS_MAX: Final = 3
 OUTCOMES: Final = ("answered", "failed", "lost", "refused")
 """The labels under which calls are counted.
 
-The four labels mean, in order: the call succeeded; it received an error response; it was sent but received no response;
-it was never sent.
+- ``answered``: The call succeeded.
+- ``failed``: It received an error response.
+- ``lost``: It was sent, but received no response.
+- ``refused``: It was never sent.
 """
 _TRACE: Final = ((b"traceparent", kinds.TRACEPARENT), (b"tracestate", kinds.TRACESTATE))
 

@@ -35,7 +35,7 @@ This is also how often the conversation checks whether the client has a new sess
 """
 ATTEMPTS_KEPT: Final = 16
 HASTE_S: Final = 4.0
-"""The conversation is ended if the caller starts ``ATTEMPTS_KEPT`` attempts within this many seconds.
+"""The conversation is ended if the caller makes too many attempts (``ATTEMPTS_KEPT``) within this many seconds.
 
 Such a caller is not backing off, and each attempt forces the other client to open sockets and send probes.
 """

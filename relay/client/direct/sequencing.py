@@ -28,7 +28,10 @@ FRAMES_MAX: Final = 4096
 """The maximum number of frames in flight in one direction. The browser client assumes the same value."""
 
 Line = tuple[int, int, bytes]
-"""A record, as a tuple of a frame's sequence number, the number of frames received so far, and the frame itself.
+"""A record, as the tuple ``(number, received, frame)``.
+
+``number`` is the sequence number of ``frame``. ``received`` is the acknowledgement: the number of frames that the
+record's sender has received so far.
 
 A record that is only an acknowledgement has the sequence number 0 and an empty frame.
 """

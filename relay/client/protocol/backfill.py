@@ -32,7 +32,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
     Attributes:
         filling: Whether a backfill is queued or running.
         away: Whether the client has started a new session and does not know yet if it missed any events.
-        again: Whether ``held`` overflowed, so that another backfill is needed.
+        again: Whether new events were discarded because the buffer ``held`` was full. Another backfill fetches them.
         partial: Whether the subscription filters events.
         number: Identifies the current backfill, so that stale responses can be ignored.
         held: Newly published events, which are buffered until the missed events before them have been fetched.
@@ -62,7 +62,7 @@ class HistoryBackfill:
     """Schedules one client's history requests.
 
     Args:
-        on_page: Called with each page after the cursor's position. It returns whether to fetch the next page.
+        on_page: Called with each fetched page of missed events. It returns whether to fetch the next page.
         on_failure: Called if the history cannot be fetched.
     """
 

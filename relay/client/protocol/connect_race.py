@@ -74,7 +74,7 @@ class ConnectRace:
         self.begin(now)
 
     def begin(self, now: float) -> None:
-        """Start an attempt on the next address. If no address is left, start another attempt on the last one."""
+        """Start an attempt on the next waiting address or, if none is waiting, on the address tried most recently."""
         self._number += 1
         self.attempt = self._number
         due = self._due[self.attempt] = now + self._options.connect_timeout_s

@@ -122,7 +122,8 @@ class ClientConnection:
     def connected(self, attempt: int, now: float, reached: bool = True) -> None:
         """Handle an opened transport by sending the hello.
 
-        If ``reached`` is False, the server has not responded yet, and this method must be called again when it does.
+        ``reached`` says whether the server has responded on this transport. If it is False, call this method a second
+        time, with True, when the server responds. The hello is sent only once.
         """
         race = self._race
         address = race.running.get(attempt)

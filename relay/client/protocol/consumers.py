@@ -34,8 +34,8 @@ RENEWED_MAX: Final = 1000
 class ConsumerState(msgspec.Struct, eq=False):
     """The state of one consumer.
 
-    ``listener`` is the object that receives the messages; this module only passes it on. ``pending`` is the timeout for
-    the server's first response.
+    ``listener`` is the object that receives the messages; this module only passes it on. ``pending`` is the deadline by
+    which the server must answer the first ``consume`` request.
     """
 
     queue: str

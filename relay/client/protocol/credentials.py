@@ -49,8 +49,10 @@ class Credentials:
     def accepted(self, until: float | None, token: str | None = None) -> None:
         """Record that the server accepted a token.
 
-        ``token`` is the new token after a refresh, or None if the current one was accepted. ``until`` is the time at
-        which the token expires, if that is known.
+        Args:
+            until: When the accepted token expires, or None if that is not known.
+            token: After a refresh, the token that replaces the stored one. None means that the server accepted the
+                stored token.
         """
         if token is not None:
             self.token = token

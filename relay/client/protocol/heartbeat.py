@@ -9,9 +9,9 @@ ICMP "port unreachable" error can be forged, so it does not close the connection
 short timeout ``DOUBT_S``.
 
 After a network outage, TCP may delay its next retransmission for as long as the outage lasted. Opening a new connection
-takes only seconds, so it is faster than waiting for that retransmission. A stream connection that has been receiving
-data continuously, as in a game, is therefore also pinged after ``QUIET_S`` of silence, so that the client notices an
-outage early.
+takes only seconds, so it is faster than waiting for that retransmission. To notice an outage early, the client
+therefore also pings a *busy* stream connection after ``QUIET_S`` of silence. A connection is busy if it has been
+receiving data continuously, as in a game.
 """
 
 from __future__ import annotations

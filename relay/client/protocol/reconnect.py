@@ -123,9 +123,9 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def apart(self) -> int:
-        """The flags that make this transport send a message out of band.
+        """The message flags that make this transport send a message out of band, outside the session's ordered stream.
 
-        Such messages are not included in the frame counts with which a session is resumed.
+        To resume a session, both sides count the frames that they have received. Out-of-band messages are not counted.
         """
         if self.scheme == "udp":
             return kinds.UNRELIABLE

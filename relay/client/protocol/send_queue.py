@@ -151,7 +151,10 @@ class SendQueue:
         self._begin(expired, now)
 
     def _skip(self, frames: int) -> None:
-        """Tell the server to count ``frames`` more frames as received. They are stale and will not be resent."""
+        """Tell the server that a number of stale frames (``frames``) will not be resent.
+
+        The server adds that number to its count of received frames, so that the counts of both sides still match.
+        """
         if frames:
             self._effects.append(Send(Message(kinds.PONG, fields={kinds.SKIPPED: frames})))
 

@@ -1,8 +1,8 @@
 """Finds queued or unacknowledged messages that are no longer worth sending.
 
 Only messages that expect no response can be stale. Such a message is stale once its ``ttl_ms`` has passed. A message
-with the ``latest`` flag is also stale once a newer message supersedes it, by having that flag, the same name and the
-same key (see ``latest_key``). A message without the ``latest`` flag is never superseded, because the channel may store
+with the ``latest`` flag is also stale once it is *superseded*: a newer message has that flag too, and has the same name
+and key (see ``latest_key``). A message without the ``latest`` flag is never superseded, because the channel may store
 every message in its history.
 """
 

@@ -30,7 +30,10 @@ from relay.wire.names import GROUP_PREFIX, PatternTable
 
 Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
 AGAIN_S: Final = 0.25
-"""The delay before trying again to resubscribe. It is long enough for a cluster to elect a new leader."""
+"""The delay before a retry, when the node is temporarily unable to restore or update a subscription.
+
+It is long enough for a cluster to elect a new leader.
+"""
 
 
 class _ListenerRequest(msgspec.Struct, Generic[Options], eq=False):
@@ -147,7 +150,7 @@ class InterestRegistry(Generic[Options]):
     def listeners(self, name: str) -> list[Any]:
         """Return the listeners whose patterns match ``name``, without duplicates.
 
-        If ``name`` is that of a shared subscription, return the listeners of that subscription.
+        The name of a shared subscription (``$group.…``) is looked up exactly, and is not matched against patterns.
         """
         if name.startswith(GROUP_PREFIX):
             entry = self._entries.get(name)

@@ -35,7 +35,10 @@ class TransportAdapter:
     # --- called by the event loop -----------------------------------------------------------------------------------
 
     def opened(self, transport: Transport, reached: bool = True) -> None:
-        """Handle an opened transport. If ``reached`` is False, :meth:`reached` is called when the server responds."""
+        """Handle an opened transport.
+
+        Pass ``reached=False`` if the server has not responded yet, and then call :meth:`reached` when it does.
+        """
         if self.dropped:
             transport.abort()
             return

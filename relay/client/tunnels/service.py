@@ -77,7 +77,10 @@ class LocalService:
         self._seen = seen
 
     def take(self, stream: Stream, opening: StreamOpenInfo, visitor: str = "") -> None:
-        """Connect a new stream to the service. ``visitor`` replaces the client's address in the access record."""
+        """Connect a new stream to the service.
+
+        If ``visitor`` is given, the connection's access record shows it instead of the external client's address.
+        """
         exposure, watcher = self.exposure, None
         if self._seen is not None and exposure.kind == "http":
             watcher = _Requests(self._seen, opening.host)

@@ -137,9 +137,10 @@ class RaftElections:
             self._background(self._join(candidacy))
 
     def _renewed(self, sent_at_s: float) -> None:
-        """Extend the lease to one TTL after ``sent_at_s``, and schedule the next renewal.
+        """Record that a grant or renewal sent at ``sent_at_s`` has succeeded, and schedule the next renewal.
 
-        If that time has already passed, the lease is renewed immediately.
+        The lease now counts as valid for one TTL from ``sent_at_s``, less the allowance for clock drift. If that period
+        is already over, the next renewal is sent immediately.
         """
         self._stop_timers()
         self._valid_until_s = sent_at_s + self._ttl_s * (1 - DRIFT)

@@ -86,8 +86,8 @@ def leader_of(keys: KeySpace, election: str) -> Leadership | None:
 def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
     """Update the leader of ``election`` after the entry at ``(term, index)`` added or removed candidates.
 
-    A candidate that left and rejoined within this entry counts as a new candidate. Its key then has a newer
-    ``create_revision``, which is how this case is detected.
+    If the leader left and rejoined within this entry, it counts as a new candidate. In that case, the
+    ``create_revision`` of its candidate key is higher than the ``mod_revision`` of the key that records the leader.
     """
     key = leader_key(election)
     before = keys.get(key)

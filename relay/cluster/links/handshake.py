@@ -64,7 +64,7 @@ MESSAGES: Final = 2
 """The value of ``Hello.purpose`` for a link that carries client messages."""
 PURPOSES: Final = (RAFT, MESSAGES)
 ANY_NODE: Final = 1 << 62
-"""The node ID to dial when only an address is known. Any node may respond."""
+"""A placeholder for the ID of the dialled node, used when only its address is known. Any node may then respond."""
 NONCE_BYTES: Final = 16
 HELLO_BYTES_MAX: Final = 2048
 """The maximum frame size during the handshake."""

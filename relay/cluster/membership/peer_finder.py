@@ -146,7 +146,10 @@ class AddressProbe:
         self._connecting: Deferred[Any] = clientFromString(reactor, endpoint_of(address)).connect(factory)
 
     def begin(self) -> None:
-        """Start waiting for the result. ``done`` is never called before this."""
+        """Start handling the outcome of the connection attempt that the constructor began.
+
+        ``done`` is never called before this method is.
+        """
         self._connecting.addCallbacks(self._connected, self._failed)
 
     def end(self) -> None:
@@ -182,8 +185,8 @@ class PeerFinderOptions:
 
     Attributes:
         nodes_max: The maximum number of nodes to dial.
-        direct_max: The number of nodes up to which all nodes connect directly to each other. A hub connects to every
-            node, so on a hub this is greater than ``nodes_max``.
+        direct_max: The largest mesh in which every node connects directly to every other node. A hub always connects to
+            every node, so a hub sets this higher than ``nodes_max``.
         forget_s: The time after which an absent node is no longer dialled.
     """
 

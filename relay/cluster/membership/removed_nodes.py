@@ -7,12 +7,12 @@ dropped node, and does not show it on ``/metrics``. Dialling resumes in two case
 - The dropped node sends something other than keepalives. It is then dialled for as long as its own link to this node
   stays open.
 
-This node keeps dialling a node that has never been a member, because that node may be about to join. After a restart,
-former members are identified from the list of founding voters, the log and the snapshot.
-
 The second case is needed because a dropped node that requests a vote or sends entries may have been added back, by a
 log entry that this node has not received yet. Without dialling, this node could not respond, and might never receive
 that entry.
+
+This node keeps dialling a node that has never been a member, because that node may be about to join. After a restart,
+former members are identified from the list of founding voters, the log and the snapshot.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Batches the I/O of all Raft groups on a node.
 
-A replica, the local member of a Raft group, calls ``schedule`` when it has work to do. At the end of the reactor
-iteration, all marked replicas run. Their log writes are then submitted together, and their messages are combined into a
-few frames for each peer node.
+A replica, the local member of a Raft group, calls ``schedule`` when it has work to do. That call *marks* the
+replica. At the end of the reactor iteration, all marked replicas run. Their log writes are then submitted together, and
+their messages are combined into a few frames for each peer node.
 
 ::
 

@@ -41,7 +41,11 @@ class _Submission:
 
 
 class LogQueue:
-    """Queues writes for the log, and calls ``appended`` in order as they become durable."""
+    """Queues writes for the log.
+
+    As the writes become durable, it calls ``appended(replica, message)`` in order, so that the replicas can send the
+    Raft responses that were waiting for them.
+    """
 
     __slots__ = ("_appended", "_in_flight", "_log", "_waiting", "written")
 

@@ -198,8 +198,8 @@ class PeerBatches:
     def live(self, ticks: int, silent_ticks: int) -> list[int]:
         """Send keepalives, and detect nodes that have stopped responding. Call this once per tick.
 
-        Return the nodes from which nothing has arrived for more than ``silent_ticks``. Each is returned only once,
-        until it is heard from again.
+        Return the nodes from which nothing has arrived for more than ``silent_ticks``. A silent node is returned once,
+        and not again unless it sends something and then falls silent a second time.
         """
         silent = []
         for node, outbound in self.nodes.items():
