@@ -45,7 +45,7 @@ REFUSED: Final = {
     kinds.LIMIT: "the node or this address has reached its connection limit (limits.connections_max, "
     "limits.connections_per_address_max)",
 }
-"""The message for each reason for which admission control can reject a connection."""
+"""Maps the close reasons with which admission control rejects a connection to their error messages."""
 
 
 @implementer(IHandshakeListener)

@@ -117,7 +117,11 @@ class StreamOutput:
         return frame
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        """Write a frame that consists of a header and a body. The write barrier (``gate``) may delay it."""
+        """Write a frame that consists of a header and a body.
+
+        If ``gate`` is set, it may hold the frame back until the session state that the frame depends on has been
+        stored.
+        """
         flags |= self._paced
         if self.gate is not None and self.gate.holds(head, body, key, flags):
             return

@@ -35,7 +35,7 @@ On a busy connection, the buffers are therefore replaced and regrown at most onc
 _lib: Final[Any] = getattr(SSL, "_lib", None)
 _ffi: Final[Any] = getattr(SSL, "_ffi", None)
 _FUNCTIONS: Final = ("SSL_read", "SSL_write", "BIO_read", "BIO_write", "BIO_get_mem_data", "SSL_get_error")
-"""The members of ``struct openssl`` in ``_tls.c``."""
+"""The OpenSSL functions that ``_tls.c`` calls through the members of its ``struct openssl``."""
 _BUFFER_FUNCTIONS: Final = ("BIO_new", "BIO_s_mem", "SSL_set_bio")
 _HANDLES: Final = ("_ssl", "_into_ssl", "_from_ssl", "_raise_ssl_error")
 

@@ -202,7 +202,10 @@ def _disabled_specs(listener: Listener) -> list[str]:
 def denied(
     arrival: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
 ) -> tuple[int, str] | None:
-    """Check a request's path, Origin and Host. Return None if it is allowed, or else an HTTP status and message."""
+    """Check an upgrade request's ``path``, its Origin header (``page``) and its Host header (``host``).
+
+    Return None if the request is allowed, and otherwise an HTTP status and a message.
+    """
     options = arrival.listener_context.listener.websocket
     websockets = arrival.listener_context.websockets
     if websockets is None or not websockets.offers.serves(path, subprotocols):
@@ -215,8 +218,8 @@ def denied(
 def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
     """Determine the client's real address, and record it in ``arrival``.
 
-    If a proxy has forwarded the real address, that address is checked too. Return an HTTP status and a message if it
-    may not connect or has too many connections. Otherwise return None.
+    If a proxy has reported the client's address in ``headers``, admission control is applied to that address. Return an
+    HTTP status and a message if the client may not connect or has too many connections. Otherwise return None.
 
     A web page that reaches this host through DNS rebinding is not treated as local, so it needs a token to log in.
     Without a token, the page is rejected at login rather than here. Browsers hide the HTTP status of a failed upgrade,

@@ -83,7 +83,7 @@ class NativeDatagrams:
 
         Datagrams can arrive even though the port is paused. If the port is paused in its first reactor iteration,
         ``Receiver.connection_made`` closes uvloop's transport, but uvloop still starts reading when that method
-        returns. The datagrams that uvloop reads then are buffered until the port is resumed.
+        returns. Any datagrams from that read are buffered until the port is resumed.
         """
         if self._receiver is None:
             if self.connected and not self._closing:

@@ -124,7 +124,7 @@ class NativePort:
                 stream.open(protocol)
 
     def accepted(self, stream: Stream) -> Protocol | None:
-        """Give a new connection its session number, and return its protocol.
+        """Set Twisted's ``sessionno`` on a new connection, and return the protocol that the factory builds for it.
 
         Return None if the connection is rejected.
         """

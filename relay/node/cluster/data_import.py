@@ -100,8 +100,8 @@ class DataImport:
     def start(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord] = ()) -> None:
         """Start the import.
 
-        First, each key in ``own_keys`` is written unless the cluster already has it. This happens even if no data is
-        staged.
+        ``own_keys`` holds this node's records for the cluster's key-value store, such as its revoked tokens. They are
+        written first, even if no data is staged. Keys that the cluster already has are skipped.
         """
         self._keys = keys
         self._task = Deferred.fromCoroutine(self._run(keys, level, own_keys))
@@ -190,7 +190,7 @@ class DataImport:
     ) -> None:
         """Store a batch of records, skipping those that were stored before the node restarted.
 
-        ``stored`` maps each Raft group to the position of the last record that it already had.
+        ``stored`` maps each Raft group's number to the position of the last record that the group had already stored.
         """
         by_slot: dict[SlotGroup, list[tuple[tuple[int, SlotRecord], int]]] = {}
         pairs = []
@@ -289,10 +289,10 @@ def _routing_key(record: SlotRecord) -> tuple[str, str]:
 def _with_new_epochs(records: Iterable[Record], nonce: int) -> Iterator[Record]:
     """Yield the records of a backup, changed so that clients cannot confuse new data with data that was lost.
 
-    Clients may have received messages that were stored after the backup was made, and the restored cluster would assign
-    their offsets and numbers again. Each history therefore gets a new epoch (the ID within which its offsets are
-    valid), and each queue's message numbers jump ahead. The read positions of stored sessions are updated to the new
-    epochs. That is possible because a backup lists sessions after all histories.
+    Clients may have received messages that were stored after the backup was made, and the restored cluster would reuse
+    their offsets and numbers for new messages. Each history therefore gets a new epoch (the ID within which its offsets
+    are valid), and each queue's message numbers jump ahead. The read positions of stored sessions are updated to the
+    new epochs. One pass is enough, because a backup lists sessions after all histories.
     """
     histories: dict[tuple[str, str, str], tuple[str, int]] = {}
 

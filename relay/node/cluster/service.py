@@ -59,7 +59,10 @@ from relay.node.storage import StorageService
 log = Logger(namespace="relay.parts")
 
 ENVELOPE_BYTES: Final = 1024
-"""The maximum overhead of a command that carries one last value (retained message). Names have up to 255 bytes."""
+"""The bytes that a Raft command needs in addition to the last value (retained message) that it carries.
+
+This overhead includes names, each of which has up to 255 bytes.
+"""
 LEVEL_POLL_S: Final = 0.1
 """The interval between checks of the feature level, a version number that all of the cluster's nodes support.
 

@@ -140,7 +140,10 @@ class SlotStores:
         self._on_values_loaded: Callable[[], object] = _noop
 
     def share_values(self, replicated_values: ReplicatedLastValues, known: Callable[[], object]) -> None:
-        """Replicate last values. Call this before ``start``. ``known`` is called once the stored values are loaded."""
+        """Replicate last values. Call this before ``start``.
+
+        The callback ``known`` is called once the stored values have been loaded.
+        """
         self._replicated_values, self._on_values_loaded = replicated_values, known
 
     def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
@@ -273,7 +276,7 @@ class SlotStores:
     ) -> None:
         """Start the slots' Raft groups and the data import. Call this once the key-value store is running.
 
-        ``own_keys`` is passed to ``DataImport.start``.
+        ``own_keys`` holds this node's key-value records, which the import adds to the cluster if they are missing.
         """
         storage = service.storage
         assert isinstance(storage.stores.log, WriteAheadLog)

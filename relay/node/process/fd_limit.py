@@ -29,7 +29,8 @@ def raise_fd_limit(connections_max: int) -> None:
 def at_most_half(requested: int, setting: str) -> int:
     """Return ``requested``, a number of file descriptors, capped at half of the process's limit.
 
-    The other half is left for connections and stores. ``setting`` names the setting that ``requested`` comes from.
+    The other half is left for connections and stores. ``setting`` is the configuration key that ``requested`` was read
+    from. It appears in the warning that is logged if the number is capped.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 <= soft // 2 < requested:

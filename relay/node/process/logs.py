@@ -108,7 +108,7 @@ class LogLevelFilter:
         return found
 
     def __call__(self, event: LogEvent) -> LogLevelConstant:
-        """Return ``no`` for an event below its logger's level, and ``maybe`` otherwise."""
+        """Return ``PredicateResult.no`` for an event below its logger's level, and otherwise ``maybe``."""
         level = event.get("log_level")
         if level is not None and level < self.level(event.get("log_namespace") or ""):
             return PredicateResult.no

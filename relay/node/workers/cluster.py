@@ -198,8 +198,9 @@ class RemoteQueues(QueueTransport):
 class RemoteSessions:
     """Gives a secondary worker access to the sessions that are replicated across the cluster.
 
-    ``holder`` identifies this run of the worker process. If the process that owns a session is lost, worker 0 adopts
-    the session. The session can then migrate to another worker.
+    Each session is owned by one process. ``holder`` is the ID under which this worker process owns sessions, and is
+    different after a restart. If a session's owner is lost, worker 0 adopts the session, which can then migrate to
+    another worker.
     """
 
     def __init__(self, work: InternalRpc, view: ClusterView, holder: str, first: int) -> None:

@@ -39,7 +39,7 @@ ReplyBody = tuple[bytes, int]
 class ProcedureProxy:
     """Registers the cluster's procedures in a secondary worker, and forwards calls to worker 0.
 
-    If ``local`` is true, clients on this host may call them.
+    If ``local`` is true, clients on this host may call these procedures.
     """
 
     def __init__(self, hub: Hub, work: InternalRpc, local: bool) -> None:

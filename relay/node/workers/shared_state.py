@@ -59,7 +59,7 @@ class PrimaryQueueRouting(QueueTransport):
         self._is_open = is_open
 
     def leader(self, realm: str, queue: str) -> int:
-        """Return the number of worker 0."""
+        """Return worker 0's node number on the links between workers."""
         return self._first
 
     def leads(self, realm: str, queue: str) -> bool:

@@ -55,7 +55,9 @@ class WorkerTables:
     def serve_cluster(self, work: InternalRpc, shared: ReplicatedTables) -> None:
         """Register worker 0's RPC handlers for a node that is part of a cluster.
 
-        In a cluster, Raft orders the changes, and a row's name is the key under which ``shared`` reports it.
+        In a cluster, Raft orders the changes instead of worker 0. Changes are written to ``shared``, the replicated
+        tables. When ``shared`` reports a change, worker 0 passes it on to the other workers, using the reported key as
+        the row's name.
         """
 
         def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:

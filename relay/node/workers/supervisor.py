@@ -33,7 +33,7 @@ STOP_S: Final = 15.0
 HANDED_OVER_S: Final = 5.0
 """Extra time for a worker to exit after the deadline for migrating its sessions to other nodes.
 
-A worker is killed only when both this time and ``STOP_S`` have passed.
+A worker is killed at the end of this extra time or after ``STOP_S`` seconds, whichever is later.
 """
 POLL_S: Final = 0.02
 

@@ -344,7 +344,10 @@ class EventStreamProtocol(HttpStreamProtocol):
         self._answered(name)
 
     def _answered(self, name: str) -> None:
-        """Record that a subscription was accepted or rejected. After the last one, send the client its position."""
+        """Record that the subscription to ``name`` was accepted or rejected.
+
+        Once every subscription has been answered, send the client its position.
+        """
         self._unanswered.discard(name)
         if self._buffered is not None:
             self._begin()

@@ -168,7 +168,11 @@ class KcpPort(ConnectionPort[KcpTransport]):
     def _move(
         self, migrating: KcpTransport, first: tuple[int, int, int, int], address: Address, known: KcpTransport | None
     ) -> KcpTransport | None:
-        """Move the session ``migrating`` to a new address, unless the segment from that address could be a replay."""
+        """Move the session ``migrating`` to ``address``, and return the session.
+
+        Return None instead if ``address`` already has a session (``known``), or if ``first``, the header of the first
+        segment in the datagram from that address, could be a replay.
+        """
         if known is not None or not migrating.session.kcp.fresh(*first[1:]):
             return None
         self.sessions.pop(migrating.peer_address, None)

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 BAD_CERTIFICATE: Final = 0x100 + 42
 CERTIFICATE_REQUIRED: Final = 0x100 + 116
-"""QUIC error codes are 0x100 plus the TLS alert (RFC 9001 section 4.8, RFC 8446 section 6.2)."""
+"""The QUIC error code for a missing client certificate.
+
+The code for a TLS error is 0x100 plus the number of the TLS alert (RFC 9001 section 4.8, RFC 8446 section 6.2).
+"""
 CRYPTO_FRAME: Final = 6
 CLIENTS: Final = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE)
 

@@ -43,7 +43,10 @@ CONNECTION_ID_BYTES_MIN: Final = 8
 VERSIONS: Final = [int(QuicProtocolVersion.VERSION_1), int(QuicProtocolVersion.VERSION_2)]
 LONG_HEADER: Final = 0x80
 WASTED_S: Final = 1.0
-"""For how many seconds an invalid Initial packet is counted when deciding whether the port is under load."""
+"""The interval at which the count of invalid Initial packets is reset.
+
+With ``retry: load``, that count helps to decide whether the port is under load.
+"""
 
 
 class QuicAcceptor:

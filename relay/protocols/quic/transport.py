@@ -69,8 +69,9 @@ class QuicTransport(DatagramTransport):
     def carries_apart(self) -> tuple[Callable[[bytes, str | None], None] | None, int]:
         """The values for ``IPeer.loose`` and ``IPeer.apart``, which let the core send messages out of band.
 
-        The first is the function that sends such a message, and the second holds the message flags that select it. The
-        result is ``(None, 0)`` if the client does not accept DATAGRAM frames.
+        The first value is the function that sends a message out of band. The second is the bitmask of the flags that
+        mark a message for out-of-band delivery. The result is ``(None, 0)`` if the client does not accept DATAGRAM
+        frames.
         """
         return (self.loosely, APART) if self.link.connection.datagram_bytes_max else (None, 0)
 

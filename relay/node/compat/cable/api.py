@@ -109,14 +109,14 @@ class CableApi:
         return done.reached, done.reached
 
     async def join(self, user: str, roles: Mapping[str, str]) -> None:
-        """Make the user a member of these channels."""
+        """Add the user to the channels in ``roles``, which maps each channel to the user's role in it."""
         for channel, role in _validate_roles(roles):
             await self._execute(channels.SUBSCRIBE, channel=channel, user=user, role=role)
         if self._directory is not None:
             await self._directory.add(user, roles)
 
     async def leave(self, user: str, roles: Mapping[str, str]) -> None:
-        """Remove the user from these channels."""
+        """Remove the user from the channels that are the keys of ``roles``."""
         for channel, _ in _validate_roles(roles):
             await self._execute(channels.UNSUBSCRIBE, channel=channel, user=user)
         if self._directory is not None:

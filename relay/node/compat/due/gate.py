@@ -150,7 +150,10 @@ class DueGate:
                 self._peers.try_send(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
 
     def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
-        """Forward a frame to its node. If the frame is a call, complete the call. Raises ``RelayError``."""
+        """Forward a client's frame to the due node that serves its route. Raises ``RelayError``.
+
+        If the frame is a call, the call is completed with an empty reply as soon as the frame has been forwarded.
+        """
         client, number = self._by_session.get(session), self._provided.get(message.name)
         if client is None or number is None or client.machine.layout.route_of(message.name) != number:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")

@@ -152,7 +152,10 @@ class RemoteClient:
         self._stream.makeConnection(self)
 
     def handle(self, request: Request) -> None:
-        """Handle an event or frame from the gate. Raise ``RelayError`` if its user cannot be bound."""
+        """Handle an event or frame from the gate.
+
+        Raise ``RelayError`` if the session cannot be bound to the user that ``request`` names.
+        """
         if request.uid != self._reported:
             self._reported = self._uid = request.uid
         session = getattr(self._stream.connection, "session", None)

@@ -37,7 +37,10 @@ class DueRegistry:
         self._kind = kind
 
     async def members(self, name: str) -> list[Instance]:
-        """List the valid instances called ``name``: ``gate``, ``node`` or ``mesh``. Raises ``Unavailable``."""
+        """List the valid instances that are registered under ``name``. Raises ``Unavailable``.
+
+        ``name`` is ``gate``, ``node`` or ``mesh``.
+        """
         return [each for record in await self._catalog.records(name) if (each := _decode(record))]
 
     async def instances(self, service: str, port_name: str) -> list[base.Instance]:

@@ -106,7 +106,11 @@ class SharedFolder:
     async def start(
         self, filename: str, writing: bool, connect: Callable[[StreamEndpoint], Stub], on_open: Callable[[Stub], None]
     ) -> None:
-        """Check the local file name, then transfer the file over a stream opened by ``connect``. See ``serve``."""
+        """Check the local file name, then transfer the file over a stream opened by ``connect``.
+
+        The file is received if ``writing`` is true, and sent otherwise. ``on_open`` is called with the local end of the
+        stream before any data is transferred. Raises ``RelayError`` if the transfer is rejected or fails.
+        """
         name = filename.removeprefix(f"{self._path}/")
         check_file_name(name)
         if writing and not self._options.write:

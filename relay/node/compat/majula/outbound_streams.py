@@ -46,7 +46,7 @@ class OutboundStreams:
         self._stopped = False
 
     def listen(self, forward: MajulaForward) -> None:
-        """Open the forward's port unless it is already open."""
+        """Open the local port of the port forwarding rule ``forward``, unless it is already open."""
         if forward in self._ports:
             return
         self._check_capacity(len(self._ports) - len(self._adapter.network.options.forwards))

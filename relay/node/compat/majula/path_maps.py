@@ -132,9 +132,9 @@ class PathMaps:
 
 
 def _has_api_key(head: ParsedHead) -> bool:
-    """Return whether a request is meant for relay. Such a request carries an API key.
+    """Return whether a request carries an API key, which shows that the request is meant for relay.
 
-    It must not be forwarded, or a map of ``/`` would reveal an operator's key to the mapped server.
+    Such a request must not be forwarded, or a map of ``/`` would reveal an operator's key to the mapped server.
     """
     credentials = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
     credentials += [value for name, value in parse_qsl(head.query) if name == "api_key"]

@@ -83,7 +83,10 @@ class _LinkPort(KcpPort):
 
 
 class _Connection(WebSocketClientProtocol):  # type: ignore[misc]  # Autobahn has no types
-    """The WebSocket to the server, and the producer of its transport."""
+    """The WebSocket connection to the signaling server.
+
+    It registers as its transport's producer in order to detect that the server has stopped reading.
+    """
 
     def __init__(self, links: SignaledLinks) -> None:
         super().__init__()

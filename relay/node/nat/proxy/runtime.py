@@ -179,7 +179,7 @@ class ProxyRuntime:
     # --- inside -----------------------------------------------------------------------------------------------------
 
     def _import_configured_table(self, config: Config) -> None:
-        """Save the configuration's routing table as a new version if it has changed since it was last read."""
+        """Save the routing table in ``config`` as a new version, unless it equals the previously configured table."""
         table = Table(routes=config.proxy.routes, pools=config.proxy.pools)
         if table == self.versions.saved.configured:
             if self.versions.newest.table != table and not self.proxy.pools:

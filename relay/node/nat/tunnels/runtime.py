@@ -61,7 +61,7 @@ class TunnelRuntime:
         return [_describe_tunnel(tunnel) for name in names for tunnel in name.tunnels]
 
     async def request_tunnel(self, request: OpenTunnel, realm: str) -> str:
-        """Ask the user's most recently connected client to open a tunnel.
+        """Ask the most recently connected client of ``request.user`` to open a tunnel.
 
         Return the tunnel's URL. May raise ``RelayError``.
         """

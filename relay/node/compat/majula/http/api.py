@@ -35,7 +35,7 @@ FORM: Final = b"application/x-www-form-urlencoded"
 WITH_ID: Final = ("ws", "h", "sub", "pub", "rpc", "send", "list_rpc")
 CALL: Final = ("fun", "target_node", "provider")
 ID_BITS: Final = 48
-"""Generated client IDs are random, because a counter would produce the same ID on each worker."""
+"""The number of random bits in a generated client ID. A counter would produce the same IDs on every worker."""
 
 
 class MajulaApi:

@@ -273,7 +273,11 @@ class WebSocketBackend:
             self._begin(lambda: self._operations.perform(method, self._caller, args), done)
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
-        """If the call is for a built-in function, start that function and return True. Otherwise return False."""
+        """Start the built-in function named ``function`` and return True, or return False if there is none.
+
+        ``provided`` is true if a procedure with the same name might be registered. In that case, the only built-in
+        function that is considered is ``ALL_FUNCTIONS``.
+        """
         conflicts = function == ALL_FUNCTIONS if provided else function in OWN
         if conflicts:
             self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
