@@ -340,7 +340,7 @@ class ApiKeyAuthenticator:
         """Identify the caller of a request that may come from a client library for Centrifugo's API.
 
         The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If none of these
-        is present, the ``caller`` method identifies the caller.
+        is present, the request is authenticated in the usual way, by ``self.caller``.
         """
         scheme, key = _split_authorization(request.get(b"authorization") or b"")
         if scheme != b"apikey":
@@ -436,7 +436,10 @@ def with_trace_context(caller: Caller, request: Request) -> Caller:
 
 
 def _as_subscriber(caller: Caller) -> Identity | str:
-    """Convert ``caller`` to the result of ``ApiKeyAuthenticator.listener``."""
+    """Return the client token of a caller that subscribes through ``/events``, or an ``Identity`` if it has no token.
+
+    Raises ``HttpError`` if a caller without a token lacks the ``read`` permission.
+    """
     if caller.token:
         return caller.token  # The core verifies it again, because it may have been revoked since.
     if "read" not in caller.permissions:

@@ -63,8 +63,9 @@ async def page(
 ) -> tuple[list[str], str]:
     """Return a page of names and the next cursor, which is "" on the last page.
 
-    The page holds the first ``limit`` matching names after the cursor ``after``. Names are sorted alphabetically, or by
-    descending ``rank`` if it is given. A cursor stays valid when names are added or removed.
+    ``names_of`` converts the keys in ``known`` to names. The page holds the first ``limit`` names that satisfy ``fits``
+    and follow the cursor ``after``. Names are sorted alphabetically, or by descending ``rank`` if it is given. A cursor
+    stays valid when names are added or removed.
     """
     keys = list(known)
     last = decode_cursor(after, rank is not None)

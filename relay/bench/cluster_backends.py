@@ -1,7 +1,7 @@
 """``relay bench engine``: compares relay's own links, Redis and NATS as ways of connecting three nodes.
 
-Each of these is called an engine. Every engine is measured under three loads, in which ``WINDOW`` is a number of
-concurrent requests:
+Each of these is called an engine. Every engine is measured under three loads. The first two keep ``WINDOW`` requests in
+flight at a time:
 
 ::
 

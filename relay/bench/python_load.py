@@ -177,7 +177,10 @@ class Run:
         return found
 
     def pace(self, send: Callable[[int, int], None]) -> None:
-        """Call ``send(number, intended_ns)`` repeatedly, at ``rate`` calls per second."""
+        """Call ``send(number, intended_ns)`` repeatedly, at the load's ``rate`` in calls per second.
+
+        ``number`` counts the calls from 0, and ``intended_ns`` is the monotonic time for which the call was scheduled.
+        """
 
         async def send_paced() -> None:
             started_at = time.monotonic_ns()

@@ -174,7 +174,9 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
 
 
 def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: str) -> None:
-    """Add a separate listener for the transport ``name``, leaving those of ``node_config`` unchanged.
+    """Add a separate listener for the transport ``name``, and add its URL to ``urls``.
+
+    ``config`` and ``urls`` come from ``node_config``. Their existing listeners are left unchanged.
 
     For TLS and QUIC, this also creates a certificate and points RELAY_CA at it.
     """

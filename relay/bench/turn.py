@@ -5,8 +5,8 @@
     100 clients ── ChannelData ──▶ server, on one core ──▶ one echoing peer ──▶ server ──▶ the clients
 
 The clients, the server and the peer all make one system call per datagram. The load generator is written in Python and
-can be the bottleneck. The throughput target therefore applies to the number of packets divided by the server's CPU
-time, instead of by the elapsed time.
+can be the bottleneck. The throughput target is therefore measured in packets per second of the server's CPU time, not
+per second of elapsed time.
 """
 
 from __future__ import annotations

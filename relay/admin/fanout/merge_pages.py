@@ -11,7 +11,7 @@ Some lists are sorted by a count, such as a channel's number of subscribers, and
 same channel. The row is sorted by the highest count on any single node, but it displays the sum over all nodes. To
 compute that sum, the row is requested by name from each node whose page did not include it.
 
-One of those nodes may have omitted the row because its count there is so high that it sorts before the cursor. In that
+Such a request may reveal that the row's count on that node is high enough to sort the row before the cursor. In that
 case the row has already appeared on an earlier page, and is skipped.
 """
 

@@ -226,7 +226,10 @@ class RemoteRequestHandler:
                 reply(Message(kinds.REPLY, "", body[at : at + CHUNK_BYTES], kinds.MSGPACK, flags))
 
     def tell(self, realm: str, name: str, text: str) -> Deferred[int]:
-        """Run a request from an older node, and return the number of sessions changed."""
+        """Run a request from a node with an older version of relay, and return the number of sessions changed.
+
+        ``name`` is the operation's name, and ``text`` is the request as JSON.
+        """
 
         async def change() -> int:
             operation = OPERATIONS.get(name)
@@ -244,7 +247,10 @@ class RemoteRequestHandler:
 def call_legacy_node(
     hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
 ) -> Deferred[Reply]:
-    """Ask an older node to change sessions. If ``realm`` is "", send one request per realm."""
+    """Send an operation that changes sessions to a node with an older version of relay.
+
+    If ``realm`` is "", send one request per realm.
+    """
 
     async def change() -> Reply:
         if operation.reply is not SessionsChanged:

@@ -38,7 +38,7 @@ class ClusterBackend(Protocol):
 
 
 class ClusterOperations:
-    """Handles the ``cluster.*`` operations. ``member`` is None on a standalone node."""
+    """Handles the ``cluster.*`` operations. ``member`` is the node's cluster service, or None on a standalone node."""
 
     def __init__(
         self, dispatcher: AdminDispatcher, member: ClusterBackend | None, health: Callable[[], NodeHealth]

@@ -56,7 +56,10 @@ Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
 
 
 def _table(*rows: tuple[str, int]) -> Table:
-    """Map a request's attributes to protocol field numbers. The fields common to all messages are included."""
+    """Build the table that converts a request's attributes to the fields of a protocol message.
+
+    Each of ``rows`` pairs an attribute's name with a field number. The fields common to all messages are added.
+    """
     all_rows = (
         ("metadata", kinds.METADATA), ("ttl_ms", kinds.TTL_MS), ("idempotency_key", kinds.IDEMPOTENCY_KEY), *rows,
     )  # fmt: skip
@@ -170,7 +173,7 @@ class MessageOperations:
         return Batched(replies=tuple(await self._run_concurrently(run_step, request.steps)))
 
     async def _run_concurrently(self, function: Callable[[T], Coroutine[Any, Any, R]], request: Sequence[T]) -> list[R]:
-        """Run ``function`` concurrently on every item, and return the results in order."""
+        """Run ``function`` concurrently on every item of ``request``, and return the results in order."""
         found: list[R | Deferred[R]] = []
         try:
             for number, each in enumerate(request):

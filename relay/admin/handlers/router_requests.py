@@ -39,7 +39,10 @@ class RouterRequester:
         message: Message,
         parts: list[Message] | None = None,
     ) -> Message | Awaitable[Message]:
-        """Pass ``message`` to ``handle`` as ``caller`` and return the reply. See ``InternalSession.request``."""
+        """Call ``handle`` with ``message`` and a session that has the permissions of ``caller``. Return the reply.
+
+        If ``parts`` is given, it collects the partial replies before the final one. See ``InternalSession.request``.
+        """
         if caller.trace:
             message.fields = {**(message.fields or {}), **caller.trace}
         realm = caller.realm or "default"

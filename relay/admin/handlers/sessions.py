@@ -172,8 +172,8 @@ class SessionOperations:
     ) -> AsyncIterator[Iterable[Session]]:
         """Yield the matching sessions in batches, letting the reactor run in between.
 
-        If the caller is collecting a page of results, it passes the page as ``newest``. Sessions that cannot belong on
-        that page are then skipped.
+        ``newest`` is the page of results that is being filled, if there is one. Sessions that cannot belong on that
+        page are skipped.
         """
         predicates = session_filters.predicates(request, caller.realm, self._sessions.connections)
         candidates = self._candidates(request, caller)

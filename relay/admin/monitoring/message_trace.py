@@ -438,7 +438,8 @@ class MessageTracer(MessageObserver):
 
         Args:
             matches: Selects the subscribers that want the trace.
-            needs_fragment: Selects the subscribers that need it only as part of another node's trace.
+            needs_fragment: Selects further subscribers, which need these steps only to complete a trace that began on
+                another node.
         """
         subscribers = [each for each in self._subscribers if matches(each)]
         others = (

@@ -22,7 +22,7 @@ def has_fetch_metadata(request: Request) -> bool:
     """Return whether a browser would send fetch metadata headers (``Sec-Fetch-Site``) to the request's host.
 
     Over plain HTTP, browsers send them only to localhost and loopback addresses. For any other host,
-    ``is_cross_origin`` may fail to detect a foreign web page. A local client address then proves nothing, because that
-    page may be open in a browser on this machine.
+    ``is_cross_origin`` may fail to detect a foreign web page. Such a request must not be trusted just because it comes
+    from a local address: the foreign page may be open in a browser on this machine.
     """
     return origin.gets_fetch_site(request.get(b"host") or b"")

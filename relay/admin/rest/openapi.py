@@ -25,7 +25,7 @@ DESCRIPTION: Final = (
 )
 NAME_SCHEMA: Final = {"pattern": NAME_PATTERN, "maxLength": NAME_BYTES_MAX}
 BODIES: Final = (("body", "text"), ("body", "data"), ("text", "data"))
-"""Pairs of mutually exclusive fields."""
+"""The pairs of fields that a request must not set together, because each of them holds the message's content."""
 PARAMETER_CHARS_MAX: Final = 4096
 """The length limit for query parameters. A field that allows longer values is not offered as a parameter."""
 
@@ -49,7 +49,7 @@ _SEVERAL: Final[Schema] = {
         {"allOf": [_EVERYBODY, {"anyOf": [_requires(each) for each in ("queue", *_ONE)]}]},
     ]
 }
-"""Matches a push with conflicting targets."""
+"""A JSON schema that matches a push request with conflicting targets."""
 RULES: Final[dict[str, Schema]] = {
     "session.end": _WHICH,
     "session.refresh": _WHICH,

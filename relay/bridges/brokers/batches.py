@@ -18,10 +18,10 @@ async def write_isolating(write: Write, records: Sequence[BrokerRecord]) -> list
 
     If the broker rejects several records together, they are split into halves and written again. This repeats until
     each record has either succeeded or failed on its own. If the broker may have stored the records despite the
-    rejection, they are rewritten one at a time instead, so that each is duplicated at most once.
+    rejection, they are retried one at a time instead, so that each is duplicated at most once.
 
-    If a record fails temporarily, later records with the same topic and key are not rewritten. They receive the same
-    temporary failure, which keeps them in order.
+    If a record fails temporarily, this function does not retry later records with the same topic and key. They receive
+    the same temporary failure, which keeps them in order.
     """
     results = await write(records)
     waiting: dict[tuple[str, str], RecordRejection] = {}

@@ -18,8 +18,9 @@ The sender numbers its fragments in the field ``sent``, and buffers them until t
 ``received``. The receiver detects a gap when a number is skipped. It reports the gap, and the sender resends everything
 from the first missing fragment. Nothing is retransmitted because of a timeout, so a slow broker receives no extra load.
 
-Each retransmission increments a counter, which every packet carries in the field ``round``. A gap report repeats the
-packet's counter in the field ``gap_round``, so the sender can ignore reports that predate its last retransmission.
+The sender counts its retransmissions, and puts that count in the field ``round`` of every packet. To report a gap, the
+receiver takes the ``round`` of the packet that revealed the gap, and sends it back in the field ``gap_round``. The
+sender can therefore ignore reports that predate its last retransmission.
 
 Data that is sent during a broker outage is delivered afterwards, unless the link has timed out.
 """
@@ -177,9 +178,10 @@ class BusTransport:
     # ---
 
     def _link_for(self, node: int, remote_id: int, local_id: int) -> BusPeer | None:
-        """Find or create the link that a packet's ``local_id`` and ``remote_id`` numbers identify.
+        """Find or create the link to ``node``, for a packet that it sent. Return None if there are too many peers.
 
-        Return None if there are too many peers.
+        ``remote_id`` is the peer's number for the link, and ``local_id`` is this node's number as the peer knows it. A
+        ``remote_id`` that is higher than the known one replaces the existing link with a new one.
         """
         link = self._links.get(node)
         if link is not None and remote_id <= link.remote_id:

@@ -43,7 +43,7 @@ that relay does not know about, and that keeps receiving new messages.
 class ExclusiveSource(Source):
     """A source that reads only while no other node is reading.
 
-    The broker's ``module`` must also provide ``FormerSession``.
+    ``module`` is the broker's module. It must provide ``FormerSession`` in addition to ``Reader``.
     """
 
     def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver, hub: Hub) -> None:

@@ -58,7 +58,7 @@ If the batch contained only one record, that record is rejected permanently.
 TEMPORARY_ERRORS: Final = frozenset(
     (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 )
-"""Errors that affect a single topic."""
+"""Errors that affect a single topic, which is unknown or not permitted. The rejected records are retried later."""
 REJECTIONS: Final = PERMANENT_ERRORS | BATCH_ERRORS | TEMPORARY_ERRORS
 """The errors that mean that a record was rejected. Any other error is treated as a connection failure."""
 UNSENT: Final = RecordRejection("another record of its batch was rejected", collective=True)

@@ -65,7 +65,9 @@ def _answer(message: NatsMessage, no_responders_text: str) -> _Answer:
 class Reader:
     """Reads from NATS under the name ``GROUP-SOURCE``.
 
-    With JetStream, that is the name of a durable pull consumer. With core NATS, it is the name of a queue group. If the
+    GROUP is the broker's ``group`` setting, and SOURCE is the name of the configured source.
+
+    With core NATS, the name identifies a queue group. With JetStream, it identifies a durable pull consumer. If that
     consumer already exists, its settings are left unchanged, except that its subject filter is set to the source's
     ``topic``.
     """
@@ -270,7 +272,11 @@ class Writer:
 
 @implementer(IBus)
 class Bus:
-    """Carries packets between relay nodes over core NATS. Node NUMBER listens on the subject ``GROUP-bus.NUMBER``."""
+    """Carries packets between relay nodes over core NATS.
+
+    Each node listens on the subject ``GROUP-bus.NUMBER``. GROUP is the broker's ``group`` setting, and NUMBER is the
+    node's number on the bus.
+    """
 
     def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
         self._name = site.shared_name

@@ -201,7 +201,9 @@ class Reader:
     """Consumes a RabbitMQ queue.
 
     If the source has an ``exchange``, the reader consumes the durable queue ``GROUP-SOURCE``. It creates that queue if
-    necessary, and binds it to the exchange. Otherwise the source's ``topic`` is the name of the queue.
+    necessary, and binds it to the exchange. GROUP is the broker's ``group`` setting, and SOURCE is the source's name.
+
+    If the source has no ``exchange``, its ``topic`` is the name of the queue.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
@@ -370,7 +372,7 @@ class Writer:
 class Bus:
     """Carries packets between relay nodes through the direct exchange ``GROUP-bus``.
 
-    Each node's connection has an exclusive queue.
+    GROUP is the broker's ``group`` setting. Each node's connection has an exclusive queue.
     """
 
     def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:

@@ -69,7 +69,7 @@ class MessageSpan:
 
     Attributes:
         last: The time at which the latest child span ended, as Unix time in nanoseconds.
-        started_at: The value of the ``SpanRecorder``'s tick counter when the span started.
+        started_at: When the span started, in whole seconds as counted by ``SpanRecorder.tick``. Used for the timeout.
         request_key: The session and ``seq`` of the request, if it expects a response.
     """
 

@@ -248,7 +248,10 @@ class DurableOutbox:
     # --- out ------------------------------------------------------------------------------------------------------
 
     def next(self, new: bool = False) -> OutboxBatch | None:
-        """Return the next batch to send, or None. Retries come first, unless ``new`` is true."""
+        """Return the next batch to send, or None.
+
+        Batches that are due for a retry normally come first. If ``new`` is true, a newly formed batch is preferred.
+        """
         if self._stopped or not self._loaded:
             return None
         while self._due or self._partitions.ready:

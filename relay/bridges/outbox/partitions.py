@@ -89,7 +89,7 @@ class OutboxPartitions:
         self._locked: set[str] = set()
 
     def __len__(self) -> int:
-        """Return the number of partitions, locked or not. Empty ones are deleted on release."""
+        """Return the number of partitions, including locked ones. An empty partition is deleted when it is unlocked."""
         return len(self._partitions)
 
     @property

@@ -51,7 +51,7 @@ would mean more subscriptions, and fewer partitions would make each migration af
 compromise.
 """
 REJECTION_MS: Final = 10_000
-"""How long a rejected write is reported as a problem."""
+"""How long ``RedisHistory.rejection`` keeps returning the error after Redis has rejected a write."""
 _BROADCAST: Final = Struct(">dddHHH")
 _LENGTH: Final = Struct(">I")
 _pack: Final = msgspec.msgpack.Encoder().encode

@@ -30,7 +30,10 @@ CHANNELS_MAX: Final = 100_000
 If a channel's offset is not remembered, its catch-up fetches the publications since the time of the disconnection.
 """
 CHANNELS_IDLE_MAX: Final = 10_000
-"""Above this number of channels, the offsets of those without a publication in the last ``SLACK_MS`` are evicted."""
+"""The number of remembered channels at which the offsets of idle channels start to be evicted.
+
+A channel is idle if it has had no publication in the last ``SLACK_MS`` milliseconds.
+"""
 BUFFERED_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500
@@ -92,10 +95,12 @@ class RedisHistorySubscriber:
 
     Args:
         on_publication: Delivers a publication to the local subscribers.
-        followed: Returns the Redis-backed channels that have local subscribers. Its argument lists the channels that
-            have had publications so far, so that it can match them against pattern subscriptions.
+        followed: Returns the Redis-backed channels that have local subscribers. A pattern subscription names no
+            specific channel, so the function is given the channels that have had publications, to match against
+            patterns.
         partition: Returns the partition of a realm's channel.
-        silent_s: How long a subscription may have been dead before its loss is reported.
+        silent_s: The longest time that it can take to notice a dead pub/sub subscription. An outage is assumed to have
+            started this long before it was reported.
     """
 
     def __init__(

@@ -11,17 +11,18 @@ The scripts use these keys, in which NUL stands for a zero byte:
 - The channel's key followed by ``NUL s`` is a stream of the publications, with their offsets as IDs. Each entry has the
   fields ``f`` (frame), ``t`` (time stored) and ``x`` (expiry).
 - The channel's key followed by ``NUL EPOCH NUL KEY`` holds the offset, digest and expiry for an idempotency key.
-- ``PREFIX:DATABASE:forgotten`` is a hash of 256 counters. Deleting a channel increments one of them.
-- ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. That ID
-  changes whenever a server restarts or is promoted to primary.
+- ``PREFIX:DATABASE:forgotten`` is a hash of 256 counters. Deleting a channel increments one of them, so that readers
+  can detect the deletion.
+- ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. A
+  server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
 
 In a Redis Cluster, channels are divided into partitions, and ``PREFIX:DATABASE:{PARTITION}`` takes the place of
 ``PREFIX:DATABASE``. The braces are a hash tag, which puts all keys of a partition in one slot.
 
-No script may run while its partition is partly migrated between two servers. Every script therefore declares both the
-``lineage`` and the ``forgotten`` key, although ``lineage`` is never created in a cluster. While a slot is migrating,
-Redis rejects any command whose keys are not all present on one server. The missing key thus makes Redis reject the
-script, and ``RedisCluster`` retries it until the migration has finished.
+No script may run while its partition is partly migrated between two servers. While a slot is migrating, Redis rejects
+any command whose keys are not all present on one server. To trigger this check, every script declares both the
+``lineage`` and the ``forgotten`` key. ``lineage`` is never created in a cluster, so it is always missing. Redis
+therefore rejects the script, and ``RedisCluster`` retries it until the migration has finished.
 
 Times are Unix time in milliseconds, supplied by the calling node.
 """

@@ -42,7 +42,7 @@ class Record(msgspec.Struct, frozen=True):
     """A registry entry whose contents the application defines.
 
     etcd and ZooKeeper store only ``value``. The other registries store ``address``, ``weight`` and ``metadata``
-    instead, so code that should work with every registry must fill in all four fields.
+    instead, so code that should work with every registry must fill in ``value`` as well as those three.
 
     Attributes:
         id: Distinguishes the entry from the others of its service. It is empty in entries that were read from a

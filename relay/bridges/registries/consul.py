@@ -50,7 +50,7 @@ class _Health(msgspec.Struct, rename="pascal"):
 class Consul:
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Consul.
 
-    The function ``closed`` closes its HTTP connections.
+    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Consul:
         await self.register_record(service, record_of(instance))
 
     async def register_record(self, service: str, record: Record) -> None:
-        """Renew the check, or register ``record`` if it has changed or the agent does not know it."""
+        """Renew the TTL check, or register ``record`` if it has changed or the agent does not know it."""
         request = self._servers.request
         if self._id and record == self._registered:
             path = f"/v1/agent/check/pass/service:{self._id}"

@@ -47,7 +47,7 @@ class _Token(msgspec.Struct):
 class Etcd:
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by etcd.
 
-    The function ``closed`` closes its HTTP connections.
+    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
     """
 
     def __init__(

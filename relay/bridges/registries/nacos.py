@@ -57,7 +57,7 @@ class _Token(msgspec.Struct, rename="camel"):
 class Nacos:
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos.
 
-    The function ``closed`` closes its HTTP connections.
+    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
     """
 
     def __init__(

@@ -68,7 +68,10 @@ class _Token(msgspec.Struct):
 
 
 class ServiceComb:
-    """A ``RecordCatalog`` backed by a service center. The function ``closed`` closes its HTTP connections."""
+    """A ``RecordCatalog`` backed by a service center.
+
+    The argument ``closed`` is a function that closes the HTTP connections of ``servers``.
+    """
 
     def __init__(self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]]) -> None:
         self._section = section
