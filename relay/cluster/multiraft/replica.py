@@ -317,9 +317,9 @@ class Replica:
     def pad_log(self, index: int) -> None:
         """If this node is the leader, extend the log with empty entries until it reaches ``index``.
 
-        A replica that has diverged is repaired with a snapshot from the leader, and needs that snapshot to reach
-        ``index``. The diverged log can be longer than the leader's, so the leader may have to extend its own log first.
-        Each call appends at most ``PADDING_MAX`` entries.
+        This is part of repairing a replica that has diverged. That replica needs a snapshot from the leader that covers
+        the log up to ``index``. The diverged log can be longer than the leader's, so the leader may have to extend its
+        own log before it can take such a snapshot. Each call appends at most ``PADDING_MAX`` entries.
         """
         missing = min(index - self.raw.raft.log.last_index, PADDING_MAX)
         if missing > 0 and self.can_append() and not self.host.blocked:
@@ -337,7 +337,11 @@ class Replica:
     def _must_ignore(self, message: Message) -> bool:
         """Return whether to hide ``message`` from the Raft core.
 
-        Some messages must be hidden if this replica or the sender is damaged, or has diverged from the leader.
+        Three kinds of message are hidden:
+
+        - Any append, once this replica has diverged from the leader. The divergence is detected here too.
+        - An acknowledgement of an index beyond the end of this node's log, which a diverged replica can send.
+        - A request to take over the leadership, while this replica is waiting for a new copy of its state.
         """
         raft = self.raw.raft
         if message.type == MSG_APP:

@@ -152,10 +152,11 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
 
 
 def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *, file: Iterable[int]) -> None:
-    """Raise ConfigError if the configured voters, given in ``file``, disagree with the membership in the log.
+    """Raise ConfigError if the configured voters disagree with the membership in the log.
 
-    The configured voters may match the restored snapshot, or the result of any later membership change. Uncommitted
-    changes count too, because a node that was down does not know what the others decided in the meantime.
+    ``file`` holds the IDs of the voters that the configuration file lists. The check passes if they match the voters of
+    the restored snapshot, or the voters after any later membership change. Uncommitted changes count too, because a
+    node that was down does not know what the others decided in the meantime.
     """
     expected = set(file)
     voters = set(conf_state.voters)

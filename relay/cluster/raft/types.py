@@ -149,7 +149,7 @@ CONF_CHANGE_NAMES: Final = (
 )
 
 TRANSITION_AUTO: Final = 0
-"""Apply a change with one step directly.
+"""If the change has only one step, apply it directly, without joint consensus.
 
 For a change with several steps, use joint consensus and end it automatically.
 """

@@ -39,8 +39,11 @@ class PeerBackpressure:
     ) -> bool:
         """Return whether ``record`` fits in the send queue of the peer ``peer_node``.
 
-        If the queue is more than half full, also pause ``sender``, the ``Session`` that sent the message. A saved
-        ``latest`` message replaces only an earlier one for the same ``realm`` and encoded ``target``.
+        If the queue is more than half full, also pause ``sender``, the ``Session`` that sent the message.
+
+        If the record does not fit and ``message`` has the ``latest`` flag, the record is saved to be sent later, within
+        the limit of ``LATEST_MAX`` keys. It replaces any saved record with the same key, ``realm`` and encoded
+        ``target``.
         """
         waiting = self._batcher.waiting_bytes(peer_node)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:

@@ -322,7 +322,7 @@ def read_interest_ack(frame: bytes, at: int, end: int) -> InterestAck:
 
 
 def read_peer_info(frame: bytes, at: int, end: int) -> PeerInfo:
-    """Decode an PEER_INFO record. Raises ``RemoteProtocolError``."""
+    """Decode a PEER_INFO record. Raises ``RemoteProtocolError``."""
     return _read(_PEER_INFO, frame, at, end)
 
 

@@ -23,7 +23,11 @@ FinishClaim = Callable[[], errors.RelayError | None]
 
 
 class DeviceClaim:
-    """One connection's pending claim on a device. The ``end`` callback is called once."""
+    """One connection's pending claim on a device.
+
+    Args:
+        end: Called the first time that the method ``end`` runs. Later calls of the method do not repeat it.
+    """
 
     __slots__ = ("_end", "lost", "timer")
 

@@ -293,7 +293,10 @@ class InboundDispatcher:
 
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:
-    """Build a record that tells a peer again that a device is connecting to this node (see ``device_claims``)."""
+    """Build a record that repeats this node's claim on a device, for a peer that may have missed the claim.
+
+    A claim says that the device is connecting to this node (see ``device_claims``).
+    """
     return message_record(realm.encode(), message, encode(Target.for_repeated_claim(device.name, device.device)))
 
 

@@ -2,8 +2,8 @@
 
 ::
 
-    request(who, what, content) ─▶ the handler registered there ─▶ answer ─▶ done(result, error)
-    notify(who, what, content) ─▶ the handler registered there, whose answer is discarded
+    request(process, method, content) ─▶ the handler in that process ─▶ answer ─▶ done(result, error)
+    notify(process, method, content) ─▶ the handler in that process, whose answer is discarded
 
 These requests use the same links as the messages of clients, so requests and messages arrive in the order in which they
 were sent.

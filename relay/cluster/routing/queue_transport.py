@@ -126,8 +126,8 @@ class QueueTransport:
     def _has_room(self, peer: PeerNode) -> bool:
         """Return whether the link has space for a queue record.
 
-        Published events are dropped before they would fill the link beyond this limit, so they cannot starve queue
-        traffic.
+        It has space while at most ``queue_bytes_max`` bytes are waiting to be sent. Published events are dropped before
+        they would fill the link beyond that limit, so they cannot starve queue traffic.
         """
         return self._peers.batcher.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
 

@@ -25,9 +25,11 @@ log = Logger(namespace="relay.cluster.messages.meeting")
 
 POLL_S: Final = 0.01
 LATE_S: Final = 0.1
-"""The maximum number of seconds that the interval between two polls can add to the measured waiting time.
+"""The longest gap between two polls, in seconds, that counts in full towards the timeout.
 
-A longer interval means that this node was too busy to receive anything, which is not the fault of its peers.
+While it waits, the node polls the state of its peers every ``POLL_S`` seconds, and adds up the gaps between the polls.
+Each gap counts as at most ``LATE_S``. A longer gap means that this node was too busy to receive anything, which is not
+the fault of its peers.
 """
 SLOW_TIMES: Final = 3
 """The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
@@ -38,8 +40,10 @@ class StartupSync:
     """Waits for the peer nodes at start-up.
 
     Args:
-        send_barrier: Sends a request to each peer, and returns the number of peers that were asked. A peer responds
-            once it has received the sessions that are migrating to that peer.
+        send_barrier: Sends a request to each peer, and returns the number of peers that were asked. Each peer delays
+            its response until its own incoming session migrations have finished. Those migrations may have started
+            without this node, so messages from this node could otherwise reach the sessions out of order (see
+            ``relay.core.sessions.migration.barrier``).
 
     Attributes:
         over: Whether the wait is over, so that clients may be served. It is also True before ``begin`` is called.

@@ -45,9 +45,9 @@ class ReplicaLastValueStore(Protocol):
     """The replicated last values (retained messages) of one group."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Do nothing. On a single node, this method deletes the expired values in ``batch``.
+        """Do nothing, because a replica expires values by the time in its Raft log, not by this node's clock.
 
-        A replica instead deletes expired values according to the time recorded in its Raft log, not this node's clock.
+        The corresponding method of a single node's store deletes the expired values in ``batch``.
         """
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:

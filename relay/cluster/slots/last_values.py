@@ -74,9 +74,11 @@ class SlotLastValues:
     def reread(self, learn: OnValues, get_keys: Callable[[], Collection[Key]]) -> None:
         """Pass the committed values of some channels to ``learn``, with a deletion for each channel that has none.
 
-        ``get_keys`` returns the channels. It is called again after the values have been read, so that
-        it can omit any channel for which a newer value has been replicated in the meantime. If this node cannot catch
-        up with a Raft group, the channels of that group are skipped.
+        ``get_keys`` returns the channels. It is called first to find out which Raft groups to read, and then once more
+        after each group has been read. A newer value may be replicated for a channel during the read. The later call
+        can omit that channel, so that ``learn`` does not receive its outdated value.
+
+        If this node cannot catch up with a Raft group, the channels of that group are skipped.
         """
 
         def found(slot: SlotGroup, values: Sequence[LastValue]) -> None:

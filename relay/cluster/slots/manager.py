@@ -275,7 +275,7 @@ class SlotManager:
         return bool(self.by_number) and not self._by_slot
 
     def allows(self, level: int) -> bool:
-        """Return whether commands of this feature level may be proposed."""
+        """Return whether commands that need the feature level ``level`` may be proposed."""
         return self._groups is not None and self._groups.level.allows(level)
 
     def group_for(self, realm: str, name: str) -> SlotGroup:

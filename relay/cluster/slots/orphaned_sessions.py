@@ -195,7 +195,8 @@ class OrphanAdopter:
     ) -> None:
         """Find a device's session, and adopt it if its holder is lost.
 
-        The session whose number equals ``abandoned`` is adopted even if its holder is reachable.
+        ``abandoned`` is the number of a session that no process is serving any more, or 0. If that is the device's
+        session, it is adopted even if its recorded holder is reachable.
 
         If a majority of the Raft group is unreachable, only the local replica is checked.
         """

@@ -35,8 +35,9 @@ class SlotQueues:
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         """Store messages. Stored messages of the same queue are reported in order.
 
-        Messages for a group that is unavailable are reported at once, in a separate call to ``done``. If they waited
-        for the rest of the batch, the group could recover, and a later message could overtake their retries.
+        Messages for a Raft group that is unavailable fail at once, and are reported in a separate call to ``done``.
+        Suppose that their failure were reported only with the rest of the batch. The group could recover in the
+        meantime, and a later message could be stored before the failed messages had been retried.
         """
         fitting = []
         for each in batch:

@@ -169,7 +169,8 @@ class SlotSessions:
     ) -> None:
         """Find a device's session, and adopt it if its holder is lost.
 
-        The session whose number equals ``abandoned`` is adopted even if its holder is reachable.
+        ``abandoned`` is the number of a session that no process is serving any more, or 0. If that is the device's
+        session, it is adopted even if its recorded holder is reachable.
         """
         self._orphans.claim(device, done, abandoned)
 
@@ -254,7 +255,9 @@ class SlotSessions:
     ) -> None:
         """Handle a finished command.
 
-        ``unknown`` holds the sessions that may not have been replicated yet at the time when the command was built.
+        ``unknown`` holds the numbers of the sessions whose first write had not been confirmed when the command was
+        built. The command's result lists the sessions that this process has lost, but those in ``unknown`` are ignored,
+        because the group may simply not have stored them yet.
         """
         if entry is None:
             batch.error = error

@@ -72,7 +72,10 @@ class SlotMachine:
         return (None,) * len(entries)
 
     def takes(self, on_drained: Callable[[], object]) -> bool:
-        """Return whether the store can take more entries. If not, call ``on_drained`` once it has caught up."""
+        """Return whether the store can accept more entries.
+
+        If the result is False, ``on_drained`` will be called once the store has caught up.
+        """
         if not self.view.crowded and not self.view.needs_copy:
             return True
         self._on_drained = on_drained

@@ -117,7 +117,7 @@ class _Importer:
         return self._old.take(self._key(key), default)
 
     def _is_set(self, *keys: str) -> bool:
-        """Mark the settings as converted, and return whether any of them is true or a non-empty string."""
+        """Mark the settings ``keys`` as converted, and return whether any has a value other than "", false or 0."""
         values = [self._pop(each, "").lower() for each in keys]
         return any(each not in ("", "false", "0") for each in values)
 

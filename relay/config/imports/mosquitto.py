@@ -50,7 +50,10 @@ _NO_RESTRICTION: Final = re.compile(
     r"(use_\w+_as_\w+|require_certificate) (false|0)|(retain_available|allow_zero_length_clientid) (true|1)"
     r"|max_qos 2|tls_version tlsv1(\.[12])?|max_connections (-1|0)|(max_packet_size|message_size_limit) 0"
 )
-"""Matches a directive whose value imposes no restriction that relay lacks, so that it can safely be ignored."""
+"""Matches the directives, with their values, that can safely be ignored.
+
+With these values, a directive either restricts nothing, or restricts only what relay does not allow anyway.
+"""
 
 
 @attrs.frozen

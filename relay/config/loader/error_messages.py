@@ -118,8 +118,8 @@ def follows(sentence: str, place: Path) -> bool:
     ``mend`` replaces invalid values with placeholders. The checks that compare several settings may then report errors
     that the user did not cause. Any error that mentions the placeholder's section is treated as such a side effect.
 
-    An error about a listener's address must meet one more condition: the placeholder must have replaced the address,
-    port or host of that listener.
+    The exception is an error about a listener's address. It is not treated as a side effect if the placeholder replaced
+    a setting of that listener other than its address, port or host.
     """
     section = _section(place)
     independent = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)

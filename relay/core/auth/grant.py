@@ -87,9 +87,10 @@ def identity_of(
 
     Args:
         permit: The permissions to use if the grant specifies none.
-        expires_at: Unix time in seconds.
-        issued_at: Unix time in seconds.
-        valid_until: See ``Identity``.
+        expires_at: When the session's access expires, in Unix seconds.
+        issued_at: When the credential was issued, in Unix seconds.
+        valid_until: The Unix time after which the token is certainly rejected, or None if that is unknown. It can
+            differ from ``expires_at``, which applies only to this session.
         channel: The channel of a subscription token.
 
     Raises:

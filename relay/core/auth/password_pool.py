@@ -84,9 +84,10 @@ class PasswordCheckPool:
 
         A remembered password gets an immediate reply. An attacker could therefore tell that a guess is wrong from the
         lack of an immediate reply, without waiting for any hash. To prevent this, an address that tries a wrong
-        password for a user gets no more immediate replies for that user until it has passed a full check. An attacker
-        with many addresses gets ``GUESSERS_MAX`` guesses in this way. The password is then forgotten until it has been
-        verified by a full check again.
+        password for a user gets no more immediate replies for that user until it has passed a full check.
+
+        An attacker with many addresses could still make one such fast guess from each network. After ``GUESSERS_MAX``
+        of these guesses, the remembered password is therefore forgotten until a full check has verified it again.
         """
         known, network = self._verified.get(stored), _network_of(address)
         if known is None or network in known.guessers:

@@ -55,10 +55,10 @@ class LinkProbe(msgspec.Struct, array_like=True, frozen=True):
     """A periodic probe that measures a direct link.
 
     Attributes:
-        way: The number of the sender's current circuit to the receiver. It is 0 unless that circuit
-            uses this direct link.
-        begins: Whether this probe is the first frame of that virtual link.
-        receiving: Whether the sender is receiving data on the link in the other direction.
+        way: The number of the sender's current circuit (virtual link) to the receiver. It is 0 unless that circuit uses
+            this direct link.
+        begins: Whether this probe is the first frame of that circuit.
+        receiving: Whether the probe's sender has recently received data directly from the probe's receiver.
         role: 0, ``HUB`` or ``LEAF``.
     """
 

@@ -95,7 +95,7 @@ class HopPeer:
 
     @property
     def cost_us(self) -> int:
-        """The round-trip time on the direct links, or 0 if it is unknown."""
+        """The shortest recent round-trip time to the peer over the direct link, or 0 if it is unknown."""
         return min(self.samples, default=0)
 
     def is_working(self, polls_max: int) -> bool:
