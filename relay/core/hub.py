@@ -350,9 +350,9 @@ class Hub:
         """Determine who receives a message, and when their outboxes may drop it.
 
         Returns:
-            A tuple of receivers, key and flags. If the sender restricted the message to an audience, only the receivers
-            in that audience are returned. A queued message may be replaced by a newer message with the same key. The
-            flags contain the slow-consumer policy and the expiry time.
+            ``(receivers, key, flags)``. If the sender restricted the message to an audience, ``receivers`` is limited
+            to that audience. Unless ``key`` is None, an outbox may replace the queued message with a newer one that has
+            the same key. ``flags`` contains the slow-consumer policy and the expiry time.
         """
         fields = message.fields or {}
         if kinds.AUDIENCE in fields:

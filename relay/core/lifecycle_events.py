@@ -17,7 +17,8 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     Attributes:
         event: One of ``relay.config.webhooks.OCCURRENCES``.
-        at: When the event happened, in Unix milliseconds. ``since`` has the same unit.
+        at: When the event happened, in Unix milliseconds.
+        since: When the member joined the channel, in Unix milliseconds.
         member: The member's ID, if it differs from the session ID.
         reason: Why the session ended.
         traceparent: The trace that caused the event, if tracing is enabled.

@@ -1,6 +1,6 @@
 """Base class for the third-party protocols with length-prefixed frames: due, Teleport, Cable, Fabrica and Majula.
 
-    bytes ─▶ size_of ─▶ one frame ─▶ take ─▶ Messages
+    bytes ─▶ size_of ─▶ one frame ─▶ handle_frame ─▶ Messages
 
 WebSocket messages are also treated as a stream, so a frame may span several of them.
 """
@@ -102,7 +102,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
     def add_pending(self, context: RequestContext) -> int:
         """Record a pending request, and return the sequence number (``seq``) to use for it.
 
-        ``context`` is stored with the request. The method ``answered`` returns ``context`` when the response arrives.
+        ``context`` is the data needed to build the response. Call ``answered`` to get it back when the core responds.
         """
         self._seq += 1
         self.pending[self._seq] = context

@@ -30,9 +30,8 @@ ExpiryCallback = Callable[["AbsentMember"], None]
 def away_s_for(reason: int) -> float:
     """Convert a close reason to the ``away_s`` argument of ``Presence.left``.
 
-    ``away_s`` is the time for which the member counts as having been absent already. It is 0 if the client may
-    reconnect or its session was replaced, so the member gets the whole grace period. Otherwise it is infinity, so the
-    member gets no grace period.
+    ``away_s`` is deducted from the member's grace period. Return 0, which leaves the whole period, if the client may
+    reconnect or its session was replaced. Otherwise return infinity, which leaves no grace period.
     """
     return 0.0 if reason == kinds.REPLACED or kinds.CLOSE_REASONS.get(reason, ("", False))[1] else math.inf
 
@@ -99,7 +98,8 @@ class PresenceGrace:
     def rejoin(self, channel: str, session: Session) -> AbsentMember | None:
         """Handle ``session`` joining a channel. Remove and return the absent member that it replaces, if any.
 
-        If the session was previously a member as a different user, that member is reported as gone instead.
+        If the session was bound to a different user when it left the channel, it does not replace its own absent
+        member. The grace period of that member ends at once.
         """
         absent = self._channels.get((session.realm.name, channel))
         if absent is None:

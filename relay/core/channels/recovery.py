@@ -194,8 +194,8 @@ class Recovery:
         """Start intercepting live events.
 
         Args:
-            after: Delays the first read of the history. It receives a function, and must call it when the read may
-                start. The read then waits for a free slot.
+            after: Lets the caller delay the first read of the history. It is called as ``after(proceed)``, and must
+                call ``proceed()`` when the read may start. The read then waits for a free read slot.
         """
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
@@ -218,7 +218,7 @@ class Recovery:
                 self._live.append((offset, event))
 
     def _reset_live_buffer(self, live: list[tuple[int, Message]] | None) -> None:
-        """Discard the buffered live events, and buffer new ones in ``live`` unless it is None."""
+        """Discard the buffered live events, and use ``live`` as the new buffer. Pass None to stop buffering."""
         self._session.waiting_bytes -= self.live_bytes
         self.live_bytes = 0
         self._live = live

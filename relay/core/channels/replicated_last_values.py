@@ -58,8 +58,9 @@ class ReplicatedLastValues:
         """Start checking periodically for published values that have not reached the log, and replacing them.
 
         Args:
-            reread: Reads the log's current values for some channels and passes them to ``learn``. It is called with a
-                function that returns those channels, as (realm, channel) pairs.
+            reread: Called as ``reread(overdue)`` every ``CONFIRM_S`` seconds. ``overdue()`` returns the (realm,
+                channel) pairs whose published values have not reached the log in time. ``reread`` must read the log's
+                current values for these channels and pass them to ``learn``.
         """
         unconfirmed = self._table.unconfirmed = {}
         clock = self._hub.clock

@@ -35,8 +35,8 @@ def locate(
     """Choose the node for a call, as ``RemoteCallRouter.pull`` does.
 
     Args:
-        is_ready: Whether the C code can deliver the call locally, should a provider on this node be chosen. This
-            covers only providers that registered exactly ``name``, not a pattern.
+        is_ready: Whether the C code is able to deliver the call to a local provider that registered exactly ``name``.
+            It says nothing about providers that registered a pattern.
     """
     remote_nodes, realm = session.hub.remote_nodes, session.realm
     assert remote_nodes is not None

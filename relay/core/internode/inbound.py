@@ -46,7 +46,7 @@ The local connection counts as newer only if it opened more than this many secon
 PUSHES: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
 """Kinds of target that address sessions directly."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""Maps a forwarded message's hop count, which is stored as words in ``Target.text``, to the next hop count.
+"""Maps the ``Target.text`` of a message to its value after one more hop. The text counts the hops in words.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
 directories from forwarding it forever.

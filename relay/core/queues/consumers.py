@@ -180,7 +180,7 @@ class LocalConsumer(Consumer):
         self._on_delivery = on_delivery
 
     def deliver(self, entry: WindowEntry) -> None:
-        """Pass the message to the ``take`` callback."""
+        """Pass the message to the ``on_delivery`` callback."""
         self._on_delivery(Delivery(entry.number, decode_frame(entry.frame), entry.deliveries, entry.at_ms))
 
     def ack(self, number: int, done: Callable[[errors.RelayError | None], None] | None = None) -> None:

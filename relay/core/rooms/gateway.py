@@ -93,7 +93,7 @@ class RoomGateway:
                 self.bar(session, room)
 
     def bar(self, session: Session, room: str) -> None:
-        """Remove a session from a room, and keep it out until it has the permission again."""
+        """Remove a session from a room, and keep it out until its permissions allow it to join that room."""
         self._barred.setdefault(session, set()).add(room)
         location = self.locations.get(session, {}).get(room)
         if location is not None:

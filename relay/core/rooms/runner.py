@@ -95,7 +95,8 @@ class RoomRunner:
     def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
         """Call a method of the room, and measure how long it takes.
 
-        If ``function`` is given, it is called instead and reported under the method's name.
+        ``method`` is the method's name. If ``function`` is given, it is called in place of the method, and its duration
+        and failures are recorded under that name.
 
         If the room's ``created``, ``admit`` or ``asked`` method raises a ``RelayError``, the error propagates. Any
         other exception is logged and raised as ``InternalError``.

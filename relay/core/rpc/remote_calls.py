@@ -34,7 +34,10 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 CANCEL_S: Final = 5.0
-"""How long after its deadline a call from another node is ended. The caller's node normally cancels it before then."""
+"""The time past a call's deadline after which the provider's node ends a call from another node.
+
+This is a fallback: the caller's node normally cancels the call at the deadline.
+"""
 FORWARDED_TO_NODES: Final = FORWARDED | {kinds.PROVIDER}
 
 

@@ -53,7 +53,7 @@ Reading is paused once the hello arrives, so these frames can only come from the
 """
 
 RECEIVED_MAX: Final = 2**63
-"""The limit on the count of a client's frames, including the frames that the client reports as skipped.
+"""The upper limit for ``Session.received``, which counts a client's frames and those that it reports as skipped.
 
 The server sends the count back to the client, so the count must fit in the protocol's integers.
 """

@@ -338,8 +338,9 @@ class Outbox:
     def _drop(self, newest: _Held) -> None:
         """Drop the oldest droppable frames, and overflow if that does not free enough space.
 
-        ``newest`` may be an event or push that is larger than the whole queue limit. This call does not drop such a
-        frame. One such frame at a time is exempt from the limit.
+        ``newest`` is the frame that was just buffered. If it is a droppable frame that alone exceeds the queue limit,
+        this call does not drop it. It is also exempted from the limit, unless another oversized frame is already
+        exempt.
 
         Frames are dropped until the queue is at most 7/8 full, so that a consistently slow peer causes only occasional
         scans. If too few frames can be dropped to reach that level, the outbox overflows.

@@ -117,7 +117,7 @@ class WriteBarrier:
         """The size of the buffered frames."""
 
     def holds(self, *frame: Any) -> bool:
-        """Buffer ``frame`` and return True if it has to wait for the store."""
+        """If ``frame`` has to wait for the store, buffer it and return True. Otherwise return False."""
         if self._open or self.until <= self._stored.done:
             return False
         self._frames.append((self.until, frame))

@@ -71,7 +71,10 @@ class ChannelPositions:
             yield from bucket.items()
 
     def start_times(self) -> Iterator[tuple[str, int]]:
-        """Yield each subscription's name and the time from which to read its channels that have no position."""
+        """Yield each subscription's name and start time, in Unix milliseconds.
+
+        If a channel of the subscription has no position, its history is read from that time.
+        """
         for name, since_ms in self._since_ms.items():
             yield name, max(since_ms, self._evicted_ms + 1) if names.is_pattern(name) else since_ms
 

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 class TokenIndex:
     """Finds sessions by token, and closes sessions whose credentials expire. There is one per node.
 
-    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire. However, the request
-    waits at least until halfway between the time when the client presented the credentials and their expiry. Without
-    that wait, a client with short-lived tokens would refresh them in a busy loop.
+    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire. However, it is not asked
+    until it has used up half of the lifetime that the credentials had left when it presented them. Without that wait, a
+    client with short-lived tokens would refresh them in a busy loop.
     """
 
     def __init__(self, hub: Hub) -> None:

@@ -39,7 +39,11 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.wills")
 
 Left = tuple[float, Message]
-"""A will's delay in seconds (or its due time in Unix seconds) and its message."""
+"""A will as a (time, message) pair.
+
+The time is the will's delay in seconds. If the will is already waiting to be published, the time is its due time in
+Unix seconds instead.
+"""
 
 DELAY_S_MAX: Final = 366 * 24 * 3600
 """A will with a longer delay needs no timer, because its session will end first and publish it."""
@@ -162,8 +166,8 @@ class Wills:
         """Remove and return the wills of a migrating session.
 
         Returns:
-            The will that the client set with a ``will`` frame (or None), and a list of the wills that are already
-            waiting to be published. The former comes with its delay, and the latter with their due times.
+            A pair. The first item is the will that the client set with a ``will`` frame, as (delay, message), or None.
+            The second lists the wills that are already waiting to be published, each as (due time, message).
         """
         self.changed(session)
         waiting = self._waiting.pop(session, [])

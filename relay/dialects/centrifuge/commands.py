@@ -183,8 +183,8 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 def checked(command: Command, empty: bool) -> tuple[int, object]:
     """Return a command's ID and request.
 
-    Raises ``CentrifugeProtocolError`` if the command lacks a request, or lacks an ID that it needs. A pong is valid
-    although it has no content at all. The caller sets ``empty`` to indicate a pong.
+    Raises ``CentrifugeProtocolError`` if the command lacks a request, or lacks an ID that it needs. Pass ``empty=True``
+    if the command has no content at all. Such a command is a pong, and needs neither.
     """
     request = command.request()
     if request is None and not empty:

@@ -25,7 +25,7 @@ TEXT: Final = "text"
 BYTES: Final = "bytes"
 LIST: Final = "list of "
 MAP: Final = "map of "
-"""``LIST`` and ``MAP`` are prefixes for an element type. Map keys are strings."""
+"""Put ``LIST`` or ``MAP`` before a type to name a list or map of values of that type. Map keys are strings."""
 
 Table = dict[int, tuple[str, str]]
 """Maps field numbers to a name and a type, which is one of the constants above or the name of another table."""

@@ -32,7 +32,11 @@ PLAYER: Final = "player"
 AUTH: Final = "fabrica.auth"
 PACK: Final = "fabrica.pack"
 RAW: Final = Packet()
-"""A placeholder for the packet of a pending request, used when the pack was forwarded without being parsed."""
+"""An empty packet that stands in for a request that was not parsed.
+
+The protocol keeps each pending request's packet, to build the response from it. If a frame is forwarded to the core
+without being parsed, there is no packet, so this one is kept instead.
+"""
 
 
 class PackProtocol(LengthPrefixedProtocol[Packet]):

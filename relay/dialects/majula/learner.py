@@ -77,7 +77,8 @@ class Replica:
     """An in-memory copy of one group's keys.
 
     Args:
-        applied: The index of the last entry that ``state`` includes.
+        applied: The index of the last log entry that has been applied to ``state``.
+        state: The initial keys and their JSON values.
         on_current: Called whenever the copy has everything that the leader has committed.
 
     Attributes:

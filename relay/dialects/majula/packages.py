@@ -4,8 +4,8 @@ Empty fields are omitted::
 
     {"method": s, "topic": s, "fun": s, "args": {}, "invokeid": n, "result": any}
 
-In this module's functions, the ``here`` argument is relay's own Majula node ID. A package for another node is sent to
-the relay user that represents that node.
+In this module's functions, the ``node_id`` argument is relay's own Majula node ID. A package for another node is sent
+to the relay user that represents that node.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
@@ -94,7 +94,7 @@ def encode_private(push: Message, node_id: str) -> bytes:
 
 
 def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
-    """Return the values of ``keys``, which must be non-empty strings.
+    """Return the value in ``args`` for each of ``keys``. The values must be non-empty strings.
 
     Raises ``BadBody`` if a value is missing, empty or not a string. ``missing``, if given, is used as the error
     message.

@@ -90,7 +90,8 @@ class BrokenPipelines:
     def admit(self, pipeline: Pipeline, pipelined: bool) -> bool:
         """Return whether a put can be stored without overtaking a failed one.
 
-        A put that was not pipelined is the sender's oldest, so it starts the pipeline again.
+        After a failure, the sender sends its oldest put alone, with ``pipelined`` false. Such a put cannot overtake
+        another. It is admitted and clears the recorded failure, so that pipelined puts are admitted from then on.
         """
         if pipeline not in self._expiries:
             return True

@@ -58,9 +58,9 @@ class RemoteConsumer:
             receives no deliveries.
         known: Whether the consumer has ever been registered with a leader.
         waiting: The consumer's requests, which are buffered until it has registered again.
-        held: The messages that the consumer holds. Maps each message number to the value that ``deliveries`` had when
-            the message arrived.
         deliveries: The number of messages that the consumer has received.
+        held: The messages that the consumer holds. Maps each message number to the value of ``deliveries`` when the
+            message arrived. This shows whether a message was redelivered after the consumer sent a nack for it.
     """
 
     __slots__ = (
@@ -153,7 +153,7 @@ class LeaderRequests:
         return self._open
 
     def moved(self, consuming: RemoteConsumer) -> None:
-        """Retry a consumer's pending requests, which their receiver may have dropped when it lost leadership."""
+        """Retry a consumer's pending requests, because a former leader may have dropped them."""
         for number, pending in list(self._pending.items()):
             if pending.consuming is consuming and not pending.request.anew:
                 self._deposed(number)
@@ -172,7 +172,10 @@ class LeaderRequests:
     def submit(
         self, realm: str, message: Message, request: QueueRequest, consuming: RemoteConsumer | None, answered: Answered
     ) -> None:
-        """Send a request to the leader. ``answered`` receives the reply or error, with an internal ``seq``.
+        """Send a request to the leader, and call ``answered`` with the reply or error.
+
+        The request is sent under a sequence number (``seq``) that this class assigns. Before you pass the response on
+        to a client, replace its ``seq`` with that of the client's request.
 
         Raises ``Full`` if too many requests are pending. This limit does not apply to the registration of a consumer,
         since each consumer has at most one registration pending.

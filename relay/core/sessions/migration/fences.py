@@ -131,7 +131,7 @@ class MigrationFences:
     # --- messages to a session --------------------------------------------------------------------------------------
 
     def shield(self, session: Session, marked: int) -> None:
-        """Withhold from a newly arrived session the messages of all nodes that did not send a marker.
+        """Stop a newly arrived session from receiving messages from the nodes that did not send a marker.
 
         ``marked`` is the bitmask of the nodes that did send one.
         """

@@ -380,8 +380,8 @@ def _deduplication_key(message: Message) -> tuple[object, ...] | None:
     """Return a key for detecting a duplicate of ``message``.
 
     Duplicates are possible only if both the old and the new node could have buffered the message. Markers prevent this
-    for messages from other nodes, but not for messages that each node generates itself. Each node generates the events
-    from a shared history, and the ``occupied`` and ``vacated`` notifications.
+    for messages from other nodes, but not for the two kinds of message that each node generates itself: events from a
+    shared history, and ``occupied`` and ``vacated`` notifications. Return None for any other message.
     """
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)
