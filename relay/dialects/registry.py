@@ -65,7 +65,8 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
         quiet: Clients may connect without sending anything. They are served immediately if the listener has no other
             protocol.
         stream: Creates the protocol object for a stream, or None if streams are not supported.
-        bare: Clients offer no subprotocol, even on the listener's own WebSocket path.
+        bare: Whether a WebSocket client that offers no matching subprotocol may get this spec even on the listener's
+            own WebSocket path. Set this if the protocol's clients never offer a subprotocol.
         any_path: Clients that offer one of the subprotocols may connect to a path that no other protocol uses.
         star_origin: Clients send ``Origin: *``, because the protocol's reference server requires that by default.
         library_origin: The ``Origin`` that the protocol's client library always sends. Unless the request comes from a
@@ -286,9 +287,13 @@ class SubprotocolSelector:
     """Selects the protocol of a WebSocket from its path and the subprotocols that the client offers.
 
     On the listener's own ``path``, any enabled subprotocol may be used. Some protocols also have a path of their own,
-    which several specs may share. On such a path, the spec is selected by the subprotocol or, if that does not match,
-    by the query string. If neither matches, the first spec for the path is used. The specs named in ``disabled`` are
-    never selected.
+    which several specs may share. On such a path, the first of these rules that finds a spec applies:
+
+    1. Use the spec for a subprotocol that the client offers.
+    2. Use the spec that matches the query string.
+    3. Use the first spec for the path.
+
+    The specs named in ``disabled`` are never selected.
     """
 
     __slots__ = ("_any_path_specs", "_rows", "paths", "subprotocols")

@@ -19,9 +19,10 @@ NAME_CHARACTERS_MAX: Final = 40
 
 
 def known_parameters(pairs: Iterable[tuple[str, str]], known: Collection[str]) -> list[tuple[str, str]]:
-    """Return the ``known`` parameters, ignoring those that libraries, caches and links add, such as ``_=1700``.
+    """Return the items of ``pairs`` whose names are in ``known``.
 
-    Raises ``HttpError`` if an unknown name resembles a known one. Such a name is probably misspelled, and ignoring it
+    Other parameters are ignored, because libraries, caches and links add their own, such as ``_=1700``. However, an
+    unknown name that resembles a known one raises ``HttpError``. Such a name is probably misspelled, and ignoring it
     would hide the mistake from the caller.
     """
     found = []

@@ -47,8 +47,8 @@ PING: Final = b"sessions"
 BODIES_BYTES_MAX: Final = 8_388_608
 """The limit on the bytes buffered for a connection's incomplete requests.
 
-Data that fits in a request's initial flow-control window does not count. Requests are buffered before authentication,
-so without this limit a client could make the node hold a maximum-size request for every call.
+Requests are buffered before authentication, so without this limit a client could make the node hold a maximum-size
+request for every call. Data that fits in a request's initial flow-control window does not count towards the limit.
 """
 
 ReceiverFactory = Callable[[GrpcCall], Any]

@@ -85,7 +85,11 @@ class CachingHeaderDecoder(Decoder):
         self._known: dict[bytes, Any] = {}
 
     def decode(self, data: bytes, raw: bool = False) -> Any:
-        """Decode a header block. On a cache hit, turn off the validation that h2 runs right afterwards."""
+        """Decode a header block.
+
+        h2 validates the headers right after this method returns. A cached block has already been validated, so on a
+        cache hit this method turns h2's validation off for that block.
+        """
         block = bytes(data)
         found = self._known.get(block)
         self._config.validate_inbound_headers = self._config.normalize_inbound_headers = found is None

@@ -96,7 +96,8 @@ class AuthService(NodeService):
         """Warn if a plugin's authenticator changes how anonymous clients are treated.
 
         Once users can be authenticated, an anonymous client that gives a user name is rejected by default, because it
-        could pose as a real user. The configuration check cannot warn about this, because it does not load plugins.
+        could pose as a real user. If a plugin is the only authenticator, the warning has to come from here, because the
+        configuration check does not load plugins.
         """
         plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
         if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):

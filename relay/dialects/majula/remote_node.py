@@ -42,13 +42,16 @@ if TYPE_CHECKING:
 
 NULL: Final = msgspec.Raw(b"null")
 EVERY_NODES: Final = (names.INIT, "raft")
-"""The providers (Majula's named groups of functions) whose functions act on the node that runs them.
+"""The providers whose functions are specific to one node. A provider is a named group of functions in Majula.
 
-A call to such a function must name a node, so these functions are not registered as procedures.
-To call one, address the relay user that represents the node.
+It matters which node runs such a function, so these functions are not registered as relay procedures. To call one,
+address the relay user that represents the node.
 """
 OPENING: Final = "_"
-"""The prefix of the ``init`` functions that make a node connect to an address or open a file."""
+"""The name prefix of the functions that make a node connect to an address or open a file.
+
+These functions belong to ``init``, the provider that is built into every Majula node.
+"""
 NOT_FOUND: Final = "function not found or no callback registered"
 NO_PROVIDER: Final = errors.number_of(errors.NoProvider())
 ENVELOPE_BYTES: Final = 1024

@@ -50,12 +50,11 @@ REQUEST: Final = "request_kcp_connection"
 NOT_FOUND: Final = "target node not found"
 HEARTBEAT: Final = 1
 REGISTERED: Final = 2
-"""The sequence number of the ping that is sent to the core when a node repeats its registration.
+"""The sequence number of the ping that stands for a repeated registration. A heartbeat's ping has ``HEARTBEAT``.
 
-The ping for a heartbeat has the sequence number ``HEARTBEAT``.
-
-The node's heartbeat or registration is answered only when the core has answered the ping. This keeps the response in
-order with the connection's other output.
+When a node sends a heartbeat or repeats its registration, this module pings the core, and responds to the node only
+when the core has answered. This keeps the response in order with the connection's other output. The ping's sequence
+number shows which of the two responses to send.
 """
 
 Text = Annotated[str, Meta(max_length=255)]
@@ -100,7 +99,7 @@ class _PendingRequest:
 
 
 Key = tuple[str, str | int]
-"""The other node's ID and an ``invoke_id``."""
+"""Identifies a connection request: the other node's ID, and the ID that the requester gave it (``invoke_id``)."""
 
 
 class Signaling(DialectProtocol):
@@ -207,8 +206,8 @@ class Signaling(DialectProtocol):
     def _respond(self, content: _Response, to: str) -> Iterable[Message]:
         """Answer a call invitation.
 
-        The invitation is found by ``invoke_id``. The requester's ID is checked only if several invitations share that
-        value.
+        The invitation is looked up by the ``invoke_id`` in the node's response. The requester's node ID is compared
+        only if several invitations have the same ``invoke_id``.
         """
         found = [(seq, key[0], call) for seq, (key, call) in self._invites.items() if key[1] == content.invoke_id]
         if len(found) > 1:

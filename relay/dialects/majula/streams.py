@@ -10,10 +10,9 @@ retransmitted. Received data is acknowledged only once the endpoint has consumed
 messages in flight, however slow the receiver is. relay therefore drops data that exceeds its window, and requests it
 again later (FRPResendRequest).
 
-The FRPClose message carries one stub ID, and Majula is inconsistent about which. When Majula sends the message, it uses
-the ID of its own stub (the sender's ID). When it receives the message, it also expects the ID of its own stub (the
-receiver's ID). relay therefore sends the receiver's ID, and accepts either ID. relay's stub IDs are random, so they
-cannot be confused with the other side's.
+The FRPClose message carries only one of the two stub IDs, and Majula is inconsistent about which. It puts the sender's
+ID in the messages that it sends, but expects the receiver's ID in those that it receives. relay therefore sends the
+receiver's ID, and accepts either ID. relay's stub IDs are random, so they cannot be confused with the other side's.
 
 An FRPClose with the receiver's ID comes from another relay, which sends it only after all its data has been
 acknowledged. It therefore takes effect at once. An FRPClose with the sender's ID comes from Majula. It can overtake the

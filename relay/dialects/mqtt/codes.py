@@ -58,7 +58,7 @@ OF_CLOSES: Final[dict[int, int]] = {
 """The DISCONNECT reason code for each of relay's close reasons. The default is ``UNSPECIFIED``."""
 
 _BEFORE: Final[dict[int, int]] = {STOPPING: UNAVAILABLE, TOO_FAST: CONNECTIONS, BUSY: UNAVAILABLE}
-"""Replacements for reason codes that are not used in CONNACK."""
+"""Maps reason codes that relay does not send in CONNACK to the codes that it sends there instead."""
 
 _OLD: Final[dict[int, int]] = {
     LEVEL: 1, CLIENT_ID: 2, UNAVAILABLE: 3, QUOTA: 3, CONNECTIONS: 3, UNSPECIFIED: 3, BAD_LOGIN: 4, DENIED: 5,

@@ -47,11 +47,14 @@ if TYPE_CHECKING:
     from relay.dialects.mqtt.session_state import MqttSessionState
 
 QUICK_LEVELS: Final = 10
-"""Topics with more levels are not cached, so they are validated every time."""
+"""The maximum number of levels in a cached topic. A topic with more levels is validated on every publication."""
 MAYBE_JSON: Final = (b"", b"{", b"[")
-"""A payload that is empty or starts with one of these bytes cannot be assumed to be plain text."""
+"""The values of ``payload[:1]`` for which the fast path cannot assume the text codec.
+
+Such a payload is empty or may be JSON, so ``codec_of`` chooses its codec.
+"""
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
-"""A cache of channel names by recently published topic."""
+"""A cache that maps recently published topics to their channel names."""
 
 
 class InboundPublishes:

@@ -36,15 +36,16 @@ RETAIN: Final = 0x01
 V3: Final = 4
 V5: Final = 5
 NAMES: Final = {("MQTT", V3): V3, ("MQTT", V5): V5, ("MQIsdp", 3): V3}
-"""The protocol level for each name and version. MQTT 3.1 is treated as 3.1.1, from which it barely differs."""
+"""Maps the protocol name and version in a CONNECT packet to the protocol level that relay uses for the connection.
+
+MQTT 3.1 is treated as 3.1.1, from which it barely differs.
+"""
 BRIDGE: Final = 0x80
 """The bit of the protocol level with which a Mosquitto bridge identifies itself in MQTT 3.1 and 3.1.1."""
 _PUBLISH_CODES: Final = frozenset((0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99))
+"""The reason codes of PUBACK and PUBREC (MQTT 5 section 3.4.2.1)."""
 _RELEASE_CODES: Final = frozenset((0x00, 0x92))
-"""The reason codes of PUBREL and PUBCOMP (MQTT 5 section 3.6.2.1).
-
-``_PUBLISH_CODES`` holds the reason codes of PUBACK and PUBREC (section 3.4.2.1).
-"""
+"""The reason codes of PUBREL and PUBCOMP (MQTT 5 section 3.6.2.1)."""
 
 
 class UnsupportedVersion(MqttProtocolError):

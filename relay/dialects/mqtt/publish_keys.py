@@ -19,8 +19,9 @@ from typing import Final
 COUNTERS: Final = 1024
 """The number of counters per session. Packet IDs that differ by a multiple of this number use the same counter.
 
-If two messages that share a counter are in flight at once, completing one increments the counter. The other then gets a
-new key if it is resent. Two different messages never get the same key.
+If two messages that share a counter are in flight at once, completing one increments the counter. If the other is then
+resent, it gets a new key, so the history cannot recognize it as a duplicate. The opposite error cannot occur: two
+different messages never get the same key.
 """
 _COUNTS: Final = struct.Struct(f"<{COUNTERS}I")
 

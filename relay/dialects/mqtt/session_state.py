@@ -25,15 +25,13 @@ Waiting = tuple[EncodedPublish, int, bytes]
 """A queued message, the first byte of its packet, and its encoded subscription identifiers."""
 
 SUBSCRIPTIONS: Final = "subscriptions"
+"""The state is stored as several named parts. This one holds the subscriptions, and is always present."""
 PACKETS: Final = "packets"
-"""The state is stored as several named parts. ``SUBSCRIPTIONS`` and ``PACKETS`` name two that are always present."""
+"""The name of the part that holds the packet IDs of unfinished QoS 2 exchanges. It is always present."""
 KEYS: Final = "keys"
+"""The name of the part that holds the QoS 2 idempotency key state (``PublishKeys``). It is optional when loading."""
 NARROWED: Final = "narrowed"
-"""The name of an optional part, which records how wildcard filters were narrowed to the channels the client may read.
-
-``KEYS`` names another optional part, which holds the state for generating the idempotency keys of QoS 2 messages
-(``PublishKeys``).
-"""
+"""The name of an optional part, which records how wildcard filters were narrowed to readable channels."""
 PENDING: Final = "asked"
 """The name of the part that holds pending requests. It is included only when the session migrates to another node."""
 

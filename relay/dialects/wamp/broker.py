@@ -45,8 +45,8 @@ class Broker:
     Attributes:
         topics: The client's subscriptions.
         revocable: Whether the client supports subscription revocation.
-        _unanswered: The sequence numbers of the publications that the client will receive as its own events and that
-            have not been acknowledged yet, by publication ID.
+        _unanswered: Maps publication IDs to sequence numbers, for the client's publications that still await
+            PUBLISHED. It holds only those that the client will also receive as an EVENT.
         _unshared: Topics that temporarily do not use shared events. The next event on such a topic may be the client's
             own publication, and the broker must then send PUBLISHED first.
         _retained: Maps a channel name or pattern to the newest subscription that requested its retained events.

@@ -17,8 +17,9 @@ from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
 
 MESSAGE: Final = 1
+"""Makes ``EncodedMessage.frame`` return only the serialized EVENT, to be sent as a WebSocket message."""
 FRAME: Final = 2
-"""Selects a RawSocket frame as the form of a shared event. ``MESSAGE`` selects a bare WebSocket message."""
+"""Makes ``EncodedMessage.frame`` return the serialized EVENT with a RawSocket frame header."""
 
 
 class PublicationIds:

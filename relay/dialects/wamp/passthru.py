@@ -23,7 +23,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 BARE: Final = "enc_algo"
-"""When this option is present, args is a bare value instead of a list."""
+"""The name of the option whose presence means that a message's args is a single value instead of a list."""
 NOT_SEALED: Final[Mapping[str, str]] = {}
 
 

@@ -229,7 +229,7 @@ class MsgPackSerializer:
         return msgspec.msgpack.encode(value)
 
     def _json(self, raw: Raw) -> tuple[bytes, bool]:
-        """Convert args or kwargs to JSON, and return whether all values survived unchanged."""
+        """Return args or kwargs as JSON, and whether all values survived the conversion unchanged."""
         data = bytes(raw)
         if not data:
             return b"", True

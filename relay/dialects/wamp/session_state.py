@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 
 class WampSessionState:
-    """The ``SessionState`` of a WAMP client, including the handlers that move to its next connection.
+    """The ``SessionState`` of a WAMP client.
+
+    It also holds the client's broker, dealer, session procedures and pending requests, so that the next connection can
+    take them over when the client resumes.
 
     Attributes:
         token: The token with which the client resumes.

@@ -49,7 +49,7 @@ If the peer's NAT does not filter incoming datagrams, the ordinary probes will a
 QUIET_TICKS: Final = 20
 """How many ticks to wait for late replies after both sides have sent all their probes."""
 BACK_TICKS: Final = 4
-"""Once a probe has arrived from an address, that address is probed repeatedly, this many ticks apart."""
+"""The interval, in ticks, at which probes are sent back to each address from which a peer's probe has arrived."""
 LOCAL_MAX: Final = 4
 PROBE_SOURCES_MAX: Final = 8
 PREDICTED: Final = 20
@@ -230,10 +230,13 @@ class HolePuncher:
 
         The prediction assumes that the NAT assigns ports in regular steps.
 
-        If both NATs work in that way, the calling side tries only every second port. Its guesses then advance twice as
-        fast as the other side's, so the two sequences line up at some point, even if other hosts have taken ports in
-        the meantime. Suppose that m ports were taken on the remote NAT, and k on the local NAT. Then the calling side's
-        probe number m + k uses the same pair of ports as the other side's probe number m + 2k.
+        If both NATs do so, each probe leaves from a new port, and a probe gets through only if the other side sends one
+        between the same two ports. The calling side therefore tries only every second port. Its guesses advance twice
+        as fast as the other side's, so the two sequences line up at some point, even if other hosts have taken ports in
+        the meantime.
+
+        For example, suppose that other hosts took k ports on the caller's NAT and m ports on the callee's NAT. Then the
+        caller's probe number m + k uses the same pair of ports as the callee's probe number m + 2k.
         """
         step = self._other.profile.step
         if self._plan.method != "predict" or self._guessed is None or not 0 < abs(step) <= STEP_MAX:

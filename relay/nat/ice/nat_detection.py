@@ -40,7 +40,7 @@ TTL_FALLBACK: Final = 7
 """The TTL for hole punching probes if none of the low TTLs in ``TTLS`` is enough to reach the server."""
 RETRY_TICKS: Final = (4, 12, 28, 48)
 SOME_TICKS: Final = 20
-"""How long to wait for the other servers after the first reply."""
+"""How many ticks to wait for the remaining STUN servers after the first one has replied."""
 NONE_TICKS: Final = 80
 
 

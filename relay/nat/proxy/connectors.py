@@ -45,9 +45,11 @@ seconds and the client's address.
 class DynamicBackend:
     """A backend together with its connector. Tunnels, for example, register such backends at run time.
 
-    ``name`` is unique among the backends registered together. If ``shared`` is False, connections to the backend are
-    not reused. This is necessary if the backend is told the client's address only when a connection opens. On a reused
-    connection, the backend would attribute every request to the first client.
+    ``name`` is unique among the backends registered together.
+
+    ``shared`` tells whether connections to the backend may be reused. It must be False if the backend is told the
+    client's address only when a connection opens. Such a backend would attribute every request on a reused connection
+    to the first client.
     """
 
     name: str

@@ -22,8 +22,9 @@ from relay.wire.tunnels.messages import TunnelRequest
 from relay.wire.tunnels.stream import Sink
 
 INBOUND: Final = 0
+"""The direction of traffic from external clients to the tunnel client."""
 OUTBOUND: Final = 1
-"""Traffic directions: inwards is from external clients to the tunnel client, and outwards is the reverse."""
+"""The direction of traffic from the tunnel client to external clients."""
 
 
 class Ingress(Protocol):

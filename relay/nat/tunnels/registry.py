@@ -131,11 +131,12 @@ class TunnelRegistry:
         return TunnelGrant(tunnel.request.name, ingress.url, ingress.port, ingress.secret_for(tunnel))
 
     def subdomain(self, session: Session, host: str) -> str:
-        """Return the part of ``host`` that precedes the tunnel domain.
+        """Return the name for which the session needs the ``expose`` permission in order to use ``host``.
 
-        The client needs the ``expose`` permission for that name. Return "" if the host is outside the tunnel domain, or
-        if a quota (the configured limits for a set of users) lists it. In both cases, the quotas decide who may use the
-        host.
+        That name is the part of ``host`` that precedes the tunnel domain.
+
+        Return "" if the quotas decide who may use the host instead. A quota is the configured limits for a set of
+        users. The quotas decide if one of them lists the host, or if the host is outside the tunnel domain.
         """
         quota = self.accounts.of(session.identity, self._wheel.clock.seconds()).quota
         subdomain = host.removesuffix(f".{self.accounts.config.domain}")

@@ -11,9 +11,10 @@ from relay.bridges.brokers.reconnect import ReconnectingService
 
 
 class BrokerCollector(Collector):
-    """Collects the metrics of broker connections (``routes``), labelled by broker kind and route name.
+    """Collects the metrics of broker connections (``routes``).
 
-    ``kind`` is part of each metric's name. For example, ``bus`` gives ``relay_bus_up``.
+    The ``kind`` argument is part of each metric's name. For example, ``bus`` gives ``relay_bus_up``. Each metric also
+    has two labels: ``kind``, which is the kind of broker and not that argument, and ``route``, the route's name.
     """
 
     def __init__(self, kind: str, routes: Sequence[ReconnectingService]) -> None:

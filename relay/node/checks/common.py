@@ -12,9 +12,9 @@ HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 
 
 def bad_url(url: str) -> str:
-    """Describe an invalid URL for an error message.
+    """Return the error message for an invalid URL.
 
-    The message is logged, so it omits any URL that may contain a password.
+    The message is logged, so it does not quote the URL if the URL may contain a password.
     """
     if "@" in url:
         return "expected an http:// or https:// URL without user and password"

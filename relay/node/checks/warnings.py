@@ -136,8 +136,8 @@ def _proxies(config: Config) -> Iterator[str]:
 def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
     """Return whether this local listener might be exposed by a proxy that relay does not know about.
 
-    ``anonymous`` tells whether the listener allows anonymous sessions. If it is false, the result can be True only for
-    a listener that serves HTTP, WebSocket or the admin API.
+    Only listeners that would give a seemingly local client extra access count: those that allow anonymous sessions
+    (``anonymous``), and those that serve HTTP, WebSocket or the admin API.
     """
     if listener.protocols == ("proxy",):
         return False
