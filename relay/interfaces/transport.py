@@ -24,8 +24,8 @@ class IPeer(Interface):
     Some frames should be dropped if they wait too long for a slow client. These are frames that have a conflation
     ``key``, frames that have an expiry time, and frames that are marked as droppable. A frame can no longer be dropped
     once it has reached a lower-level buffer, such as the socket's. If a peer is able to keep those buffers small, it
-    should provide a method ``freshen()`` that does so, and set its attribute ``fresh`` to False. The core then calls
-    ``freshen()`` before it first sends a frame that may be dropped.
+    should provide a method ``freshen()`` that shrinks them, and an attribute ``fresh`` that is False until that method
+    has run. The core calls ``freshen()`` before it first sends a frame that may be dropped.
     """
 
     transport: str = Attribute("tcp, tls, unix, ws, wss …: the label of the transport.")
