@@ -139,8 +139,8 @@ def _text(type_info: inspect.StructType) -> str:
 def _title(paths: list[str]) -> str:
     """Return a section's title, which is the least deeply nested of the ``paths`` at which it occurs.
 
-    A path under ``auth`` wins over all others. The section for permissions, which occurs at several paths, therefore
-    gets a title that starts with ``auth``.
+    A path under ``auth`` wins over all others. For example, permissions occur both there and elsewhere, and are titled
+    with their path under ``auth``.
     """
     path = min(paths, key=lambda each: (not each.startswith("auth."), each.count(".")))
     return f"`{path}`" if path else "Top level"

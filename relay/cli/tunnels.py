@@ -62,7 +62,7 @@ def expose(**options: Any) -> None:
 @_quiet
 @connection
 def forward(**options: Any) -> None:
-    """Forward connections to LISTEN (PORT, HOST:PORT or unix:PATH) to another client's service.
+    """Listen on LISTEN (PORT, HOST:PORT or unix:PATH) and forward to another client's service.
 
     The traffic goes peer to peer if the networks allow it.
 

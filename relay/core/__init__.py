@@ -22,8 +22,10 @@ Modules:
     realm                         one tenant's users, channels and procedures
     router, frame_order           dispatch of incoming frames, in order
     identity, permissions         who a session is and what it may do
+    authorization                 the one place that decides whether an action is allowed
     node_api                      the API for handlers and plugins
     observers, lifecycle_events   hooks for tracing and webhooks
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
+    publication_counter           publication rates by channel, for operators
     idempotency, timestamps       validation helpers
 """

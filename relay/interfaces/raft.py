@@ -66,8 +66,8 @@ class IStateMachine(Interface):
 class IFileReplicaMachine(IStateMachine):
     """A state machine that stores its state in a file, which may be large.
 
-    It tracks which entries it has applied, and skips them if they are replayed after a restart. It is therefore
-    harmless if the file already contains entries beyond the log index of its latest snapshot.
+    It tracks which entries it has applied, and skips them if they are replayed after a restart. The file may
+    therefore contain entries that are newer than the latest snapshot.
 
     The file is the only local copy of the state. ``snapshot`` yields only a reference to the file. When another node
     needs the state, it is sent the copy that ``export`` produces.

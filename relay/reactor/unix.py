@@ -4,8 +4,8 @@ uvloop cannot send descriptors. It cannot receive them either, because it reads 
 This module therefore sends descriptors directly on the socket, at a moment when uvloop has no buffered output.
 
 If the protocol provides ``IFileDescriptorReceiver``, each read is preceded by a call of ``recvmsg`` with MSG_PEEK.
-Linux returns duplicates of any pending descriptors, and ends the peek at the message that carries them. The read that
-follows is limited to the bytes that were peeked, so it cannot discard a later descriptor. This works only on Linux.
+The peek returns duplicates of any pending descriptors, and no bytes beyond those that were sent with them. The read
+that follows is limited to the peeked bytes, so it cannot discard a later descriptor. This works only on Linux.
 
 If the protocol does not provide that interface, the kernel silently closes any descriptors that arrive.
 """

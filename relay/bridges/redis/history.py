@@ -233,7 +233,7 @@ def _checksum(realm: str, channel: str) -> int:
 
 
 def _slot(realm: str, channel: str) -> int:
-    """Return the number of the counter that is incremented when this channel is deleted.
+    """Return the index of the counter that is incremented when this channel is deleted.
 
     Channels share 256 such counters, which are the fields of the Redis hash named ``forgotten``.
     """

@@ -95,9 +95,8 @@ class RedisHistorySubscriber:
 
     Args:
         on_publication: Delivers a publication to the local subscribers.
-        followed: Returns the Redis-backed channels that have local subscribers. A pattern subscription names no
-            specific channel, so the function is given the channels that have had publications, to match against
-            patterns.
+        followed: Returns the Redis-backed channels that have local subscribers. Its argument lists the channels that
+            have had publications, from which it selects those that match a pattern subscription.
         partition: Returns the partition of a realm's channel.
         silent_s: The longest time that it can take to notice a dead pub/sub subscription. An outage is assumed to have
             started this long before it was reported.

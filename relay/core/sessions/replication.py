@@ -6,7 +6,7 @@
 
 When a node fails, another node *adopts* each of its persistent sessions by restoring the session from the cluster's
 store. A client may reconnect before that has happened. The node that it connects to then adopts the session, and the
-client can continue it. The client's will is never published after its next session has started.
+client can continue it. A last-will message is never published after its client has connected again.
 
 An adopted session first receives what it missed in durable channels (``relay.core.sessions.gap_fill``).
 """
@@ -107,8 +107,8 @@ class ReplicatedSessions:
         """Record the result of writing a batch, and schedule a retry if it failed.
 
         If the cluster is unreachable, another node may adopt the stored copy of a session. If the client received
-        messages that the copy does not record, it would receive them again from that node. The client is therefore
-        disconnected before the output that was waiting for this batch is sent.
+        messages that the copy does not record, it would receive them again from that node. Output is therefore
+        held back until its batch is stored. If the write fails, the client is disconnected without that output.
         """
         for each in batch:
             if each.session.ended or each.session.stored is not each or each.session.unacked is None:
@@ -251,9 +251,9 @@ class ReplicatedSessions:
         return True
 
     def _confirmed(self, device: Device, done: Found) -> None:
-        """Continue ``find`` after it has tried to write the local session to the cluster.
+        """Finish ``find`` for a device that already has a session on this node.
 
-        The purpose of that write is to find out whether another node has adopted the session.
+        ``find`` has just tried to store that session in the cluster, to learn whether another node has adopted it.
         """
         local = self._find_local(device)
         if local is None or local.moving is not None:

@@ -5,7 +5,7 @@
     function announcements  register, unregister (except for built-in functions)
     TopicPublish            publish
     RpcRequest              a call
-    RpcResponse             the reply to a call that the node received as an RpcRequest
+    RpcResponse             a reply; the Majula node is answering a call from relay
     P2PMessage              a push to the user
 
 An event from a Majula node is never forwarded to other Majula nodes, because the publishing node has already sent it to

@@ -7,6 +7,8 @@ The state changes as follows. The names in backquotes are settings of the pool.
     up ─▶ resting         ``fails_max`` consecutive requests fail
     resting ─▶ starting   ``rest_s`` seconds pass
     starting ─▶ up        ``slow_start_s`` seconds pass
+
+The states ``draining`` and ``removed`` take precedence over all of these.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks the ``due_cluster`` section."""
+"""Checks the ``due_cluster`` section, with which relay joins a cluster of the Go game server framework due."""
 
 from __future__ import annotations
 
