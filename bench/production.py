@@ -104,6 +104,8 @@ class Comparison:
     def measure(self, pool: Pool, settings: Settings) -> list[Figure]:
         """Run all rounds. Raises ``LoadFailed``."""
         results: tuple[list[Round], list[Round]] = [], []
+        for name in self.deployments:
+            pool.get(name)  # This may build the server, which takes longer than an idle connection stays open.
         with (
             self._connected(pool, self.relay, settings, 0) as ours,
             self._connected(pool, self.baseline, settings, 1) as theirs,
