@@ -7,6 +7,8 @@ may accept its own. When the nodes reconnect, the conflict is resolved in two st
   other side of the partition, and registered the competing provider itself.
 - If both providers are connected, the provider on the node with the higher number is kept.
 
+A provider that migrates is registered on both nodes until the old node's withdrawal has arrived. That is no conflict.
+
 When a provider is removed, its client receives an ``unregister`` frame.
 """
 
@@ -47,15 +49,16 @@ class RivalProviders:
 
         Return whether any conflict remains that this node may have to resolve later.
         """
-        remote_nodes, remains = self._hub.remote_nodes, False
+        remote_nodes, migrations, remains = self._hub.remote_nodes, self._hub.migrations, False
         assert remote_nodes is not None
+        assert migrations is not None
         for realm in list(self._hub.realms.values()):
             for key, procedure in list(realm.procedures.items()):
                 if procedure.policy != "single" or not remote_nodes.policy(realm.name, key):
                     continue
                 session = procedure.providers[0].session
                 loses = session.peer is None or (settled and remote_nodes.prevails(realm.name, key))
-                if loses and session.moving is None:  # a migrating provider is registered on two nodes
+                if loses and not migrations.in_transit(session):
                     self._procedures.withdraw(session, key)
                     error = errors.Conflict(f"{procedure.name} was also registered on another node during a partition")
                     notify(session, kinds.UNREGISTER, procedure.name, error, procedure.prefix)

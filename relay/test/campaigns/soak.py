@@ -10,7 +10,8 @@ and reorder packets, change addresses, and go silent temporarily or permanently.
 
 Sessions form groups of five. Each publishes numbered messages to its group and makes numbered calls to the next member.
 Every receiver must get every other member's numbers once and in order. An answered call must have run exactly once, and
-any other at most once. The node's resident memory in the last third of the run must be within 2% of the middle third.
+any other at most once. No registration may end. The node's resident memory in the last third of the run must be within
+2% of the middle third.
 
 ``--nodes`` runs a cluster. Each connection goes to a random node, so most reconnects migrate the session. Half of the
 groups use durable histories, and one node is restarted with SIGTERM every minute. No session may be lost.

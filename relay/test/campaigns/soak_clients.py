@@ -91,6 +91,11 @@ class Member:
         self.done[call.value] += 1
         return int(call.value) + 1
 
+    def unregistered(self, error: RelayError | None) -> None:
+        """Record that the server ended this member's registration."""
+        if error is not None:
+            self.wrong.append(f"{_now()} the registration of {self.number} ended: {error}")
+
     def changed(self, changed: Changed) -> None:
         """Count a reconnect as either a resumed session or a new one."""
         if changed.state == "ready":
@@ -142,7 +147,7 @@ class Soak:
                 self._door(member).url, user=f"u{member.number}", options=options, on_state=member.changed
             )
             await client.subscribe(self._channel(member), member.event)
-            await client.register(f"ask.{member.number}", member.asked)
+            await client.register(f"ask.{member.number}", member.asked, on_end=member.unregistered)
             member.reset = 0
 
         for first in range(0, len(self.members), 50):

@@ -53,7 +53,10 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.moves.arriving")
 
 ARRIVE_S: Final = 5.0
-"""The timeout for an incoming migration."""
+"""An incoming migration fails if the old node sends no part of the session for this long.
+
+A migration that is merely slow must not fail: once the old node has released the session, failing would destroy it.
+"""
 MARKER_RETRY_S: Final = 0.25
 """The delay before a request for markers is repeated. A slow node is usually just busy, and retries add to its load."""
 SEQ_GAP: Final = 1 << 20
@@ -74,10 +77,14 @@ class IncomingMigration:
     Args:
         node: The old node, as a one-bit mask.
         done: Called once, with the session or an error.
+
+    Attributes:
+        answered: Whether the old node has replied at all.
     """
 
     def __init__(self, migrations: MigrationManager, node: int, request: messages.TakeoverRequest, done: Done) -> None:
         self.name = request.move
+        self.answered = False
         self._migrations = migrations
         self._ticket = migrations.arrivals.begin()
         self._mark: Target | None = None
@@ -125,6 +132,7 @@ class IncomingMigration:
 
     def _on_reply(self, reply: Message | None) -> None:
         """Handle a migration step, final reply or error from the old node. None means that the node was lost."""
+        self.answered |= reply is not None
         if reply is None or reply.kind == kinds.ERROR:
             self._origin.lost = True
             if self._leaving is None or len(self._transferred) < self._leaving.kept:
@@ -140,6 +148,8 @@ class IncomingMigration:
                 messages.LATE: self._origin.late, messages.CLEAR: self._clear,
                 messages.CLOSE: partial(_close, self._migrations, self._session),
             }  # fmt: skip
+            if reply.seq in (messages.ENTER, messages.LEFT, messages.BUFFER):
+                self._until_s = self._hub.clock.seconds() + ARRIVE_S
             try:
                 steps[reply.seq](reply)
             except (msgspec.DecodeError, errors.RelayError) as error:
@@ -251,7 +261,7 @@ class IncomingMigration:
         if self._done is None:
             return
         if self._hub.clock.seconds() >= self._until_s:
-            self.fail(errors.Unavailable("the migration timed out", temporary=False))
+            self.fail(errors.Unavailable("the migration timed out"))
             return
         if self._mark is not None:
             self._remote_nodes.when_told(self._request_markers)

@@ -2,6 +2,10 @@
 
 If the session is migrating between other nodes, the search is retried.
 
+A search lasts at most ``FETCH_S`` seconds, because the client waits only so long for its welcome. On a busy cluster a
+migration can take longer. The client is then asked to reconnect, and its session is kept. It gets a new session only
+if the old node does not answer at all, or if its attempts keep failing for ``PATIENCE_S`` seconds.
+
 A resume request (a hello) can go stale during the search: the client may give up and resume on another connection
 before this node notices. A stale request must not take the session back, so a session is never taken from a connection
 that sent a newer hello.
@@ -30,6 +34,7 @@ from relay.wire.internode import ORDER, SESSION, TAKE, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from relay.core.hub import Hub
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerEntry, TimerWheel
@@ -37,7 +42,9 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.moves.fetching")
 
 FETCH_S: Final = 5.0
-"""How long a client waits for its session to be fetched."""
+"""How long a connection waits for its session to be fetched."""
+PATIENCE_S: Final = 10.0
+"""For this many seconds after a client's first search has timed out, it is asked to reconnect and try again."""
 SETTLE_S: Final = 0.25
 """For this many seconds after a session is resumed, other nodes may not take it over.
 
@@ -48,6 +55,7 @@ noticed whether its connection to the client is gone.
 """
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
+POSTPONED: Final = "the session has not arrived from its node yet; reconnect"
 
 CHALLENGE: Final = "the session is connected; confirm that its client is still waiting at "
 
@@ -106,6 +114,23 @@ class RecentResumes:
         return known is not None and session.peer is not None and self._wheel.clock.seconds() < known[1] + SETTLE_S
 
 
+class Postponements:
+    """Limits the time for which a client is asked to reconnect because its session has not arrived."""
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._until_s: dict[tuple[str, int | None], float] = {}
+
+    def allow(self, request: messages.TakeoverRequest) -> bool:
+        """Record that the search for ``request`` has timed out, and return whether its client may try again."""
+        # The frame count distinguishes a repeated attempt from a later reconnect of the same session.
+        key, hub = (request.name, request.received), self._hub
+        if key not in self._until_s:
+            self._until_s[key] = hub.clock.seconds() + PATIENCE_S
+            hub.wheel.after(PATIENCE_S + hub.config.timing.resume_window_s, lambda: self._until_s.pop(key))
+        return hub.clock.seconds() < self._until_s[key]
+
+
 class SessionLookup:
     """One search for the session that a client wants to resume.
 
@@ -124,6 +149,10 @@ class SessionLookup:
         self._started_s = migrations.hub.clock.seconds()
         self._hello_s = migrations.resumes.held.get(connection, self._started_s)
         self._node = self._passed = 0
+        self._unanswered = False
+        """Whether the old node did not reply to the latest request."""
+        self._obstacle = "another migration is in progress"
+        """The reason why the session has not arrived yet."""
         self._challenges: dict[int, float] = {}
         """The time in the latest challenge from each node."""
 
@@ -151,8 +180,10 @@ class SessionLookup:
         node = self._node = self.locate()
         if local is not None and not node:
             self._found(local)
-        elif not node or self._waited_s() >= FETCH_S:
-            self._give_up(node)
+        elif not node:
+            self._not_found("no node has it")
+        elif self._waited_s() >= FETCH_S:
+            self._timed_out(node)
         elif node < 0 or name in migrations.arriving:
             migrations.hub.wheel.after(POLL_S, self.proceed)
         elif migrations.at_capacity:
@@ -170,16 +201,32 @@ class SessionLookup:
         self._migrations.queued_lookups.pop(self).cancel()
         self.proceed()
 
+    def _timed_out(self, node: int) -> None:
+        """Ask the client to reconnect, or give up on its session."""
+        if self._connection is None:
+            self._done(None)
+        elif not self._unanswered and self._migrations.postponements.allow(self._request):
+            self._connection.refuse(errors.Unavailable(POSTPONED))
+        else:
+            self._give_up(node)
+
     def _give_up(self, node: int) -> None:
         """Stop searching, and ask the old node to close the session.
 
         The client will start a new session, whose registrations could conflict with those of the old one.
         """
+        log.warn("session {id} did not move here in time, so its client gets a new one: {reason}",
+                 id=self._request.name, reason=self._obstacle)  # fmt: skip
         remote_nodes = self._migrations.remote_nodes
-        if node > 0 and self._connection is not None and remote_nodes.knows(ORDER):
+        if node > 0 and remote_nodes.knows(ORDER):
             request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
             message = Message(kinds.PULL, body=msgspec.json.encode(request))
             remote_nodes.pull(node, "-", Target(TAKE, node=node), message, None, lambda reply: None)
+        self._done(None)
+
+    def _not_found(self, reason: str) -> None:
+        if self._connection is not None:
+            log.info("session {id} cannot be resumed: {reason}", id=self._request.name, reason=reason)
         self._done(None)
 
     def _waited_s(self) -> float:
@@ -190,7 +237,8 @@ class SessionLookup:
 
     def _on_migrated(self, session: Session | None, error: errors.RelayError | None) -> None:
         migrations = self._migrations
-        del migrations.arriving[self._request.name]
+        self._unanswered = not migrations.arriving.pop(self._request.name).answered
+        self._obstacle = str(error)
         while migrations.queued_lookups and not migrations.at_capacity:
             next(iter(migrations.queued_lookups))._leave_queue()
         if session is not None:
@@ -210,7 +258,7 @@ class SessionLookup:
             self._passed = self._node  # that node may have restarted while taking the session
             self.proceed()
         else:
-            self._done(None)
+            self._not_found(str(error))
 
     def _found(self, session: Session) -> None:
         resumes, connection, waited_s = self._migrations.resumes, self._connection, self._age_s()

@@ -17,11 +17,12 @@ from relay.core.sessions.migration import messages
 from relay.core.sessions.migration.barrier import MigrationBarrier
 from relay.core.sessions.migration.fences import MigrationFences
 from relay.core.sessions.migration.handover import ShutdownHandover
-from relay.core.sessions.migration.incoming import IncomingMigration
+from relay.core.sessions.migration.incoming import ARRIVE_S, IncomingMigration
 from relay.core.sessions.migration.lookup import (
     NOT_HERE,
     OVERTAKEN,
     Fetched,
+    Postponements,
     RecentResumes,
     SessionLookup,
     challenge,
@@ -70,6 +71,9 @@ class MigrationManager:
         self.migrated_in = self.migrated_out = 0
         self.departures, self.arrivals = MigrationBarrier(), MigrationBarrier()
         self.resumes = RecentResumes(hub.wheel)
+        self.postponements = Postponements(hub)
+        self.ended_s: dict[Session, float] = {}
+        """When the latest migration of each local session ended, whether it succeeded or failed."""
         self.fences = MigrationFences(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
@@ -254,6 +258,11 @@ class MigrationManager:
         limit = disconnected() + self.hub.config.limits.moving_sessions_max
         return lambda: bool(self.departures) and disconnected() >= limit
 
+    def in_transit(self, session: Session) -> bool:
+        """Return whether another node may still announce the registrations of ``session`` because of a migration."""
+        ended_s = self.ended_s.get(session, -math.inf)
+        return session.moving is not None or self.hub.clock.seconds() < ended_s + ARRIVE_S
+
     def own(self, session: str) -> bool:
         """Return whether a session ID was issued by this node."""
         return session.rpartition("-")[0] == self.prefix
@@ -279,6 +288,7 @@ class MigrationManager:
     def forgotten(self, session: Session) -> None:
         """Clean up after a session that has ended or left this node."""
         self.fences.forget(session)
+        self.ended_s.pop(session, None)
         if not self.own(session.id):
             self.remote_nodes.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -416,16 +415,6 @@ class FailureTests(RaceTestCase):
         self.assertIs(moves(self.all.cores[2]).arriving.pop(self.ann.welcome.session), busy)
         self.all.settle(1.0)
         self.assertEqual((earlier.goodbye().reason, later.peer.closed), (kinds.UNAVAILABLE, None))
-
-    def test_late_session_does_not_block_new_one(self):
-        """A session that does not come in time is not in the way of the one that its client begins."""
-        self.ask(self.ann.guest, kinds.REGISTER, "work")
-        self.ann.leave()
-        self.all.cores[1].router.held[self.all.cores[1].hub.sessions[self.ann.welcome.session]] = deque()
-        guest = self.knock(2)
-        self.all.settle(7.0)
-        self.assertEqual(self.resumed(guest), [False])
-        self.assertEqual(self.ask(guest, kinds.REGISTER, "work").kind, kinds.REPLY)
 
     def test_drain_disconnects_client_waiting_for_migration(self):
         """A node that is drained sends away who waits for it, too."""
