@@ -91,7 +91,7 @@ class LocalNode:
 
         See ``relay.core.sessions.migration.fences``.
         """
-        self._fences.linked(node)
+        self.migrations.linked(node)
 
     def reconcile(self) -> None:
         """Resolve conflicts in which two nodes have a provider for a procedure with the ``single`` policy."""

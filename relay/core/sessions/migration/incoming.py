@@ -53,9 +53,12 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.moves.arriving")
 
 ARRIVE_S: Final = 5.0
-"""An incoming migration fails if the old node sends no part of the session for this long.
+"""How long the new node waits for the session's initial state."""
+TRANSFER_S: Final = 15.0
+"""How long it then waits for each further part.
 
-A migration that is merely slow must not fail: once the old node has released the session, failing would destroy it.
+This timeout is long because the old node may already have released the session, which would be lost if the migration
+failed. A node that has died or gone silent is detected sooner, by its link.
 """
 MARKER_RETRY_S: Final = 0.25
 """The delay before a request for markers is repeated. A slow node is usually just busy, and retries add to its load."""
@@ -77,14 +80,10 @@ class IncomingMigration:
     Args:
         node: The old node, as a one-bit mask.
         done: Called once, with the session or an error.
-
-    Attributes:
-        answered: Whether the old node has replied at all.
     """
 
     def __init__(self, migrations: MigrationManager, node: int, request: messages.TakeoverRequest, done: Done) -> None:
         self.name = request.move
-        self.answered = False
         self._migrations = migrations
         self._ticket = migrations.arrivals.begin()
         self._mark: Target | None = None
@@ -132,7 +131,6 @@ class IncomingMigration:
 
     def _on_reply(self, reply: Message | None) -> None:
         """Handle a migration step, final reply or error from the old node. None means that the node was lost."""
-        self.answered |= reply is not None
         if reply is None or reply.kind == kinds.ERROR:
             self._origin.lost = True
             if self._leaving is None or len(self._transferred) < self._leaving.kept:
@@ -149,7 +147,7 @@ class IncomingMigration:
                 messages.CLOSE: partial(_close, self._migrations, self._session),
             }  # fmt: skip
             if reply.seq in (messages.ENTER, messages.LEFT, messages.BUFFER):
-                self._until_s = self._hub.clock.seconds() + ARRIVE_S
+                self._until_s = self._hub.clock.seconds() + TRANSFER_S
             try:
                 steps[reply.seq](reply)
             except (msgspec.DecodeError, errors.RelayError) as error:
@@ -312,6 +310,7 @@ class IncomingMigration:
         self._migrations.fences.shield(session, self._marked)
         if leaving.announced or not self._confirmed:
             self._migrations.fences.announce(session, leaving.announced + 1)
+        self._migrations.note_copy(session, self._node)
         start_resume_window(self._migrations, session, leaving.window_s)
         if leaving.memory is not None:
             restored = ROWS[self._dialect].restored

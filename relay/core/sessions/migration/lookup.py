@@ -2,9 +2,9 @@
 
 If the session is migrating between other nodes, the search is retried.
 
-A search lasts at most ``FETCH_S`` seconds, because the client waits only so long for its welcome. On a busy cluster a
-migration can take longer. The client is then asked to reconnect, and its session is kept. It gets a new session only
-if the old node does not answer at all, or if its attempts keep failing for ``PATIENCE_S`` seconds.
+A search makes no new requests after ``FETCH_S`` seconds, because the client waits only so long for its welcome. On a
+busy cluster that may not be enough. The client is then asked to reconnect, and its session is kept. It gets a new
+session only if its attempts at this node keep failing for ``RETRY_WINDOW_S`` seconds, or if the old node is lost.
 
 A resume request (a hello) can go stale during the search: the client may give up and resume on another connection
 before this node notices. A stale request must not take the session back, so a session is never taken from a connection
@@ -43,7 +43,7 @@ log = Logger(namespace="relay.core.moves.fetching")
 
 FETCH_S: Final = 5.0
 """How long a connection waits for its session to be fetched."""
-PATIENCE_S: Final = 10.0
+RETRY_WINDOW_S: Final = 10.0
 """For this many seconds after a client's first search has timed out, it is asked to reconnect and try again."""
 SETTLE_S: Final = 0.25
 """For this many seconds after a session is resumed, other nodes may not take it over.
@@ -119,16 +119,21 @@ class Postponements:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._until_s: dict[tuple[str, int | None], float] = {}
+        self._windows: dict[str, tuple[float, TimerEntry]] = {}
+        """By session name, the end of the retry window and the timer that deletes the entry."""
 
-    def allow(self, request: messages.TakeoverRequest) -> bool:
-        """Record that the search for ``request`` has timed out, and return whether its client may try again."""
-        # The frame count distinguishes a repeated attempt from a later reconnect of the same session.
-        key, hub = (request.name, request.received), self._hub
-        if key not in self._until_s:
-            self._until_s[key] = hub.clock.seconds() + PATIENCE_S
-            hub.wheel.after(PATIENCE_S + hub.config.timing.resume_window_s, lambda: self._until_s.pop(key))
-        return hub.clock.seconds() < self._until_s[key]
+    def allow(self, name: str) -> bool:
+        """Record that the search for a session has timed out, and return whether its client may try again."""
+        hub, now_s = self._hub, self._hub.clock.seconds()
+        if name not in self._windows:
+            keep_s = RETRY_WINDOW_S + hub.config.timing.resume_window_s
+            self._windows[name] = now_s + RETRY_WINDOW_S, hub.wheel.after(keep_s, lambda: self.forget(name))
+        return now_s < self._windows[name][0]
+
+    def forget(self, name: str) -> None:
+        """Forget the earlier timeouts of a session."""
+        if name in self._windows:
+            self._windows.pop(name)[1].cancel()
 
 
 class SessionLookup:
@@ -149,8 +154,6 @@ class SessionLookup:
         self._started_s = migrations.hub.clock.seconds()
         self._hello_s = migrations.resumes.held.get(connection, self._started_s)
         self._node = self._passed = 0
-        self._unanswered = False
-        """Whether the old node did not reply to the latest request."""
         self._obstacle = "another migration is in progress"
         """The reason why the session has not arrived yet."""
         self._challenges: dict[int, float] = {}
@@ -205,7 +208,7 @@ class SessionLookup:
         """Ask the client to reconnect, or give up on its session."""
         if self._connection is None:
             self._done(None)
-        elif not self._unanswered and self._migrations.postponements.allow(self._request):
+        elif self._migrations.postponements.allow(self._request.name):
             self._connection.refuse(errors.Unavailable(POSTPONED))
         else:
             self._give_up(node)
@@ -237,7 +240,7 @@ class SessionLookup:
 
     def _on_migrated(self, session: Session | None, error: errors.RelayError | None) -> None:
         migrations = self._migrations
-        self._unanswered = not migrations.arriving.pop(self._request.name).answered
+        del migrations.arriving[self._request.name]
         self._obstacle = str(error)
         while migrations.queued_lookups and not migrations.at_capacity:
             next(iter(migrations.queued_lookups))._leave_queue()
@@ -261,6 +264,7 @@ class SessionLookup:
             self._not_found(str(error))
 
     def _found(self, session: Session) -> None:
+        self._migrations.postponements.forget(self._request.name)
         resumes, connection, waited_s = self._migrations.resumes, self._connection, self._age_s()
         hung_up = connection is not None and self._request.device is None and connection.peer.hung_up()
         if hung_up or resumes.overtaken(session, waited_s):

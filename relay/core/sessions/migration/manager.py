@@ -72,8 +72,8 @@ class MigrationManager:
         self.departures, self.arrivals = MigrationBarrier(), MigrationBarrier()
         self.resumes = RecentResumes(hub.wheel)
         self.postponements = Postponements(hub)
-        self.ended_s: dict[Session, float] = {}
-        """When the latest migration of each local session ended, whether it succeeded or failed."""
+        self._copies: dict[Session, tuple[int, float]] = {}
+        """For each local session that has migrated or tried to, the other node and the time at which that ended."""
         self.fences = MigrationFences(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
@@ -258,10 +258,19 @@ class MigrationManager:
         limit = disconnected() + self.hub.config.limits.moving_sessions_max
         return lambda: bool(self.departures) and disconnected() >= limit
 
+    def note_copy(self, session: Session, node: int) -> None:
+        """Record that a migration has just ended, and that ``node`` may not have withdrawn its copy of the session."""
+        self._copies[session] = node, self.hub.clock.seconds()
+
     def in_transit(self, session: Session) -> bool:
         """Return whether another node may still announce the registrations of ``session`` because of a migration."""
-        ended_s = self.ended_s.get(session, -math.inf)
+        _, ended_s = self._copies.get(session, (0, -math.inf))
         return session.moving is not None or self.hub.clock.seconds() < ended_s + ARRIVE_S
+
+    def linked(self, node: int) -> None:
+        """Handle a new link to ``node``, which brings that node's announcements up to date."""
+        self._copies = {session: copy for session, copy in self._copies.items() if copy[0] != node}
+        self.fences.linked(node)
 
     def own(self, session: str) -> bool:
         """Return whether a session ID was issued by this node."""
@@ -288,7 +297,7 @@ class MigrationManager:
     def forgotten(self, session: Session) -> None:
         """Clean up after a session that has ended or left this node."""
         self.fences.forget(session)
-        self.ended_s.pop(session, None)
+        self._copies.pop(session, None)
         if not self.own(session.id):
             self.remote_nodes.moved(session.id, False)
         if self.dialects.pop(session, None) is not None:

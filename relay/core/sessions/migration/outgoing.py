@@ -90,6 +90,8 @@ class OutgoingMigration:
         self._missed_bytes = 0
         self._ticket = 0
         self._done = False
+        self._sending = False
+        """Whether part of the resume buffer has not been sent yet."""
         self._linked = presence.NOT_YET
         """The nodes that the new node is linked to (``presence.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
@@ -172,6 +174,7 @@ class OutgoingMigration:
                 self._unstore()
         elif not session.ended:
             session.moving = None
+            self._migrations.note_copy(session, self._node)
             if self._missed_bytes > self._migrations.hub.config.timing.resume_bytes_max:
                 sessions.end(session, "the node it was migrating to was lost")
             else:
@@ -312,11 +315,13 @@ class OutgoingMigration:
 
     def _send(self, parts: Iterator[bytes]) -> None:
         """Send the resume buffer in chunks, pausing while the link is congested."""
+        self._sending = True
         for part in parts:
             self._reply(messages.step(messages.BUFFER, part))
             if self._migrations.remote_nodes.crowded(self._node):
                 self._migrations.hub.wheel.after(POLL_S, partial(self._send, parts))
                 return
+        self._sending = False
 
     @property
     def busy(self) -> bool:
@@ -329,7 +334,7 @@ class OutgoingMigration:
         session = self.session
         if self._done:
             return
-        if self.busy or self._migrations.hub.clock.seconds() < self._until_s:
+        if self.busy or self._sending or self._migrations.hub.clock.seconds() < self._until_s:
             self._migrations.hub.wheel.after(CALLS_POLL_S, self._finish_when_idle)
             return
         self._done = True

@@ -86,8 +86,7 @@ def announce_failed_arrival(migrations: MigrationManager, session: Session) -> N
 
 
 def start_resume_window(migrations: MigrationManager, session: Session, window_s: float) -> None:
-    """Start the resume window of a session whose migration has ended, and the grace period for its pending calls."""
-    migrations.ended_s[session] = migrations.hub.clock.seconds()
+    """Start the session's resume window, and the grace period for its pending calls."""
     sessions, wheel = migrations.sessions, migrations.hub.wheel
     sessions.detached += 1
     window = wheel.after(window_s, lambda: sessions.end(session, "it moved; not resumed", window_s))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from relay.config import Config, Timing
+from relay.core.sessions.migration import outgoing
 from relay.test.unit.core.test_migration_races import RaceTestCase
 from relay.test.unit.core.test_session_migration import moves
 from relay.wire import kinds
@@ -45,39 +47,66 @@ class BusySessionTests(RaceTestCase):
         self.assertEqual(self.resumed(guest), [False])
         self.assertEqual(self.ask(guest, kinds.REGISTER, "work").kind, kinds.REPLY)
 
-
-class SlowNodeTests(RaceTestCase):
-    """Ann moves from node 1 to node 2 while one of them is slow."""
-
-    def test_silent_node_is_not_waited_for_twice(self):
-        """If the old node does not answer at all, the first attempt gets a new session."""
+    def test_success_restarts_retry_window(self):
+        """A timeout long after an earlier one is not held against a session that has arrived in between."""
+        self.assert_postponed()
+        self.held.clear()
+        self.assertTrue(self.ann.come(2).resumed)
+        self.assertTrue(self.ann.go(1).resumed)
+        self.all.settle(6.0)
         self.ann.leave()
-        self.hold(1, 2)
-        guest = self.knock(2)
-        self.all.settle(8.0)
-        self.assertEqual(self.resumed(guest), [False])
+        self.held[self.all.cores[1].hub.sessions[self.ann.welcome.session]] = deque()
+        self.assert_postponed()
 
-    def test_slow_transfer_completes(self):
-        """A migration that takes more than five seconds succeeds as long as the old node keeps sending."""
+
+class SlowLinkTests(RaceTestCase):
+    """Ann moves from node 1 to node 2 while the links are slow but alive."""
+
+    config = Config(timing=Timing(resume_bytes_max=5_000_000, handshake_timeout_s=60))
+
+    def setUp(self):
+        super().setUp()
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ann.leave()
-        self.bob.send(kinds.PUBLISH, "room", b"meanwhile", seq=0)
-        release_request = self.hold(2, 1)
+
+    def delay_requests(self, seconds):
+        """Make node 1 handle takeover requests late."""
+        old = moves(self.all.cores[1])
+        handle = old.handle_request
+
+        def delayed(*arguments):
+            return self.all.clock.callLater(seconds, handle, *arguments).cancel
+
+        return self.patch(old, "handle_request", delayed)
+
+    def test_unanswered_request_is_postponed(self):
+        """A request that times out leaves the session on its node, and the client is asked to reconnect."""
+        patch = self.delay_requests(30.0)
         guest = self.knock(2)
-        self.all.settle(3.0)
-        release_marker = self.hold(3, 1)
-        release_request()
-        release_state = self.hold(1, 2)
-        release_marker()
-        self.assertNotIn(self.ann.welcome.session, self.all.cores[1].hub.sessions)
-        self.all.settle(3.0)
-        release_state()
+        self.all.settle(5.5)
+        self.assertEqual(guest.goodbye().reason, kinds.UNAVAILABLE)
+        patch.restore()
+        self.assertTrue(self.ann.come(2).resumed)
+
+    def test_slow_transfer_completes(self):
+        """A resume buffer arrives whole, even if its parts are seconds apart because the link is congested."""
+        bodies = [bytes([number]) * 30_000 for number in range(30)]
+        for body in bodies:
+            self.bob.send(kinds.PUBLISH, "room", body, seq=0)
+            self.all.settle()
+        self.patch(moves(self.all.cores[1]).remote_nodes, "crowded", lambda node: True)
+        guest = self.knock(2)
+        self.patch(outgoing, "POLL_S", 7.0)
+        self.all.settle(20.0)
+        self.assertEqual(self.resumed(guest), [])
+        self.patch(outgoing, "POLL_S", 0.02)
+        self.all.settle(8.0)
         self.assertEqual(self.resumed(guest), [True])
-        self.assertEqual(self.ann.bodies(), [b"meanwhile"])
+        self.assertEqual(self.ann.bodies(), bodies)
 
 
 class RegistrationTests(RaceTestCase):
-    """A node joins just after ann's session has moved from node 1 to node 2 without its client."""
+    """A node joins just after ann's session has moved and its client has disconnected."""
 
     def test_migrated_provider_is_not_its_own_rival(self):
         """The registration survives, although node 1 has not withdrawn its copy yet."""
@@ -95,8 +124,21 @@ class RegistrationTests(RaceTestCase):
         session = self.all.cores[2].hub.sessions[self.ann.welcome.session]
         self.assertEqual(list(session.registrations), ["only"])
 
+    def test_rival_after_partition_still_wins(self):
+        """A recent migration does not protect a disconnected provider from one that registered during a partition."""
+        self.ask(self.ann.guest, kinds.REGISTER, "only", {"policy": "single"})
+        self.ann.go(3)
+        self.ann.leave()
+        self.all.part(3)
+        self.all.settle(1.0)
+        self.assertEqual(self.ask(self.bob, kinds.REGISTER, "only", {"policy": "single"}).kind, kinds.REPLY)
+        self.all.join(3)
+        self.all.settle(10.0)
+        sessions = [each for core in self.all.cores.values() for each in core.hub.sessions.values()]
+        self.assertEqual([each.user for each in sessions if each.registrations], ["bob"])
+
     def test_ended_session_is_forgotten(self):
         """The time of a migration is kept only while the session is on the node."""
         self.ann.go(2)
         self.ann.go(3)
-        self.assertEqual([len(moves(core).ended_s) for core in self.all.cores.values()], [0, 0, 1])
+        self.assertEqual([len(moves(core)._copies) for core in self.all.cores.values()], [0, 0, 1])
