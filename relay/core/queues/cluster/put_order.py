@@ -9,6 +9,9 @@ After a leader change or a failed put, this could reorder messages, so the order
 
 The sender learns of a failure only after a round trip, by which time later puts may have reached a leader that has
 recovered. The leader therefore rejects a node's pipelined puts from the first failure until step 2.
+
+A full queue does not break the pipeline, so a later put may be stored after an earlier one was rejected as ``Full``.
+The sender then stops retrying the earlier put, and reports its failure.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ class PutOrder:
         pipelined_to: A node that is known to accept puts, or 0 if there is none. Puts to that node are pipelined.
     """
 
-    __slots__ = ("_send", "_sending", "in_flight", "paused", "pipelined_to", "waiting")
+    __slots__ = ("_send", "_sending", "in_flight", "paused", "pipelined_to", "stored_serial", "waiting")
 
     def __init__(self, send: Callable[[PendingRequest], object], pipelined_to: int) -> None:
         self._send = send
@@ -48,6 +51,8 @@ class PutOrder:
         self.paused = False
         """True during the pause after a failed put, when nothing is sent."""
         self.in_flight = 0
+        self.stored_serial = 0
+        """The highest ``PendingRequest.serial`` that a leader has reported as newly stored."""
         self.waiting: list[tuple[int, PendingRequest]] = []
         """A heap ordered by ``PendingRequest.serial``."""
 

@@ -94,8 +94,8 @@ class PendingRequest(TrackedRequest):
     """A request awaiting a leader's response. ``maybe_applied`` is True if an earlier attempt may have taken effect."""
 
     __slots__ = (
-        "answered", "consuming", "deadline", "maybe_applied", "message", "node", "realm", "request", "serial",
-        "since_s",
+        "answered", "consuming", "deadline", "full", "maybe_applied", "message", "node", "realm", "request",
+        "serial", "since_s",
     )  # fmt: skip
 
     def __init__(
@@ -111,6 +111,8 @@ class PendingRequest(TrackedRequest):
         self.deadline = since_s + RESPONSE_TIMEOUT_S
         self.node = 0
         self.maybe_applied = False
+        self.full: errors.Full | None = None
+        """For a put that is waiting to be retried, the error if its latest attempt was rejected as ``Full``."""
         self.serial = 0
         """For a put, its position among this node's puts; otherwise 0."""
 
@@ -198,10 +200,21 @@ class LeaderRequests:
         leader, order = self._nodes.leader(realm, request.queue), self._orders.get((realm, request.queue))
         if order is None:
             pipelined_to = leader if pending.since_s >= self._settled_s else 0
-            order = self._orders[realm, request.queue] = PutOrder(self.send, pipelined_to)
+            order = self._orders[realm, request.queue] = PutOrder(self._send_put, pipelined_to)
         self._serial = pending.serial = self._serial + 1
         order.wait(pending)
         order.proceed(leader)
+
+    def _send_put(self, pending: PendingRequest) -> None:
+        """Send a put, or fail it if it was rejected as ``Full`` and a later put has been stored ahead of it."""
+        order = self._orders[pending.realm, pending.request.queue]
+        full, pending.full = pending.full, None
+        if full is None or pending.serial > order.stored_serial:
+            self.send(pending)
+            return
+        order.in_flight -= 1
+        self._give_up(pending, full)
+        self._proceed(pending.realm, pending.request.queue)
 
     def send(self, pending: PendingRequest) -> None:
         """Send a request to the right node, or buffer it if its consumer is not registered yet."""
@@ -256,6 +269,8 @@ class LeaderRequests:
         if pending.serial:
             order = self._orders[pending.realm, pending.request.queue]
             order.in_flight -= 1
+            if answer.kind == kinds.REPLY and not answer.get(kinds.REPEATED):
+                order.stored_serial = max(order.stored_serial, pending.serial)
             if not order.in_flight and not order.paused:
                 order.pipelined_to = pending.node
         self.end(pending, answer)
@@ -339,6 +354,7 @@ class LeaderRequests:
         order = self._orders[pending.realm, pending.request.queue]
         order.in_flight -= 1
         order.pipelined_to = 0
+        pending.full = error if isinstance(error, errors.Full) else None
         order.wait(pending)
 
         def resume() -> None:

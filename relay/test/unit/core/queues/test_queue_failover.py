@@ -12,7 +12,8 @@ from relay.config.queues import QueueRule
 from relay.core.queues import migration
 from relay.core.queues.cluster.failover import CLAIMS_S
 from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S, RESPONSE_TIMEOUT_S
-from relay.errors import Unavailable
+from relay.core.rpc.pending_calls import error_of
+from relay.errors import Full, Unavailable
 from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
 from relay.test.support.clusters.queue_cluster import Cluster, take_over
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
@@ -286,6 +287,32 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.lead(3)
         self.cluster.run(11)
         self.assertEqual(ann.answer(seq).get(kinds.OUTCOME), "unknown")
+
+    def retry_into_small_queue(self, *bodies: bytes) -> list[Any]:
+        """Retry puts at a new leader whose queue holds only one large message, drain it, and return the answers."""
+        self.cluster = Cluster(3, QueueRule(pattern="**", bytes_max=3000))
+        ann, self.bob = self.guest(2, "ann"), self.guest(3, "bob")
+        seqs = [ann.send(kinds.PUSH, "job", body, queue="jobs") for body in bodies]
+        self.cluster.kill(1)
+        self.cluster.lead(3)
+        self.cluster.run(OVER_S)
+        self.consume(self.bob)
+        self.assertEqual(self.ack(self.bob, 1).kind, kinds.REPLY)
+        self.cluster.run(0.5)
+        self.assertEqual(self.cluster.nodes[2].clients.requests._orders, {})
+        return [ann.answer(seq) for seq in seqs]
+
+    def test_retried_put_is_not_stored_after_a_later_one(self):
+        """The second put does not fit but the third does. The second then fails, although there is space later."""
+        answers = self.retry_into_small_queue(b"1" * 2000, b"2" * 2000, b"3")
+        self.assertEqual([body[:1] for _, body, _ in self.got(self.bob)], [b"1", b"3"])
+        self.assertEqual([each.kind for each in answers], [kinds.REPLY, kinds.ERROR, kinds.REPLY])
+        self.assertIsInstance(error_of(answers[1]), Full)
+        self.assertEqual(answers[1].get(kinds.OUTCOME), "unknown")
+
+    def test_retried_put_waits_for_space_unless_overtaken(self):
+        answers = self.retry_into_small_queue(b"1" * 2000, b"2" * 2000)
+        self.assertEqual([each.get(kinds.OFFSET) for each in answers], [1, 2])
 
     def test_read_before_it_is_reported(self):
         """A read sees a message before the store says that it has it: it is delivered once."""
