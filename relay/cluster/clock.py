@@ -16,6 +16,7 @@ This module never sets the system clock, and Raft does not depend on the time th
 
 from __future__ import annotations
 
+import math
 import re
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -34,6 +35,8 @@ READINGS: Final = 5
 
 Network delay makes the sender's clock appear to be behind, so the reading with the highest offset is used.
 """
+OLDER_VOTER_S: Final = 10.0
+"""How long to wait for a majority to agree after meeting a voter that runs an older release and sends no time."""
 
 _FEATURE: Final = re.compile(r"clock ([0-9]{1,16})")
 
@@ -54,6 +57,7 @@ class ClusterClock:
         self._readings: dict[int, deque[float]] = {}
         self._agreed_offset: float | None = None  # the cluster's time minus the monotonic time
         self._disputed = False
+        self._older_since_s: dict[int, float] = {}  # when each node that sends no time first connected
 
     def now(self) -> float:
         """Return the current Unix time. Any thread may call this.
@@ -73,6 +77,16 @@ class ClusterClock:
         Use this method to decide what has expired, so that a wrong clock cannot make anything expire early.
         """
         return 0.0 if self._agreed_offset is None else self.now()
+
+    def is_trusted(self) -> bool:
+        """Return whether ``now()`` may be used to discard things that have expired.
+
+        That is the case once a majority has agreed on the time. Voters that run an older release send no time, so a
+        cluster that has one may never agree. After ``OLDER_VOTER_S``, such a cluster has to trust the system clock.
+        """
+        return self._agreed_offset is not None or any(
+            self._steady_s() - self._older_since_s.get(node, math.inf) >= OLDER_VOTER_S for node in self._voters
+        )
 
     def agreed_ms(self) -> int | None:
         """Return the cluster's time in Unix milliseconds, or None if this process has never seen a majority agree.
@@ -109,6 +123,10 @@ class ClusterClock:
                 self._readings.pop(node, None)  # it may have restarted with another clock
                 self.reading_received(node, int(found[1]))
                 self.compare(self._voters)
+                self._older_since_s.pop(node, None)
+                return
+        if node not in MEMBERS:
+            self._older_since_s.setdefault(node, self._steady_s())
 
     def reading_received(self, node: int, now_ms: int) -> None:
         """Record a clock reading that has just arrived from ``node``."""

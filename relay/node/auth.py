@@ -44,7 +44,10 @@ class AuthService(NodeService):
         self._passwords = PasswordCheckPool(node.reactor, self._threads, config.auth.scrypt_threads_max)
         # Tokens expire by the hub's clock, which in a cluster may differ from the system's. Revocations must too.
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
-        self.revocations = Revocations(Path(config.data), node[CoreService].hub.wall, in_thread, node.owns_data)
+        core = node[CoreService]
+        self.revocations = Revocations(
+            Path(config.data), core.hub.wall, in_thread, node.owns_data, core.is_time_trusted
+        )
         self.api_keys = ApiKeySessions(config.api)
         self._users = users_in_redis(node)
         self._authentication = self._build_chain(config)
@@ -81,6 +84,10 @@ class AuthService(NodeService):
         super().stopService()
         self._authentication.stop()
         self._threads.stop()
+
+    def tick(self, now_s: float) -> None:
+        """Remove the revocations that had expired at start-up, once the cluster's time is known."""
+        self.revocations.poll()
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""

@@ -77,6 +77,7 @@ class CoreService(NodeService):
         self.flusher = Flusher(at_turn_end(reactor), reactor.seconds)
         section = config.cluster if node.owns_data else None
         self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, monotonic_with_suspend)
+        self._has_peers = config.cluster is not None and not config.cluster.alone
         wall = time.time if self.cluster_clock is None else self.cluster_clock.now
         hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
         worker = 0 if node.worker is None else node.worker.number
@@ -112,6 +113,13 @@ class CoreService(NodeService):
         }  # fmt: skip
         hub.topics[SYSTEM] = SystemTopics(hub, release, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
+
+    def is_time_trusted(self) -> bool:
+        """Return whether ``Hub.wall`` may be used to discard things that have expired.
+
+        In a cluster of several nodes, this is False until the cluster's time is known. Only the first worker learns it.
+        """
+        return not self._has_peers or (self.cluster_clock is not None and self.cluster_clock.is_trusted())
 
     def provide(self, instance: object) -> None:
         """Expose an internal object's procedures to clients.

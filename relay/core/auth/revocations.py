@@ -9,7 +9,7 @@ Revocations are stored as JSON lines in the data directory and loaded at start-u
     {"realm": "default", "user": "ann", "issued_before": 1766966400}
 
 A revocation takes effect immediately and is confirmed once it is on disk. Expired entries are removed at the next
-start-up.
+start-up. A cluster node postpones that until it knows the cluster's time, because its own clock may be wrong.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class Revocations:
     Args:
         in_thread: Runs a blocking function in another thread.
         writes: False if another process is responsible for writing the file.
+        time_trusted: Returns whether ``unix_time`` can be trusted. Until it can, no revocation counts as expired.
 
     Raises:
         ConfigError: If the file cannot be read.
@@ -74,11 +75,14 @@ class Revocations:
         unix_time: Callable[[], float],
         in_thread: Callable[..., Awaitable[Any]],
         writes: bool = True,
+        time_trusted: Callable[[], bool] = lambda: True,
     ) -> None:
         self._file = directory / FILE
         self._unix_time = unix_time
         self._in_thread = in_thread
         self._writes = writes
+        self._time_trusted = time_trusted
+        self._cleanup_postponed = not time_trusted()
         self._tokens: dict[tuple[str, str], int] = {}
         self._users: dict[tuple[str, str], int] = {}
         self._read()
@@ -92,13 +96,39 @@ class Revocations:
         for (realm, user), at in self._users.items():
             yield Revocation(realm=realm, user=user, issued_before=at)
 
+    @property
+    def awaits_time(self) -> bool:
+        """Whether this process has to wait for the cluster's time before it can remove expired revocations.
+
+        It is False in a worker that does not write the file, because such a worker never learns the cluster's time.
+        """
+        return self._writes and not self._time_trusted()
+
+    def has_expired(self, until: int) -> bool:
+        """Return whether a revocation that lasts until the Unix time ``until`` is known to have expired."""
+        return bool(until) and until <= self._unix_time() and self._time_trusted()
+
+    def poll(self) -> None:
+        """Remove expired revocations from memory and from the file, if that was postponed and is now possible."""
+        if not self._cleanup_postponed or not self._time_trusted():
+            return
+        self._cleanup_postponed = False
+        count = len(self)
+        self._remove_expired()
+        if self._writes and len(self) < count:
+            # A concurrent append is not lost: ``add`` applies a revocation first, so the new file includes it.
+            try:
+                self._rewrite()
+            except ConfigError as error:
+                log.warn("expired revocations could not be removed from the file: {error}", error=str(error))
+
     def check(self, identity: Identity) -> None:
         """Raise ``Unauthenticated`` if the identity's token has been revoked."""
         # Fast path: nothing has been revoked.
         if not self._tokens and not self._users:
             return
         until = self._tokens.get((identity.realm, identity.token_id)) if identity.token_id else None
-        if until is not None and (not until or self._unix_time() < until):
+        if until is not None and not self.has_expired(until):
             raise Unauthenticated("the token was revoked")
         issued_at = identity.issued_at
         if issued_at is not None and issued_at < self._users.get((identity.realm, identity.owner), 0):
@@ -118,7 +148,8 @@ class Revocations:
             LimitExceeded: If there are already ``count_max`` revocations.
             Unavailable: If the file cannot be written. The revocation still applies until the node stops.
         """
-        if len(self) >= count_max:
+        # A worker that never learns the cluster's time has only its own clock with which to make space.
+        if len(self) >= count_max and not self.awaits_time:
             self._remove_expired()
         if len(self) >= count_max:
             raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
@@ -158,7 +189,8 @@ class Revocations:
             except (msgspec.DecodeError, UnicodeDecodeError):
                 # A crash during a write can leave a partial line. That revocation was never confirmed.
                 log.warn("{file}:{number}: not a revocation; the line is ignored", file=str(self._file), number=number)
-        self._remove_expired()
+        if not self._cleanup_postponed:
+            self._remove_expired()
         if self._writes and len(self) < sum(map(bool, lines)):
             self._rewrite()
 

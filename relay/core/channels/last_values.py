@@ -98,6 +98,7 @@ class LastValueCache:
         self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
+        self._time_trusted: Callable[[], bool] = lambda: True
         self.unconfirmed: dict[tuple[str, str], float] | None = None
         """The publication time of each value that has not yet appeared in the cluster's Raft log, by realm and channel.
 
@@ -161,14 +162,18 @@ class LastValueCache:
         if refused or not event.body:
             self._remove(realm, event.name)
 
-    def load(self, store: ILastValues, shared_bytes_max: int = 0) -> None:
+    def load(
+        self, store: ILastValues, shared_bytes_max: int = 0, time_trusted: Callable[[], bool] = lambda: True
+    ) -> None:
         """Load the values in ``store`` and use it from now on. Call this before accepting clients.
 
         Args:
             shared_bytes_max: For a store that a cluster shares, the maximum size of a value. Otherwise 0. With a shared
                 store, each node writes only the values that its own clients publish.
+            time_trusted: Returns whether the hub's clock can be trusted. Until it can, values that appear to have
+                expired are hidden from clients but not removed.
         """
-        self.store, self._shared_bytes_max = store, shared_bytes_max
+        self.store, self._shared_bytes_max, self._time_trusted = store, shared_bytes_max, time_trusted
         now_ms = int(self._hub.wall() * 1000)
         for value in store.take():
             self.load_value(value, now_ms)
@@ -188,7 +193,7 @@ class LastValueCache:
             return
         if not value.frame:
             self._remove(value.realm, value.channel)
-        elif not 0 < value.expires_ms <= now_ms:
+        elif not 0 < value.expires_ms <= now_ms or not self._time_trusted():
             event = decode_frame(value.frame)
             if value.epoch:
                 event.fields = {**(event.fields or {}), kinds.OFFSET: value.offset, kinds.EPOCH: value.epoch}
@@ -249,6 +254,8 @@ class LastValueCache:
 
     def sweep(self) -> None:
         """Remove expired values. The node calls this once a second."""
+        if not self._time_trusted():
+            return
         now_ms = int(self._hub.wall() * 1000)
         ends = self._expiries
         for _ in range(SWEPT_MAX):

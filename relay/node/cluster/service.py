@@ -135,7 +135,7 @@ class ClusterNodeService(NodeService):
                 lambda: None if local_values is None else replicated_values.import_local(local_values),
             )
             if local_values is not None:
-                values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES)
+                values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES, core.is_time_trusted)
         service, links = self._service, self._service.message_links
         routes = self._routes = MultiHopRouter(
             section.node, service.boot, links, reactor, address=links.address_of,
@@ -229,8 +229,12 @@ class ClusterNodeService(NodeService):
         return [] if store.kind == "memory" else [str(Path(self._config.data) / store.file)]
 
     def tick(self, now_s: float) -> None:
-        """Check whether the Raft groups have leaders, and whether this node has caught up with them."""
+        """Check whether the Raft groups have leaders, and whether this node has caught up with them.
+
+        Also delete expired revocations from the replicated table, if that had to wait for the cluster's time.
+        """
         self._health.poll()
+        self._tables.poll()
 
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems with cluster membership, its clock and the replicated stores."""

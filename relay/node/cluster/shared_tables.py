@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -16,7 +18,7 @@ from relay.core.hub import Hub
 from relay.core.node_api import MEMBERS
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.session import Session
-from relay.errors import RelayError, Unauthenticated
+from relay.errors import Full, RelayError, Unauthenticated
 from relay.interfaces.backup_records import KeyRecord
 
 log = Logger(namespace="relay.node.sharing")
@@ -36,6 +38,8 @@ class SharedTableSync:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
+        self._unchecked: dict[str, int] = {}
+        """The expiry time of each revocation that arrived before the cluster's time was known, by row name."""
         self.tables = {MEMBERS: self._member, REVOKED: self._revoked}
 
     def local_rows(self) -> list[KeyRecord]:
@@ -44,6 +48,16 @@ class SharedTableSync:
         The cluster does not know about revocations that were made before this node joined it.
         """
         return [KeyRecord(key_of(REVOKED, each.row_name), msgspec.json.encode(each)) for each in self._revocations]
+
+    def poll(self) -> None:
+        """Delete the expired revocations that arrived before the cluster's time was known, once it is known."""
+        if not self._unchecked or self._revocations.awaits_time:
+            return
+        unchecked, self._unchecked = self._unchecked, {}
+        with suppress(Full):  # the remaining rows are deleted after the next start-up
+            for name, until in unchecked.items():
+                if self._revocations.has_expired(until) and self._hub.shared is not None:
+                    self._hub.shared.want(REVOKED, name, None)
 
     def _member(self, value: bytes | None, before: bytes | None) -> None:
         """Add or remove a user's channel membership."""
@@ -61,12 +75,17 @@ class SharedTableSync:
         if value is None:
             return
         line = _REVOCATION.decode(value)
-        if line.until and line.until < self._hub.wall():
+        self._unchecked.pop(line.row_name, None)
+        if self._revocations.has_expired(line.until):
             if self._hub.shared is not None:
                 self._hub.shared.want(REVOKED, line.row_name, None)
             return
+        count_max = self._hub.config.auth.revocations_max
+        if self._revocations.awaits_time:
+            self._unchecked[line.row_name] = line.until
+            count_max = sys.maxsize  # expired rows cannot be recognized yet, and must not displace the others
         if not self._revocations.has(line):
-            adding = self._revocations.add(line, self._hub.config.auth.revocations_max)
+            adding = self._revocations.add(line, count_max)
             Deferred.fromCoroutine(adding).addErrback(_log_revocation_failure)
         for session in self._affected_sessions(line):
             try:

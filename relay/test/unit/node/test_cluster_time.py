@@ -1,22 +1,29 @@
 """Tests that a node's services use the cluster's time when the system clock is days ahead of it."""
 
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 from twisted.internet.defer import Deferred, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.clock import ClusterClock
+from relay.cluster.clock import OLDER_VOTER_S, ClusterClock
 from relay.config import Config
-from relay.config.cluster import Cluster
-from relay.core.auth.revocations import Revocation
+from relay.config.cluster import Cluster, ClusterPeer
+from relay.core.auth.revocations import FILE, TABLE, Revocation, Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions, Permit
-from relay.errors import Unauthenticated
-from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
+from relay.errors import LimitExceeded, Unauthenticated
+from relay.interfaces.records import HistoryAppend, HistoryQuery, LastValue, Retention
 from relay.node import auth, core
+from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.service import NodeServices
 from relay.node.storage import StorageService
 from relay.test.support.fixtures.core import Core
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 
 DAY_S = 86_400
 
@@ -58,3 +65,120 @@ class ClusterTimeTests(SynchronousTestCase):
             history.sweep()
             history.read(HistoryQuery("r", "c", limit=10), pages.append)
         self.assertEqual([len(page.publications) for page in pages], [1, 0])
+
+
+class StartUpTests(SynchronousTestCase):
+    """Node 1 of three starts with a clock that is days ahead. Token "old" has expired, and token "live" has not."""
+
+    def setUp(self):
+        self.now_s, self.steady_s = int(time.time()) - 3 * DAY_S, 0.0
+        self.patch(core, "monotonic_with_suspend", lambda: self.steady_s)
+        self.patch(auth, "deferToThreadPool", lambda reactor, pool, call, *arguments: succeed(call(*arguments)))
+        self.rows = [
+            Revocation(realm="default", token="old", until=self.now_s - 60),
+            Revocation(realm="default", token="live", until=self.now_s + 60),
+        ]
+        self.data = Path(self.mktemp())
+        self.data.mkdir()
+        (self.data / FILE).write_bytes(b"".join(msgspec.json.encode(each) + b"\n" for each in self.rows))
+
+    def start(self, nodes=(1, 2, 3)):
+        peers = tuple(ClusterPeer(node=each, address=f"127.0.0.1:{7000 + each}") for each in nodes)
+        config = Config(data=str(self.data), cluster=Cluster(node=1, peers=peers) if nodes else None)
+        node = NodeServices(config, Core().clock, [StorageService, core.CoreService, auth.AuthService])
+        self.core, self.auth = node[core.CoreService], node[auth.AuthService]
+        self.clock = self.core.cluster_clock
+        if len(nodes) > 1:
+            self.clock.compare(nodes)
+
+    def agree(self):
+        for node in (2, 3):
+            self.clock.handshake_received(node, [f"clock {self.now_s * 1000}"])
+
+    def assert_kept(self, *tokens):
+        self.auth.tick(0.0)
+        in_file = [msgspec.json.decode(each)["token"] for each in (self.data / FILE).read_bytes().split()]
+        self.assertEqual(([each.token for each in self.auth.revocations], in_file), (list(tokens), list(tokens)))
+
+    def table_sync(self, revocations, count_max):
+        """Return a ``SharedTableSync`` that has received the rows, and the list of the rows that it deletes."""
+        deleted = []
+        hub = SimpleNamespace(
+            wall=self.core.hub.wall,
+            config=SimpleNamespace(auth=SimpleNamespace(revocations_max=count_max)),
+            shared=SimpleNamespace(want=lambda table, name, value: deleted.append(name)),
+        )
+        sync = SharedTableSync(hub, self.core.sessions, revocations)
+        for each in self.rows:
+            sync.tables[TABLE](msgspec.json.encode(each), None)
+        return sync, deleted
+
+    def test_revocations_are_kept_until_the_time_is_known(self):
+        self.start()
+        self.assert_kept("old", "live")
+        identity = Identity("ann", "default", Permissions(Permit()), "jwt", token_id="live")
+        self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
+        self.failureResultOf(self.auth.revocations.add(Revocation(realm="default", token="new"), 2), LimitExceeded)
+        self.agree()
+        self.assert_kept("live")
+        self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
+
+    def test_replicated_revocations_are_kept_until_the_time_is_known(self):
+        (self.data / FILE).unlink()
+        self.start()
+        sync, deleted = self.table_sync(self.auth.revocations, 1)
+        self.assert_kept("old", "live")
+        sync.poll()
+        self.assertEqual(deleted, [])
+        self.agree()
+        sync.poll()
+        self.assertEqual(deleted, [self.rows[0].row_name])
+        self.assert_kept("live")
+
+    def test_other_workers_delete_no_rows_and_stay_within_the_limit(self):
+        self.start()
+        revocations = Revocations(self.data, time.time, None, False, lambda: False)
+        sync, deleted = self.table_sync(revocations, 2)
+        sync.poll()
+        self.assertEqual((len(revocations), deleted), (2, []))
+        self.successResultOf(revocations.add(Revocation(realm="default", token="new"), 2))
+        self.assertEqual([each.token for each in revocations], ["new"])
+
+    def test_own_clock_is_used_with_older_voters(self):
+        self.start()
+        self.clock.handshake_received(2, [])
+        self.assert_kept("old", "live")
+        self.steady_s += OLDER_VOTER_S
+        self.assert_kept()
+
+    def test_upgraded_voter_is_no_reason_to_use_own_clock(self):
+        self.start()
+        self.clock.handshake_received(2, [])
+        self.clock.handshake_received(2, [f"clock {self.now_s * 1000}"])
+        self.steady_s += OLDER_VOTER_S
+        self.assert_kept("old", "live")
+
+    def test_own_clock_is_used_without_a_cluster(self):
+        self.start(())
+        self.assert_kept()
+
+    def test_own_clock_is_used_in_a_single_node_cluster(self):
+        self.start((1,))
+        self.assert_kept()
+
+    def test_last_values_are_kept_until_the_time_is_known(self):
+        self.start()
+        stored, deleted = [], []
+        for each in self.rows:
+            frame = encode_frame(Message(kinds.EVENT, each.token, b"x"))
+            stored.append(LastValue("default", each.token, frame, 1, each.until * 1000))
+        store = SimpleNamespace(take=lambda: stored, keep=lambda batch, done: deleted.extend(batch))
+        values = self.core.router.last_values
+        values.load(store, 1000, self.core.is_time_trusted)
+        values.sweep()
+        values.submit()
+        self.assertEqual((values.count, deleted), (2, []))
+        self.agree()
+        values.sweep()
+        values.submit()
+        self.assertEqual((values.count, [each.channel for each in deleted]), (1, ["old"]))
