@@ -34,7 +34,9 @@ class ApiKeyTests(SynchronousTestCase):
     def start(self, **settings):
         self.core = core = Core(self.config(**settings))
         node = Services()
-        node[CoreService] = SimpleNamespace(hub=core.hub, router=core.router, sessions=core.sessions, plugins=())
+        node[CoreService] = SimpleNamespace(
+            hub=core.hub, router=core.router, sessions=core.sessions, plugins=(), is_time_trusted=lambda: True
+        )
         node.config, node.reactor = core.hub.config, MemoryReactorClock()
         service = AuthService(node)
         core.identify = service.identify
