@@ -87,10 +87,7 @@ class LocalNode:
         return self._hub.deliver(event, fences.allowed(recipients) if fences.receivers else recipients, None, slow)
 
     def linked(self, node: int) -> None:
-        """Handle a new link to ``node`` by sending it the migration fence messages that it has missed.
-
-        See ``relay.core.sessions.migration.fences``.
-        """
+        """Tell the migration manager that the link to ``node`` has become usable."""
         self.migrations.linked(node)
 
     def reconcile(self) -> None:

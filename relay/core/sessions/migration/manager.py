@@ -73,7 +73,7 @@ class MigrationManager:
         self.resumes = RecentResumes(hub.wheel)
         self.postponements = Postponements(hub)
         self._copies: dict[Session, tuple[int, float]] = {}
-        """For each local session that has migrated or tried to, the other node and the time at which that ended."""
+        """The other node and the end time of each local session's latest migration, whether or not it succeeded."""
         self.fences = MigrationFences(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
@@ -263,7 +263,10 @@ class MigrationManager:
         self._copies[session] = node, self.hub.clock.seconds()
 
     def in_transit(self, session: Session) -> bool:
-        """Return whether another node may still announce the registrations of ``session`` because of a migration."""
+        """Return whether another node may still announce the registrations of ``session`` because of a migration.
+
+        The other node's withdrawal is assumed to arrive within ``ARRIVE_S`` seconds of the end of the migration.
+        """
         _, ended_s = self._copies.get(session, (0, -math.inf))
         return session.moving is not None or self.hub.clock.seconds() < ended_s + ARRIVE_S
 
