@@ -15,6 +15,7 @@ iteration costs 1 us more. ``callLater(0, …)`` costs 4 to 7 us.
 
 from __future__ import annotations
 
+import time
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from relay.reactor.uv import UvReactor
 
 _log = Logger(namespace="relay.reactor.turn")
+
+#: How long one iteration keeps delivering large reads, for all connections together.
+LARGE_READS_S = 0.002
 
 
 class Flushable(Protocol):
@@ -67,7 +71,7 @@ class LoopIteration:
         speaker: The transport whose protocol is currently running, or None. It provides the log prefix.
     """
 
-    __slots__ = ("_call_soon", "_calls", "dirty", "loop", "reactor", "scheduled", "speaker")
+    __slots__ = ("_call_soon", "_calls", "_read_deadline", "dirty", "loop", "reactor", "scheduled", "speaker")
 
     def __init__(self, loop: AbstractEventLoop, reactor: UvReactor) -> None:
         self.loop = loop
@@ -77,6 +81,7 @@ class LoopIteration:
         self.speaker: HasLogPrefix | None = None
         self._calls: list[Callable[[], object]] = []
         self._call_soon = loop.call_soon
+        self._read_deadline = 0.0
 
     def schedule(self) -> None:
         """Schedule the end-of-iteration work. Call this at most once per iteration."""
@@ -88,6 +93,17 @@ class LoopIteration:
         self._calls.append(function)
         if not self.scheduled:
             self.schedule()
+
+    def read_deadline(self) -> float:
+        """Return the monotonic time at which this iteration stops delivering the remainders of large reads.
+
+        The time is counted from the first call in the iteration.
+        """
+        if not self._read_deadline:
+            self._read_deadline = time.monotonic() + LARGE_READS_S
+            if not self.scheduled:
+                self.schedule()
+        return self._read_deadline
 
     def _end(self) -> None:
         # ``scheduled`` stays set during the callbacks, so that their writes are flushed in this iteration.
@@ -102,6 +118,7 @@ class LoopIteration:
         dirty = iter(self.dirty)
         self.dirty = []
         self.scheduled = False
+        self._read_deadline = 0.0
         while (stream := next_unsent(dirty, None)) is not None:
             try:
                 stream.flush()

@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
@@ -51,8 +52,8 @@ if TYPE_CHECKING:
 _DONE = Failure(main.CONNECTION_DONE)
 _LOST = Failure(main.CONNECTION_LOST)
 
-#: The most data that a protocol receives per reactor iteration. uvloop would otherwise read up to 32 times 256 KB in a
-#: row from a fast peer, starving the other sockets.
+#: The most data that a protocol receives in one call, as with Twisted's own reactors. This limits what a protocol must
+#: still accept once it wants to pause.
 READ_BYTES = 64 * 1024
 
 _LINGER_NONE = struct.pack("ii", 1, 0)  # close with a reset and drop what is not sent: l_onoff 1, l_linger 0
@@ -105,14 +106,14 @@ class Stream(CoalescedOutput):
             self._ready()
 
     def data_received(self, data: bytes) -> None:
-        """Deliver ``data`` to the protocol, at most ``READ_BYTES`` per reactor iteration.
+        """Deliver ``data`` to the protocol, at most ``READ_BYTES`` at a time.
 
         If the protocol raises an exception, the connection is closed.
         """
         if len(data) >= READ_BYTES and self._held is None:
-            self.uv.pause_reading()
             self._held = ReadBacklog(self, data)
-            data = data[:READ_BYTES]
+            self._held.start()
+            return
         turn = self.turn
         turn.speaker = self
         try:
@@ -375,7 +376,10 @@ class Stream(CoalescedOutput):
 
 
 class ReadBacklog:
-    """Delivers the remainder of a large read in portions of ``READ_BYTES``, one per reactor iteration.
+    """Delivers a large read in portions of ``READ_BYTES``.
+
+    uvloop reads up to 32 times 256 KB in a row from a fast peer. So that this does not starve the other sockets, only
+    one portion per reactor iteration is delivered after ``LoopIteration.read_deadline``.
 
     Delivery stops while the stream is paused. uvloop does not read again until the backlog is empty, so the end of
     input cannot be reported before the data.
@@ -386,11 +390,17 @@ class ReadBacklog:
     def __init__(self, stream: Stream, data: bytes) -> None:
         self._stream = stream
         self._data = data
-        self._at = READ_BYTES
-        self._scheduled = True  # whether the next delivery is already scheduled
-        # Defer twice, so that the other sockets are polled first.
-        loop = stream.turn.loop
-        loop.call_soon(loop.call_soon, self._next)
+        self._at = 0
+        self._scheduled = False  # whether the next delivery is already scheduled
+
+    def start(self) -> None:
+        """Begin delivery, from within uvloop's read."""
+        if self._deliver():
+            # Defer twice, so that the other sockets are polled first.
+            loop = self._stream.turn.loop
+            loop.call_soon(loop.call_soon, self._next)
+        if self._stream._held is self:
+            self._stream.uv.pause_reading()
 
     def release(self) -> None:
         """Resume delivery."""
@@ -398,19 +408,26 @@ class ReadBacklog:
             self._next()
 
     def _next(self) -> None:
+        if self._deliver():
+            self._stream.turn.loop.call_soon(self._next)
+
+    def _deliver(self) -> bool:
+        """Deliver this iteration's portions. Return True if time ran out, and the caller must schedule ``_next``."""
         self._scheduled = False
-        stream = self._stream
-        if stream._held is not self or not stream.reading:
-            return
-        begin = self._at
-        if begin >= len(self._data):
-            stream._held = None
-            stream.uv.resume_reading()
-            return
-        self._at = begin + READ_BYTES
-        self._scheduled = True
-        stream.data_received(self._data[begin : self._at])
-        stream.turn.loop.call_soon(self._next)
+        stream, data = self._stream, self._data
+        deadline = stream.turn.read_deadline()
+        while stream._held is self and stream.reading:
+            begin = self._at
+            if begin >= len(data):
+                stream._held = None
+                stream.uv.resume_reading()
+                break
+            self._at = begin + READ_BYTES
+            stream.data_received(data[begin : self._at])
+            if time.monotonic() >= deadline:
+                self._scheduled = True
+                break
+        return self._scheduled
 
 
 class NativeProtocolProxy(asyncio.BaseProtocol):

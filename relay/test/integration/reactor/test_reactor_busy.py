@@ -10,13 +10,19 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
+from twisted.internet.task import deferLater
+
+from relay.reactor import iteration
 from relay.test.integration.reactor.test_reactor_flow import make_certificate
 from relay.test.support.fixtures.reactor import ReactorTestCase, Recorder, Recorders
 
 SENT = b"".join(number.to_bytes(4) for number in range(6_000_000))
 
-#: What a protocol gets in one turn; TLS may complete a record of the turn before.
-TURN_BYTES_MAX = 64 * 1024
+PORTION_BYTES = 64 * 1024
+PORTION_S = 1.1 * iteration.LARGE_READS_S
+#: What ``Slow`` gets in one turn: less than a portion before the deadline, and then the portion that passes it.
+TURN_BYTES_MAX = 2 * PORTION_BYTES - 1
+#: TLS may also complete a record of the turn before.
 TLS_TURN_BYTES_MAX = TURN_BYTES_MAX + 16 * 1024
 
 Listen = Callable[[Recorders], Any]
@@ -24,10 +30,11 @@ Connect = Callable[[Any], socket.socket]
 
 
 class Slow(Recorder):
-    """Takes time for what it reads, so that the peer can always send more meanwhile; counts the bytes of each turn."""
+    """Needs longer than ``LARGE_READS_S`` for a full portion, and counts the bytes of each call and each turn."""
 
     def __init__(self) -> None:
         super().__init__()
+        self.calls: list[int] = []
         self.turns: list[int] = []
         self.sum = 0
         self._counting = False
@@ -38,9 +45,10 @@ class Slow(Recorder):
             self._counting = True
             self.turns.append(0)
             self.wire.reactor.turn.loop.call_soon(self._next)
+        self.calls.append(len(data))
         self.turns[-1] += len(data)
         self.sum = zlib.crc32(data, self.sum)
-        time.sleep(len(data) / 100e6)
+        time.sleep(PORTION_S * len(data) / PORTION_BYTES)
 
     def _next(self) -> None:
         self._counting = False
@@ -70,6 +78,16 @@ class Pausing(Slow):
         self.wire.resumeProducing()
 
 
+class PausingAtOnce(Pausing):
+    """Pauses from within every third ``dataReceived``."""
+
+    def dataReceived(self, data):
+        Slow.dataReceived(self, data)
+        self.early += self._paused
+        if len(self.calls) % 3 == 0:
+            self._pause()
+
+
 class BusyPeerTests(ReactorTestCase):
     """One peer sends as fast as it can, from a thread."""
 
@@ -97,7 +115,7 @@ class BusyPeerTests(ReactorTestCase):
         return self.reactor.listenTCP(0, servers, interface="127.0.0.1")
 
     def test_busy_tcp_peer_does_not_starve_others(self) -> None:
-        """The others have a turn after each portion."""
+        """The others have a turn as soon as the deadline has passed."""
         protocol = Slow()
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
@@ -122,6 +140,33 @@ class BusyPeerTests(ReactorTestCase):
         protocol = Pausing()
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertEqual(protocol.early, 0)
+
+    def test_portions_share_a_turn_while_time_remains(self):
+        self.patch(iteration, "LARGE_READS_S", 3600.0)
+        protocol = Slow()
+        self.flood(protocol, self.listen_tcp, _connect)
+        self.assertEqual(max(protocol.calls), PORTION_BYTES)
+        self.assertGreater(max(protocol.turns), TURN_BYTES_MAX)
+
+    def test_pause_takes_effect_between_portions_of_a_turn(self):
+        self.patch(iteration, "LARGE_READS_S", 3600.0)
+        protocol = PausingAtOnce()
+        self.flood(protocol, self.listen_tcp, _connect)
+        self.assertEqual(protocol.early, 0)
+
+    def test_each_turn_has_its_own_deadline(self):
+        """Calls within a turn get the same deadline, and the next turn gets a later one."""
+        deadlines = []
+
+        async def body():
+            for _ in range(2):
+                deadlines.append((self.reactor.turn.read_deadline(), self.reactor.turn.read_deadline()))
+                await deferLater(self.reactor, 0.01)
+
+        self.drive(body)
+        (first, again), (second, _) = deadlines
+        self.assertEqual(first, again)
+        self.assertGreater(second, first)
 
 
 def _connect(address: Any) -> socket.socket:
