@@ -447,10 +447,10 @@ class BinaryDecoder:
 
         The buffer is then emptied. Until then, the result is b"".
         """
-        self.held += data
-        if len(self.held) < self._need:
+        if len(self.held) + len(data) < self._need:
+            self.held += data
             return b""
-        data = bytes(self.held)
+        data = b"".join((self.held, data))
         self.held = bytearray()
         return data
 
