@@ -99,7 +99,7 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 #define NAMES(X)                                                                                                      \
     X(can_remember) X(remember)                                                                                        \
     X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
-    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge)                                                    \
+    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(acknowledge)                                     \
     X(send) X(grant) X(expect_reply)                                                                                   \
     X(subscribers) X(locate) X(link_route) X(await_counts) X(send_counts)
 
@@ -409,6 +409,7 @@ PyObject *join_json(const struct batch *batch, PyObject *sender);
 bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
 int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes);
 int64_t cost_of(PyObject *message, PyObject *cost);
+enum outcome confirm(struct run *run, const struct frame *frame);
 PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
 /* mqtt_read.c and mqtt_write.c */

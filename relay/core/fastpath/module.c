@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 11 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 12 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 

@@ -141,12 +141,14 @@ static bool is_routed(unsigned kind)
 enum outcome attempt(struct run *run, struct frame frame)
 {
     const unsigned kind = frame.kind;
-    if (frame.flags || !is_routed(kind))
+    if (frame.flags || (!is_routed(kind) && kind != PONG))
         return leave(run, FOR_OPTIONS);
     if (!run->looked && look(run) < 0)
         return FAILED;
     if (run->session == NULL)
         return leave(run, run->closed);
+    if (kind == PONG)
+        return confirm(run, &frame);
     if (kind == REPLY ? AT(run->lane, FastPath, replies_inspected) != Py_False : is_sampled(run))
         return leave(run, FOR_HOOK);
     if (!read_fields(&frame, run->forwarded_bytes_max))
@@ -181,28 +183,17 @@ bool read_binary(struct span whole, struct frame *frame)
     return true;
 }
 
-/* Return whether `frame`, read from JSON, is a pong whose only field is the number of frames received. Clients send
- * one for every few large messages. */
-static bool is_confirmation(const struct frame *frame)
-{
-    struct span section = frame->fields, value;
-    unsigned number;
-    return frame->kind == PONG && next_field(&section, &number, &value) && number == RECEIVED && !section.size;
-}
-
-/* Return the Message for a frame without critical flags, and without fields other than numbers, or NULL on error. */
+/* Return the Message for a frame without critical flags or fields, or NULL on error. */
 static PyObject *message_of(const struct frame *frame)
 {
     PyObject *message = NULL;
     PyObject *parts[] = {
         PyLong_FromLong(frame->kind), NULL, bytes_of(frame->body), PyLong_FromLong(frame->codec),
-        PyLong_FromLong(frame->flags), PyLong_FromUnsignedLong(frame->seq), NULL,
+        PyLong_FromLong(frame->flags), PyLong_FromUnsignedLong(frame->seq), Py_NewRef(Py_None),
     };
     if (parts[0] && parts[2] && parts[3] && parts[4] && parts[5])
         parts[1] = PyUnicode_DecodeUTF8((const char *)frame->name.at, (Py_ssize_t)frame->name.size, NULL);
     if (parts[1] != NULL)
-        parts[6] = frame->fields.size ? fields_object(frame->fields) : Py_NewRef(Py_None);
-    if (parts[6] != NULL)
         message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 7, NULL);
     for (size_t each = 0; each < 7; each++)
         Py_XDECREF(parts[each]);
@@ -253,7 +244,7 @@ static enum outcome execute_frame(struct run *run, PyObject *peer, struct span w
         if (settle(run) < 0) /* the open batch may be what blocked the frame, so flush it and retry */
             return FAILED;
     }
-    const bool simple = parsed && frame.flags <= 0xFF && (!frame.fields.size || (buffer && is_confirmation(&frame)));
+    const bool simple = parsed && frame.flags <= 0xFF && !frame.fields.size;
     return execute_in_python(run, simple ? message_of(&frame) : decode(run, whole, buffer != NULL));
 }
 

@@ -1,4 +1,5 @@
-/* The fast path for resume buffers: Session.keep when nothing must be evicted, and the loop of Session.acknowledge. */
+/* The fast path for resume buffers: Session.keep when nothing must be evicted, the loop of Session.acknowledge, and
+ * the pongs that lead to it. */
 
 #include "lane.h"
 
@@ -93,6 +94,32 @@ static int64_t release_some(PyObject *kept, size_t count, PyObject *cost)
         Py_DECREF(messages[each]);
     }
     return all;
+}
+
+/* Handle a pong that only reports the number of frames received, as Connection.receive would. Clients send one for
+ * every few large messages. */
+enum outcome confirm(struct run *run, const struct frame *frame)
+{
+    struct span section = frame->fields, value;
+    unsigned number;
+    if (frame->name.size || frame->body.size || !next_field(&section, &number, &value) || number != RECEIVED ||
+        section.size || !value.size || value.size > sizeof(uint64_t))
+        return LEFT;
+    if (run->batch.count)
+        return AGAIN;
+    PyObject *session = run->session, *metrics = AT(run->hub, Hub, metrics);
+    const uint64_t received = read_number(value.at, value.size);
+    const int64_t sent = count_of(AT(session, Session, sent));
+    if (sent < 0 || received > (uint64_t)sent || count_of(AT(session, Session, received)) < 0)
+        return LEFT; /* Python closes the connection if either count is impossible */
+    Py_XSETREF(AT(run->connection, Connection, heard), Py_NewRef(Py_True));
+    if (count_in_row(AT(metrics, Metrics, frames_in), PONG, 1) < 0)
+        return FAILED;
+    run->looked = false;
+    PyObject *count = PyLong_FromUnsignedLongLong(received);
+    const int failed = count == NULL ? -1 : done(CALL(acknowledge, session, count));
+    Py_XDECREF(count);
+    return failed ? FAILED : TAKEN;
 }
 
 PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count)

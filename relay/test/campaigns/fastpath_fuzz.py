@@ -168,7 +168,8 @@ class Walk:
             asked = [each for each in client.take() if each.kind == kinds.PULL and rng.random() < 0.9]
             return [self.varied(Message(kinds.REPLY, seq=each.seq)) for each in asked or [Message(0, seq=1)]]
         if what < 0.32:
-            return [Message(rng.choice((kinds.PING, kinds.PONG)), fields={kinds.RECEIVED: client.received})]
+            received = max(0, client.received + rng.choices((0, -1, -5, 1), (20, 5, 5, 1))[0])
+            return [Message(rng.choice((kinds.PING, kinds.PONG)), fields={kinds.RECEIVED: received})]
         if what < 0.37:
             return [self.interest()]
         return self.requests()

@@ -22,6 +22,7 @@ from relay.core.fastpath import extension, route_cache
 from relay.core.identity import Identity
 from relay.core.observers import MessageObserver
 from relay.core.permissions import permissions_for
+from relay.core.sessions.connection import Connection
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.test.campaigns.fastpath_fuzz import Walk, mutate
 from relay.test.support.models.fastpath_twins import Client, Side, Twins, slots_of
@@ -177,6 +178,27 @@ class TakenTests(LaneCase):
         self.assertEqual([session_of(side, "bob").unacked is NO_RESUME_BUFFER for side in self.twins.sides], [True] * 2)
         self.assertEqual(self.ann.send(PUSH), 0)
         self.assertEqual((len(session_of(self.twins.sides[0], "bob").unacked or ()), len(NO_RESUME_BUFFER)), (1, 0))
+
+    def test_confirmations_release_buffered_frames(self):
+        """Pongs that only confirm frames are handled in C, also between other frames, with Python's results."""
+        in_python = []
+        handle = Connection._connection_frame
+        self.patch(Connection, "_connection_frame", lambda *args: (in_python.append(args[0].session), handle(*args)))
+        for form in ("tcp", "ws", "browser"):
+            self.meet(bob=form)
+            self.ann.send(PUSH, PUSH, PUSH)
+            pongs = [Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received - left}) for left in (2, 1)]
+            self.bob.send(pongs[0], PUBLISH, pongs[1], PUBLISH)
+            session = session_of(self.twins.sides[0], "bob")
+            self.assertEqual([in_python.count(session_of(side, "bob")) for side in self.twins.sides], [0, 2])
+            self.assertEqual(session.acked, pongs[1].get(kinds.RECEIVED))
+            self.assertEqual(len(session.unacked), session.sent - session.acked)
+
+    def test_impossible_confirmation_closes_connection(self):
+        for count in (1000, 2**56 - 1, 2**64 - 1):
+            self.meet()
+            self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: count}))
+            self.assertEqual([each.kind for each in self.bob.take()], [kinds.GOODBYE])
 
     def test_routes_are_bounded(self) -> None:
         """Whatever names a client makes up."""
