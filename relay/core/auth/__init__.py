@@ -5,7 +5,8 @@
     static, passwords       configured users with scrypt password hashes
     password_pool           schedules password checks and remembers their results
     public_key              users identified by their secure-channel key
-    jwt, jwt_keys, hs256    JSON Web Tokens and their verification keys
+    jwt, jwt_parts          JSON Web Tokens
+    jwt_keys                the keys that verify them
     callout                 an HTTP webhook that authenticates clients
     wamp                    challenge-response logins for WAMP and MQTT
     dynamic                 Crossbar.io-style dynamic authenticators and authorizers

@@ -6,6 +6,7 @@ contains a malformed name or too many names. This keeps such names out of the co
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Final
@@ -16,7 +17,7 @@ from msgspec import Meta
 from relay.config.auth import Permit
 from relay.config.types import Secret
 from relay.core.identity import Identity
-from relay.core.permissions import ACTIONS, permissions_for
+from relay.core.permissions import ACTIONS, SHARED_MAX, permissions_for
 from relay.errors import BadBody, BadName, ConfigError, RelayError, Unauthenticated
 from relay.wire.names import check_pattern
 
@@ -101,9 +102,7 @@ def identity_of(
         if text:
             check_user(text, label)
     if grant.permissions is not None:
-        permit = grant.permissions
-        for action in ACTIONS:
-            _check_patterns(getattr(permit, action), PATTERNS_MAX)
+        permit = _shared_permit(grant.permissions)
     _check_patterns(grant.subscriptions, SUBSCRIPTIONS_MAX)
     return Identity(
         user=user,
@@ -119,6 +118,14 @@ def identity_of(
         valid_until=valid_until,
         channel=channel,
     )
+
+
+@functools.lru_cache(maxsize=SHARED_MAX)
+def _shared_permit(permit: Permit) -> Permit:
+    """Validate and intern ``permit``. Most users of an issuer have equal permissions, which take about 1 KB."""
+    for action in ACTIONS:
+        _check_patterns(getattr(permit, action), PATTERNS_MAX)
+    return permit
 
 
 def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:

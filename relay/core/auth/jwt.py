@@ -32,7 +32,7 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from relay.config.auth import Jwt, Permit
-from relay.core.auth import hs256
+from relay.core.auth import jwt_parts
 from relay.core.auth.grant import Declined, Grant, check_permit, converted, identity_of, refused, secret_text
 from relay.core.auth.jwt_keys import (
     KEYS_MAX,
@@ -44,6 +44,7 @@ from relay.core.auth.jwt_keys import (
     pem_key,
     secret_key,
 )
+from relay.core.auth.jwt_parts import TokenParts
 from relay.core.identity import Identity
 from relay.errors import BadBody, BadName, ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
@@ -95,7 +96,7 @@ class JwtAuthenticator:
             if algorithm in self._algorithms:
                 self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
         self._warned = False
-        self._headers: dict[str, tuple[str, str]] = {}
+        self._headers: dict[bytes, tuple[str, str]] = {}
 
     def stop(self) -> None:
         """Cancel any key set request that is in flight."""
@@ -115,26 +116,27 @@ class JwtAuthenticator:
         token = hello.token
         if not token:
             return None
-        algorithm, kid = self._header(token)
-        keys = self._keys.find(kid, algorithm)
-        if isinstance(keys, Sequence):
-            return self._identify(token, keys, hello, honor_expire_at)
-        return self._identify_when_fetched(token, keys, hello, honor_expire_at)
-
-    async def _identify_when_fetched(
-        self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, honor_expire_at: bool
-    ) -> Identity:
-        return self._identify(token, await keys, hello, honor_expire_at)
-
-    def _header(self, token: str) -> tuple[str, str]:
-        """Return the algorithm and key ID from the token's header."""
         if len(token) > self.config.token_bytes_max:
             limit = self.config.token_bytes_max
             raise Declined(f"the token has more than {limit} bytes (token_bytes_max of auth.jwt)")
+        parts = jwt_parts.split(token)
+        algorithm, kid = self._header(token, parts)
+        keys = self._keys.find(kid, algorithm)
+        if isinstance(keys, Sequence):
+            return self._identify(self._verified(token, parts, keys), hello, honor_expire_at)
+        return self._identify_when_fetched(token, parts, keys, hello, honor_expire_at)
+
+    async def _identify_when_fetched(
+        self, token: str, parts: TokenParts | None, keys: Awaitable[Sequence[VerifyKey]], hello: Hello,
+        honor_expire_at: bool,
+    ) -> Identity:  # fmt: skip
+        return self._identify(self._verified(token, parts, await keys), hello, honor_expire_at)
+
+    def _header(self, token: str, parts: TokenParts | None) -> tuple[str, str]:
+        """Return the algorithm and key ID from the token's header."""
         # Fast path: an earlier token had the same header.
-        header_text = hs256.header_of(token)
-        if header_text is not None:
-            known = self._headers.get(header_text)
+        if parts is not None:
+            known = self._headers.get(parts.header)
             if known is not None:
                 return known
         if token.count(".") != 2:
@@ -151,14 +153,13 @@ class JwtAuthenticator:
         if "crit" in header or "b64" in header:
             raise Declined("the token has extensions that relay does not support")
         found = algorithm, kid
-        if header_text is not None and len(header_text) <= HEADER_LETTERS_MAX:
+        if parts is not None and len(parts.header) <= HEADER_LETTERS_MAX:
             if len(self._headers) >= HEADERS_MAX:
                 self._headers.clear()
-            self._headers[header_text] = found
+            self._headers[parts.header] = found
         return found
 
-    def _identify(self, token: str, keys: Sequence[VerifyKey], hello: Hello, honor_expire_at: bool) -> Identity:
-        claims = self._verified(token, keys)
+    def _identify(self, claims: Claims, hello: Hello, honor_expire_at: bool) -> Identity:
         config = self.config
         if config.issuer and claims.get("iss") != config.issuer:
             raise Declined("the token has another issuer (issuer of auth.jwt)")
@@ -172,15 +173,17 @@ class JwtAuthenticator:
             raise Unauthenticated("the token is for another user")
         return identity
 
-    def _verified(self, token: str, keys: Sequence[VerifyKey]) -> Claims:
-        """Verify the signature against ``keys`` and return the claims."""
+    def _verified(self, token: str, parts: TokenParts | None, keys: Sequence[VerifyKey]) -> Claims:
+        """Verify the signature against ``keys`` and return the claims. ``_header`` must have accepted the token."""
         for key in keys[:TRIED_MAX]:
             try:
-                # Fast path: an HS256 token in the usual form.
-                payload = hs256.payload_of(token, key.key) if key.algorithm == "HS256" else None
-                if payload is None:
+                if parts is None:
                     names = [key.algorithm, *(name for name, same in OTHER_NAMES.items() if same == key.algorithm)]
                     payload = self._jws.decode_complete(token, key.key, algorithms=names)["payload"]
+                elif self._jws.get_algorithm_by_name(key.algorithm).verify(parts.signed, key.key, parts.signature):
+                    payload = parts.payload
+                else:
+                    continue
             except self._pyjwt.InvalidSignatureError:
                 continue
             except (self._pyjwt.PyJWTError, ValueError, TypeError):

@@ -1,4 +1,4 @@
-"""Compares the fast HS256 token verifier with PyJWT."""
+"""Compares the fast path for tokens in the usual form with PyJWT."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from unittest import mock
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from relay.core.auth import hs256
+from relay.core.auth import jwt_parts
+from relay.core.auth.grant import Declined
 from relay.core.auth.jwt import HEADERS_MAX, JwtAuthenticator
-from relay.errors import RelayError
-from relay.test.support.fixtures.token import NOW, SECRET, TokenTestCase, forge, sign
+from relay.errors import RelayError, Unauthenticated
+from relay.test.support.fixtures.token import NOW, SECRET, TokenTestCase, forge, pem, private_key, sign
 from relay.wire.handshake import Hello
 
 OTHER = "x" * 32
+PUBLIC_KEY_KINDS = ("RS256", "ES256", "EdDSA")
 ALPHABET = "ABCXYZabcxyz0189-_.=+/ é\n"
 
 
@@ -75,8 +77,11 @@ def damaged(draw: st.DrawFn) -> str:
     return token[:place] + put + token[place + draw(st.integers(0, 1)) :]
 
 
-class HS256Tests(TokenTestCase):
+class TokenPartsTests(TokenTestCase):
     """The same tokens are believed, and refused with the same words."""
+
+    def public_key_authenticator(self, kind: str) -> JwtAuthenticator:
+        return self.authenticator(algorithms=(kind,), public_key_file=self.key_file(pem(private_key(kind))))
 
     def outcomes(self, authenticator: JwtAuthenticator, given: list[str]) -> list[Any]:
         """What becomes of each token, in this order."""
@@ -97,7 +102,7 @@ class HS256Tests(TokenTestCase):
     def test_verdicts_match_pyjwt(self, given: list[str]) -> None:
         """Whatever comes, and whatever came before it: what PyJWT alone decides."""
         short = self.outcomes(self.authenticator(), given)
-        with mock.patch.multiple(hs256, header_of=lambda token: None, payload_of=lambda token, secret: None):
+        with mock.patch.object(jwt_parts, "split", lambda token: None):
             plain = self.outcomes(self.authenticator(), given)
         self.assertEqual(short, plain)
 
@@ -111,14 +116,48 @@ class HS256Tests(TokenTestCase):
             for secret in (SECRET, OTHER)
         ]
         short = self.outcomes(self.authenticator(), given)
-        with mock.patch.multiple(hs256, header_of=lambda token: None, payload_of=lambda token, secret: None):
+        with mock.patch.object(jwt_parts, "split", lambda token: None):
             self.assertEqual(short, self.outcomes(self.authenticator(), given))
 
     def test_usual_tokens_take_fast_path(self) -> None:
-        """A token as PyJWT writes it is verified without PyJWT; one that another secret signed is not."""
-        token = sign({"sub": "ann"})
-        self.assertEqual(hs256.payload_of(token, SECRET.encode()), b'{"sub":"ann"}')
-        self.assertIsNone(hs256.payload_of(token, OTHER.encode()))
+        """Once its header is known, PyJWT does not parse a token again, whatever the algorithm."""
+        for kind in ("HS256", *PUBLIC_KEY_KINDS):
+            authenticator = self.authenticator() if kind == "HS256" else self.public_key_authenticator(kind)
+            self.outcomes(authenticator, [sign({"sub": "ann"}, kind)])
+            with mock.patch.multiple(authenticator._jws, get_unverified_header=None, decode_complete=None):
+                self.assertEqual(self.outcomes(authenticator, [sign({"sub": "bob"}, kind)])[0][0], "bob")
+
+    def test_public_key_verdicts_match_pyjwt(self) -> None:
+        """Only the original is accepted among tokens with changed claims, headers or signatures."""
+        for kind in PUBLIC_KEY_KINDS:
+            token = sign({"sub": "ann"}, kind)
+            header, payload, signature = token.split(".")
+            raw = base64.urlsafe_b64decode(signature + "==")
+            wrong = [b"", raw[:-1], raw[1:], raw + b"\0", bytes(len(raw)), bytes([raw[0] ^ 1]) + raw[1:]]
+            given = [
+                token,
+                *(f"{header}.{payload}.{encoded(each, 'plain')}" for each in wrong),
+                *(f"{header}.{payload}.{encoded(raw, form)}" for form in ("loose", "long")),
+                f"{header}.{sign({'sub': 'bob'}, kind).split('.')[1]}.{signature}",
+                f"{sign({}, kind, kid='a').split('.')[0]}.{payload}.{signature}",
+                signed(b'{"alg":"HS256"}', b'{"sub":"ann"}', pem(private_key(kind)).decode(), ("plain",) * 3),
+            ]
+            short = self.outcomes(self.public_key_authenticator(kind), given)
+            self.assertEqual([each[0] for each in short], ["ann"] + [Declined] * (len(given) - 1))
+            with mock.patch.object(jwt_parts, "split", lambda token: None):
+                self.assertEqual(short, self.outcomes(self.public_key_authenticator(kind), given))
+
+    def test_invalid_permissions_are_rejected_every_time(self) -> None:
+        """The cache of validated permissions holds only valid ones."""
+        good, bad = (sign({"sub": "ann", "permissions": {"call": [each]}}) for each in ("a.b", "a.**.b"))
+        found = self.outcomes(self.authenticator(), [bad, good, bad, good])
+        self.assertEqual([each[0] for each in found], [Unauthenticated, "ann"] * 2)
+
+    def test_equal_permissions_are_shared_between_users(self) -> None:
+        permissions = {"subscribe": ["user.{user}"]}
+        ann, bob = (self.identify(sign({"sub": user, "permissions": permissions})) for user in ("ann", "bob"))
+        self.assertIs(ann.permissions.permit, bob.permissions.permit)
+        self.assertEqual([each.permissions.allows("subscribe", "user.ann") for each in (ann, bob)], [True, False])
 
     def test_headers_are_bounded(self) -> None:
         """Made-up headers do not pile up, and long ones are not kept."""
