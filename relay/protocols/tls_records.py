@@ -44,6 +44,12 @@ def _address(pointer: Any) -> int:
     return int(_ffi.cast("uintptr_t", pointer))
 
 
+def _buffered(bio: Any) -> int:
+    """Return the number of bytes in one of OpenSSL's memory buffers."""
+    size: int = _lib.BIO_get_mem_data(bio, _ffi.NULL)
+    return size
+
+
 def function_table() -> Any:
     """Return a C array of OpenSSL's functions, or None if pyOpenSSL lacks the private attributes that we need."""
     connection = SSL.Connection(SSL.Context(SSL.TLS_SERVER_METHOD), None)
@@ -72,14 +78,24 @@ class PureTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
 
 
 class FastTlsProtocol(PureTlsProtocol):
-    """Twisted's TLS protocol, with a direct path to OpenSSL for application data."""
+    """Twisted's TLS protocol, with a direct path to OpenSSL for application data.
 
-    _handles: bytes | None = None
-    """The packed ``struct handles`` for ``_tls.c``, or None while OpenSSL must not be called directly.
-
-    The pointers in it belong to ``_tlsConnection``.
+    The base class defines ``__getattr__``, which keeps CPython from optimizing attribute access. The direct path
+    therefore reads as few attributes as possible, and keeps them in slots.
     """
+
+    __slots__ = ("_handles", "transport", "wrappedProtocol")
+
     _shrink_call: IDelayedCall | None = None
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.transport: Any = None
+        self._handles: bytes | None = None
+        """The packed ``struct handles`` for ``_tls.c``, or None while OpenSSL must not be called directly.
+
+        The pointers in it belong to ``_tlsConnection``. It is always None once the connection has started to close.
+        """
 
     def makeConnection(self, transport: ITransport) -> None:
         """Prepare for a client's handshake.
@@ -93,12 +109,13 @@ class FastTlsProtocol(PureTlsProtocol):
 
     def dataReceived(self, data: bytes) -> None:
         """Decrypt all complete records in ``data``, and pass their contents on in one piece."""
-        if self._handles is None or self._lostTLSConnection or self.disconnecting:
+        handles = self._handles
+        if handles is None:
             self._receive_indirectly(data)
             return
         if len(data) > SMALL_BYTES and self._shrink_call is None:
             self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
-        plain, result = decrypt(self._handles, data)
+        plain, result = decrypt(handles, data)
         if result <= 0:
             self._ended(plain, result)
         elif plain:
@@ -108,12 +125,13 @@ class FastTlsProtocol(PureTlsProtocol):
 
     def write(self, data: bytes) -> None:
         """Encrypt and send ``data``."""
-        if self._handles is None or self._lostTLSConnection or self.disconnecting:
+        handles = self._handles
+        if handles is None:
             super().write(data)
             return
         if len(data) > SMALL_BYTES and self._shrink_call is None:
             self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
-        records, size = encrypt(self._handles, data)
+        records, size = encrypt(handles, data)
         if size == len(data):
             self.transport.write(records)
             return
@@ -123,6 +141,16 @@ class FastTlsProtocol(PureTlsProtocol):
         self.transport.write(records)
         super().write(data[size:])
 
+    def loseConnection(self) -> None:
+        """Leave the direct path, and close after the buffered data has been sent."""
+        self._handles = None
+        super().loseConnection()
+
+    def abortConnection(self) -> None:
+        """Leave the direct path, and close immediately."""
+        self._handles = None
+        super().abortConnection()
+
     def connectionLost(self, reason: Failure) -> None:
         """Release OpenSSL's objects now, rather than in a later garbage collection."""
         self._handles = None
@@ -130,6 +158,17 @@ class FastTlsProtocol(PureTlsProtocol):
             self._shrink_call.cancel()
             self._shrink_call = None
         super().connectionLost(reason)
+
+    def _tlsShutdownFinished(self, reason: Failure | None) -> None:  # noqa: N802 - Twisted's name
+        self._handles = None
+        super()._tlsShutdownFinished(reason)
+
+    def _flushSendBIO(self) -> None:  # noqa: N802 - Twisted's name
+        """Send OpenSSL's output. Unlike Twisted's method, this needs no exception to find out that there is none."""
+        tls = self._tlsConnection
+        size = _buffered(tls._from_ssl)
+        if size:
+            self.transport.write(tls.bio_read(size))
 
     def _receive_indirectly(self, data: bytes) -> None:
         """Let Twisted handle ``data``, and switch to the direct path as soon as that is possible."""
@@ -143,7 +182,7 @@ class FastTlsProtocol(PureTlsProtocol):
         if not self._handshakeDone or self._lostTLSConnection:
             return
         # The first request often arrives with the end of the handshake. Take it back, for the direct path.
-        rest = bytearray(_lib.BIO_get_mem_data(tls._into_ssl, _ffi.NULL))
+        rest = bytearray(_buffered(tls._into_ssl))
         _lib.BIO_read(tls._into_ssl, _ffi.from_buffer(rest), len(rest))
         if self._appSendBuffer:
             self._unbufferPendingWrites()
@@ -159,10 +198,10 @@ class FastTlsProtocol(PureTlsProtocol):
 
     def _renew_handles(self) -> None:
         """Replace the buffers if they hold no data, and enable the direct path unless Twisted still has work to do."""
-        if self._appSendBuffer or self._lostTLSConnection:
+        if self._appSendBuffer or self._lostTLSConnection or self.disconnecting:
             return
         tls = self._tlsConnection
-        if not any(_lib.BIO_get_mem_data(each, _ffi.NULL) for each in (tls._into_ssl, tls._from_ssl)):
+        if not _buffered(tls._into_ssl) and not _buffered(tls._from_ssl):
             fresh = _lib.BIO_new(_lib.BIO_s_mem()), _lib.BIO_new(_lib.BIO_s_mem())
             if not all(fresh):
                 raise MemoryError

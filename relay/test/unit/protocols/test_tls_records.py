@@ -137,6 +137,20 @@ class RecordCases:
             self.assertEqual(client.tls.recv(100), b"bye")
             self.assertRaises(SSL.ZeroReturnError, client.tls.recv, 100)
 
+    def test_input_after_closing_does_not_allow_writes_again(self):
+        for client, application, transport in self.connections():
+            application.transport.loseConnection()
+            transport.take()
+            transport.feed(self.records(client, b"crossed"))
+            application.transport.write(b"too late")
+            self.assertEqual(transport.take(), b"")
+
+    def test_nothing_is_delivered_after_aborting(self):
+        for client, application, _ in self.connections():
+            application.transport.abortConnection()
+            application.transport.dataReceived(self.records(client, b"too late"))
+            self.assertEqual(application.data, b"")
+
 
 class TwistedTests(RecordCases, TlsCase):
     protocol = TLSMemoryBIOProtocol
