@@ -91,7 +91,10 @@ SKIP: Final = 0x40
 """Internal flag for an entry that represents ``count`` dropped frames. Its ``key`` is None."""
 
 _NO_FRAMES: Final[list[bytes]] = []
-"""The empty frame list shared by all write-through outboxes. It must never be modified."""
+"""The frame list of every empty outbox. It must never be modified.
+
+An empty list of its own would cost each delivery a cache miss.
+"""
 
 
 class Flusher:
@@ -100,30 +103,24 @@ class Flusher:
     Args:
         at_turn_end: Schedules a function for the end of the iteration, by a reactor hook or ``callLater(0, f)``.
         seconds: The clock for frame expiry. With the default, frames never expire.
+
+    Attributes:
+        dirty: The outboxes to flush. For speed, an outbox appends itself, and the first one schedules ``flush``.
     """
 
-    __slots__ = ("_scheduled", "at_turn_end", "dirty", "seconds", "stalled")
+    __slots__ = ("at_turn_end", "dirty", "seconds", "stalled")
 
     def __init__(
         self, at_turn_end: Callable[[Callable[[], None]], object], seconds: Callable[[], float] = lambda: 0.0
     ) -> None:
         self.at_turn_end = at_turn_end
         self.seconds = seconds
-        self._scheduled = False
         self.dirty: list[Outbox] = []
         # Outboxes whose transport is paused, with the time of their last progress (set by ``sweep``).
         self.stalled: dict[Outbox, float] = {}
 
-    def mark(self, outbox: Outbox) -> None:
-        """Schedule ``outbox`` to be flushed at the end of this reactor iteration."""
-        self.dirty.append(outbox)
-        if not self._scheduled:
-            self._scheduled = True
-            self.at_turn_end(self.flush)
-
     def flush(self) -> None:
-        """Flush all marked outboxes, with one write each."""
-        self._scheduled = False
+        """Flush the outboxes in ``dirty``, with one write each."""
         dirty = self.dirty
         self.dirty = []
         for outbox in dirty:
@@ -184,7 +181,7 @@ class Outbox:
         self.skipped = 0
         self._ahead = 0  # the part of queued_bytes that is exempt from the slow-consumer limit
         self._dirty = False
-        self._frames = _NO_FRAMES if isinstance(self, WriteThroughOutbox) else []
+        self._frames = _NO_FRAMES
         self._held: deque[_Held] | None = None
         self._large: _Held | None = None
         self._latest: dict[str, _Held] | None = None
@@ -202,11 +199,17 @@ class Outbox:
         """Queue ``frame``. Does nothing after ``close``."""
         # Fast path: the transport is accepting data.
         if not self.paused:
-            self._frames.append(frame)
+            if self._frames is _NO_FRAMES:
+                self._frames = [frame]
+            else:
+                self._frames.append(frame)
             self.queued_bytes += len(frame)
             if not self._dirty:
                 self._dirty = True
-                self._flusher.mark(self)
+                flusher = self._flusher
+                flusher.dirty.append(self)
+                if len(flusher.dirty) == 1:
+                    flusher.at_turn_end(flusher.flush)
             elif self.queued_bytes > JOIN_BYTES_MAX:
                 self.flush()
                 self._dirty = True  # still on the dirty list: the next flush finds it clean
@@ -218,7 +221,7 @@ class Outbox:
         self._dirty = False
         frames = self._frames
         if frames and self._write is not None and not self.paused:
-            self._frames = []
+            self._frames = _NO_FRAMES
             self.queued_bytes = 0
             self._write(frames[0] if len(frames) == 1 else b"".join(frames))
 
@@ -255,7 +258,7 @@ class Outbox:
         self._write = None
         self.on_overflow = None
         self.skip_frame = None
-        self._frames = []
+        self._frames = _NO_FRAMES
         self._held = self._latest = self._large = None
         self.queued_bytes = self._ahead = 0
         self._flusher.stalled.pop(self, None)
@@ -277,7 +280,7 @@ class Outbox:
                 # Their flags were not recorded, so these frames are never dropped or counted as unsent.
                 self._held = deque(_Held(frame, None, CONTROL) for frame in self._frames)
                 self._ahead = self.queued_bytes  # they would have been written in this iteration
-                self._frames = []
+                self._frames = _NO_FRAMES
 
     def resumeProducing(self) -> None:
         """Write the buffered frames, because the transport has drained."""
@@ -429,7 +432,7 @@ class AlignedOutbox(Outbox):
         write, frames = self._write, self._frames
         if not frames or write is None or self.paused:
             return
-        self._frames = []
+        self._frames = _NO_FRAMES
         self.queued_bytes = 0
         start = size = 0
         for at, frame in enumerate(frames):
