@@ -165,8 +165,11 @@ class Rule:
         return ", ".join(shown + ["…"] * (len(self._patterns) > SHOWN_MAX)) or "nothing"
 
     def allows_user(self, user: str) -> bool:
-        """Return whether ``user`` is an allowed target. Not cached, because users are checked less often than names."""
+        """Return whether ``user`` is an allowed target. Not cached, because there may be very many users."""
         if self.all or (self._own_user and user == self._own_user):
+            return True
+        # Fast path: the usual permission to reach any user. This runs for every push.
+        if ("*",) in self._users and "." not in user:
             return True
         segments = user.split(".")
         return any(_covers(pattern, segments, literal=True) for pattern in self._users)

@@ -130,6 +130,11 @@ class PermissionsTests(SynchronousTestCase):
         self.assertFalse(may.allows_user("push", "team.bob.phone"))
         self.assertFalse(may.allows_user("push", "**"))
 
+    def test_star_matches_users_of_one_segment(self):
+        may = Permissions(Permit(push=("*", "team.*")), "ann")
+        allowed = [user for user in ("bob", "**", "team.bob", "other.bob", "bob.") if may.allows_user("push", user)]
+        self.assertEqual(allowed, ["bob", "**", "team.bob"])
+
     @settings(max_examples=300, deadline=None)
     @given(st.text("ab.*%$4{}user", min_size=1, max_size=6), st.sampled_from(NAMES))
     def test_user_name_cannot_widen_permissions(self, user: str, name: str):
