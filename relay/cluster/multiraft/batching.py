@@ -68,7 +68,7 @@ class ReadyBatcher:
         self.sending = 0
         self.receiving = 0
         self.counters = Counters()
-        self.outbound = PeerBatches(transport, options.frame_bytes_max)
+        self.outbound = PeerBatches(transport, options.frame_bytes_max, options.message_bytes_max)
         self.replicas: dict[int, Replica] = {}
         self.active: dict[int, Replica] = {}  # those that are not quiet
         self.queue = LogQueue(stores.log, self._appended)

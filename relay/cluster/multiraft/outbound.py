@@ -4,6 +4,10 @@ Each flush sends a node up to three high-priority frames. The first contains vot
 heartbeats, and the third heartbeat responses. These frames overtake any appends and snapshots that are still waiting to
 be sent. Appends are packed into as few frames as ``frame_bytes_max`` allows. The overtaking is safe, because the Raft
 core requires only that appends stay in order relative to each other.
+
+The core often produces several messages for one group and node between two flushes, and each of them would be decoded,
+handled and answered. An append that continues the previous one is therefore joined to it, and an acknowledgement
+replaces the previous one if it covers that. The receiver sees only messages that the core could have sent itself.
 """
 
 from __future__ import annotations
@@ -33,25 +37,72 @@ from relay.cluster.links.frames import (
     raft_part,
 )
 from relay.cluster.raft.codec import encode_message
-from relay.cluster.raft.types import MSG_APP, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, Message
+from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, Message, entries_size
 from relay.interfaces import IRaftTransport
+
+
+def combine(first: Message, second: Message, bytes_max: int) -> Message | None:
+    """Return one message that replaces two consecutive messages of a group, or None if both are needed.
+
+    ``bytes_max`` limits the size of the entries in a joined append.
+    """
+    if first.type != second.type or first.term != second.term:
+        return None
+    if first.type == MSG_APP_RESP:
+        return None if first.reject or second.reject or second.index < first.index else second
+    if first.type != MSG_APP or second.index != first.index + len(first.entries):
+        return None
+    if not first.entries:
+        return second
+    entries = first.entries + second.entries
+    if second.entries and entries_size(entries) > bytes_max:
+        return None
+    return Message(MSG_APP, first.to, first.from_, first.term, first.log_term, first.index, entries, second.commit)
+
+
+class _MessageQueue:
+    """The unsent Raft messages of one priority for one node.
+
+    Attributes:
+        latest: For each group that has messages, the position of its last one in ``messages``.
+    """
+
+    __slots__ = ("_bytes_max", "latest", "messages")
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self.messages: list[tuple[int, Message]] = []
+        self.latest: dict[int, int] = {}
+
+    def add(self, group: int, message: Message) -> None:
+        """Queue ``message``, combining it with the group's previous message if possible."""
+        at = self.latest.get(group)
+        combined = None if at is None else combine(self.messages[at][1], message, self._bytes_max)
+        if at is None or combined is None:
+            self.latest[group] = len(self.messages)
+            self.messages.append((group, message))
+        else:
+            self.messages[at] = group, combined
+
+    def take(self) -> list[bytes]:
+        """Empty the queue, and return its messages as the parts of a frame."""
+        messages, self.messages, self.latest = self.messages, [], {}
+        return [raft_part(group, encode_message(message)) for group, message in messages]
 
 
 class PeerBatch:
     """The unsent messages and the liveness state for one peer node."""
 
     __slots__ = (
-        "_appenders", "_appends", "_appends_bytes", "_heartbeat_responses", "_heartbeats", "_urgent",
-        "last_received_tick", "linked", "sent_this_tick", "silent",
+        "_appends", "_heartbeat_responses", "_heartbeats", "_urgent", "last_received_tick", "linked", "sent_this_tick",
+        "silent",
     )  # fmt: skip
 
-    def __init__(self) -> None:
+    def __init__(self, message_bytes_max: int) -> None:
         self._heartbeats: list[Heartbeat] = []
         self._heartbeat_responses: list[HeartbeatResponse] = []
-        self._urgent: list[bytes] = []
-        self._appends: list[bytes] = []
-        self._appends_bytes = 0
-        self._appenders: dict[int, None] = {}  # groups with appends in this batch
+        self._urgent = _MessageQueue(message_bytes_max)
+        self._appends = _MessageQueue(message_bytes_max)
         # PeerBatches and MultiRaft maintain the following attributes.
         self.linked = False  # whether the link is up
         self.last_received_tick = 0  # the tick at which the last frame was received
@@ -62,16 +113,13 @@ class PeerBatch:
         """Add a message from the Raft core."""
         kind = message.type
         if kind == MSG_APP:
-            part = raft_part(group, encode_message(message))
-            self._appends.append(part)
-            self._appends_bytes += len(part)
-            self._appenders[group] = None
+            self._appends.add(group, message)
         elif kind == MSG_HEARTBEAT:
             self._heartbeats.append(Heartbeat(group, message.term, message.commit, message.context, False))
         elif kind == MSG_HEARTBEAT_RESP:
             self._heartbeat_responses.append(HeartbeatResponse(group, message.term, message.context))
         else:
-            self._urgent.append(raft_part(group, encode_message(message)))
+            self._urgent.add(group, message)
 
     def add_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Add the last heartbeat of an idle group that is about to stop sending heartbeats."""
@@ -81,16 +129,15 @@ class PeerBatch:
         """Send the batch, and return the numbers of the groups whose appends could not be sent."""
         lost: list[int] = []
         send = transport.send
-        if self._urgent:
-            send(node, URGENT, encode_raft(self._urgent))
-            self._urgent = []
+        if self._urgent.messages:
+            send(node, URGENT, encode_raft(self._urgent.take()))
         if self._heartbeats:
             send(node, URGENT, encode_heartbeats(self._heartbeats))
             self._heartbeats = []
         if self._heartbeat_responses:
             send(node, URGENT, encode_heartbeat_responses(self._heartbeat_responses))
             self._heartbeat_responses = []
-        if self._appends:
+        if self._appends.messages:
             lost = self._flush_appends(transport, node, frame_bytes_max)
         self.sent_this_tick = True
         return lost
@@ -102,10 +149,9 @@ class PeerBatch:
         self.sent_this_tick = False
 
     def _flush_appends(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
-        parts, groups = self._appends, self._appenders
-        self._appends, self._appenders = [], {}
-        size, self._appends_bytes = self._appends_bytes, 0
-        if size <= frame_bytes_max:  # fast path
+        groups = self._appends.latest
+        parts = self._appends.take()
+        if sum(map(len, parts)) <= frame_bytes_max:  # fast path
             return [] if transport.send(node, BULK, encode_raft(parts)) else list(groups)
         accepted = True
         start = size = 0
@@ -121,19 +167,20 @@ class PeerBatch:
 class PeerBatches:
     """The outgoing batches for all known nodes, flushed at the end of each reactor iteration."""
 
-    __slots__ = ("_dirty", "_frame_bytes_max", "_transport", "nodes")
+    __slots__ = ("_dirty", "_frame_bytes_max", "_message_bytes_max", "_transport", "nodes")
 
-    def __init__(self, transport: IRaftTransport, frame_bytes_max: int) -> None:
+    def __init__(self, transport: IRaftTransport, frame_bytes_max: int, message_bytes_max: int) -> None:
         self.nodes: dict[int, PeerBatch] = {}
         self._transport = transport
         self._frame_bytes_max = frame_bytes_max
+        self._message_bytes_max = message_bytes_max
         self._dirty: dict[int, PeerBatch] = {}
 
     def batch_for(self, node: int) -> PeerBatch:
         """Return the batch for ``node``, creating it if necessary."""
         found = self.nodes.get(node)
         if found is None:
-            found = self.nodes[node] = PeerBatch()
+            found = self.nodes[node] = PeerBatch(self._message_bytes_max)
         return found
 
     def linked_to(self, node: int) -> bool:
