@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, Final
 
 from relay.config.store import Store
@@ -27,19 +27,20 @@ _RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
 
 
 class _PackedRow:
-    """A row that has not been written yet, and to which further consecutive publications may be added.
+    """Consecutive publications that have not been written yet, and to which further ones may be added.
 
-    ``last`` is the offset of its last publication.
+    ``last`` is the offset of the last publication, and ``size`` is the total size of the frames.
     """
 
-    __slots__ = ("at_ms", "expires_ms", "frames", "last", "size")
+    __slots__ = ("at_ms", "channel", "expires_ms", "frames", "last", "size")
 
-    def __init__(self, at_ms: int, expires_ms: int, last: int) -> None:
+    def __init__(self, channel: ChannelRow, at_ms: int, expires_ms: int, frames: list[bytes], size: int) -> None:
+        self.channel = channel
         self.at_ms = at_ms
         self.expires_ms = expires_ms
-        self.last = last
-        self.frames: list[bytes] = []
-        self.size = 0
+        self.last = channel.last
+        self.frames = frames
+        self.size = size
 
 
 class ChannelWriter:
@@ -62,7 +63,7 @@ class ChannelWriter:
         self._age_clock = past
         self._rows: list[tuple[Any, ...]] = []
         self._retained: dict[int, tuple[Any, ...]] = {}
-        self._packed: dict[ChannelRow, _PackedRow] = {}
+        self._runs: list[_PackedRow] = []  # ``flush`` packs them, so that a replica's reactor thread does not have to
         self.saved_rows = 0
         """The number of rows saved by packing several publications into one row.
 
@@ -90,7 +91,7 @@ class ChannelWriter:
         for append in batch:
             realm = realms.get(append.realm)
             channel = realm.channels.get(append.channel) if realm is not None else None
-            frames = (append.frame, *append.more)
+            frames = [append.frame, *append.more]
             frame_bytes = sum(map(len, frames))
             size = frame_bytes + OVERHEAD_BYTES * len(frames)
             # Most publications are far from any limit, and skip the detailed checks below.
@@ -116,7 +117,7 @@ class ChannelWriter:
             room.bytes -= size
             budget.add(append.realm, size)
             if append.more and frame_bytes <= FRAME_BYTES_MAX * len(frames):
-                self._pack(channel, append, frames, frame_bytes)
+                self._runs.append(_PackedRow(channel, append.at_ms, append.expires_ms, frames, frame_bytes))
             else:
                 number, at_ms, expires_ms = channel.number, append.at_ms, append.expires_ms
                 for offset, frame in enumerate(frames, append.offset):
@@ -135,31 +136,37 @@ class ChannelWriter:
             if append.retained:
                 self._retain(channel, append)
 
-    def _pack(self, channel: ChannelRow, run: HistoryAppend, frames: Sequence[bytes], size: int) -> None:
-        """Add a run (consecutive publications that were appended together) to the channel's buffered row.
+    def _pack(self) -> None:
+        """Turn the buffered runs (consecutive publications that were appended together) into rows.
 
-        The run joins that row only if it has the same timestamps as the row, continues the row's offsets, and fits.
-        Otherwise a new row is started.
+        A run joins the channel's previous one if it has the same timestamps, continues its offsets, and fits.
         """
-        row = self._packed.get(channel)
-        start = run.at_ms, run.expires_ms, run.offset - 1
-        if row is None or (row.at_ms, row.expires_ms, row.last) != start or row.size + size > ROW_BYTES_MAX:
-            if row is not None:
-                self._close_row(channel, row)
-            row = self._packed[channel] = _PackedRow(*start)
-        row.frames += frames
-        row.last += len(frames)
-        row.size += size
-
-    def _close_row(self, channel: ChannelRow, row: _PackedRow) -> None:
-        count = len(row.frames)
-        step = frames_per_row(count, row.size)
-        for start in range(0, count, step):
-            frames = row.frames[start : start + step]
-            packed, more = pack(frames), len(frames) - 1
-            numbers = channel.number, row.last - count + start + len(frames), row.at_ms, row.expires_ms
-            self._rows.append((channel.realm.number, *numbers, packed, checksum(packed, sum(numbers) + more), more))
-            self.saved_rows += more
+        joined: list[_PackedRow] = []
+        latest: dict[ChannelRow, _PackedRow] = {}
+        for run in self._runs:
+            row = latest.get(run.channel)
+            if (
+                row is not None and row.at_ms == run.at_ms and row.expires_ms == run.expires_ms
+                and row.last + len(run.frames) == run.last and row.size + run.size <= ROW_BYTES_MAX
+            ):  # fmt: skip
+                row.frames += run.frames
+                row.last = run.last
+                row.size += run.size
+            else:
+                latest[run.channel] = run
+                joined.append(run)
+        self._runs.clear()
+        for row in joined:
+            realm, number, at_ms, expires_ms = row.channel.realm.number, row.channel.number, row.at_ms, row.expires_ms
+            count = len(row.frames)
+            step = frames_per_row(count, row.size)
+            for start in range(0, count, step):
+                frames = row.frames[start : start + step]
+                packed, more = pack(frames), len(frames) - 1
+                last = row.last - count + start + 1 + more
+                summed = checksum(packed, number + last + at_ms + expires_ms + more)
+                self._rows.append((realm, number, last, at_ms, expires_ms, packed, summed, more))
+                self.saved_rows += more
 
     def _append_singly(self, run: HistoryAppend) -> None:
         """Append the publications of ``run`` one at a time, stopping at the first that is rejected.
@@ -210,8 +217,8 @@ class ChannelWriter:
 
     def flush(self) -> None:
         """Write the buffered rows."""
-        while self._packed:
-            self._close_row(*self._packed.popitem())
+        if self._runs:
+            self._pack()
         if self._rows:
             _WRITE.run(self._connection, self._rows)
             self._rows.clear()
@@ -222,7 +229,7 @@ class ChannelWriter:
     def rolled_back(self) -> None:
         """Discard the buffered rows after a rollback."""
         self._rows.clear()
-        self._packed.clear()
+        self._runs.clear()
         self._retained.clear()
         self.over_limit.clear()
 
