@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _log = Logger(namespace="relay.reactor.turn")
 
-#: How long one iteration keeps delivering large reads, for all connections together.
+#: How long after its first large read an iteration still delivers several portions to one connection.
 LARGE_READS_S = 0.002
 
 

@@ -56,6 +56,8 @@ _LOST = Failure(main.CONNECTION_LOST)
 #: still accept once it wants to pause.
 READ_BYTES = 64 * 1024
 
+_FULL_READ_BYTES = 256_000  # the size of uvloop's read buffer
+
 _LINGER_NONE = struct.pack("ii", 1, 0)  # close with a reset and drop what is not sent: l_onoff 1, l_linger 0
 
 
@@ -378,8 +380,9 @@ class Stream(CoalescedOutput):
 class ReadBacklog:
     """Delivers a large read in portions of ``READ_BYTES``.
 
-    uvloop reads up to 32 times 256 KB in a row from a fast peer. So that this does not starve the other sockets, only
-    one portion per reactor iteration is delivered after ``LoopIteration.read_deadline``.
+    uvloop would read up to 32 times in a row from a fast peer. A connection gets at most one such read per reactor
+    iteration, because a receiver whose socket is full can only be unblocked by a poll. So that slow protocols do not
+    starve the other sockets either, a connection gets only one portion after ``LoopIteration.read_deadline``.
 
     Delivery stops while the stream is paused. uvloop does not read again until the backlog is empty, so the end of
     input cannot be reported before the data.
@@ -395,12 +398,16 @@ class ReadBacklog:
 
     def start(self) -> None:
         """Begin delivery, from within uvloop's read."""
-        if self._deliver():
-            # Defer twice, so that the other sockets are polled first.
-            loop = self._stream.turn.loop
-            loop.call_soon(loop.call_soon, self._next)
-        if self._stream._held is self:
-            self._stream.uv.pause_reading()
+        stream = self._stream
+        self._deliver()
+        if self._at >= len(self._data) and len(self._data) < _FULL_READ_BYTES:
+            self._finish()  # after a short read, uvloop waits for the next poll anyway
+            return
+        stream.uv.pause_reading()
+        self._scheduled = True
+        # Defer twice, so that the other sockets are polled first.
+        loop = stream.turn.loop
+        loop.call_soon(loop.call_soon, self._next)
 
     def release(self) -> None:
         """Resume delivery."""
@@ -408,26 +415,35 @@ class ReadBacklog:
             self._next()
 
     def _next(self) -> None:
-        if self._deliver():
-            self._stream.turn.loop.call_soon(self._next)
-
-    def _deliver(self) -> bool:
-        """Deliver this iteration's portions. Return True if time ran out, and the caller must schedule ``_next``."""
         self._scheduled = False
+        if not self._is_wanted():
+            return
+        if self._at >= len(self._data):
+            self._finish()
+            return
+        self._deliver()
+        # Even after the last portion, wait for its responses to be sent: an end of input would discard them.
+        self._scheduled = True
+        self._stream.turn.loop.call_soon(self._next)
+
+    def _is_wanted(self) -> bool:
+        return self._stream._held is self and self._stream.reading
+
+    def _deliver(self) -> None:
         stream, data = self._stream, self._data
         deadline = stream.turn.read_deadline()
-        while stream._held is self and stream.reading:
-            begin = self._at
-            if begin >= len(data):
-                stream._held = None
-                stream.uv.resume_reading()
-                break
-            self._at = begin + READ_BYTES
+        while self._at < len(data) and self._is_wanted():
+            begin, self._at = self._at, self._at + READ_BYTES
             stream.data_received(data[begin : self._at])
             if time.monotonic() >= deadline:
-                self._scheduled = True
                 break
-        return self._scheduled
+
+    def _finish(self) -> None:
+        stream = self._stream
+        if stream._held is self:
+            stream._held = None
+            if stream.reading:
+                stream.uv.resume_reading()
 
 
 class NativeProtocolProxy(asyncio.BaseProtocol):

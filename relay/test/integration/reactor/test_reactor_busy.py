@@ -88,6 +88,19 @@ class PausingAtOnce(Pausing):
             self._pause()
 
 
+class Answering(Slow):
+    """Responds once it has received ``size`` bytes."""
+
+    def __init__(self, size):
+        super().__init__()
+        self.size = size
+
+    def dataReceived(self, data):
+        super().dataReceived(data)
+        if sum(self.calls) == self.size:
+            self.wire.write(b"done")
+
+
 class BusyPeerTests(ReactorTestCase):
     """One peer sends as fast as it can, from a thread."""
 
@@ -141,21 +154,21 @@ class BusyPeerTests(ReactorTestCase):
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertEqual(protocol.early, 0)
 
-    def test_portions_share_a_turn_while_time_remains(self):
+    def test_iteration_delivers_one_whole_read_while_time_remains(self):
         self.patch(iteration, "LARGE_READS_S", 3600.0)
         protocol = Slow()
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertEqual(max(protocol.calls), PORTION_BYTES)
-        self.assertGreater(max(protocol.turns), TURN_BYTES_MAX)
+        self.assertEqual(max(protocol.turns), 256_000)
 
-    def test_pause_takes_effect_between_portions_of_a_turn(self):
+    def test_pause_takes_effect_between_portions(self):
         self.patch(iteration, "LARGE_READS_S", 3600.0)
         protocol = PausingAtOnce()
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertEqual(protocol.early, 0)
 
-    def test_each_turn_has_its_own_deadline(self):
-        """Calls within a turn get the same deadline, and the next turn gets a later one."""
+    def test_each_iteration_has_its_own_deadline(self):
+        """Calls within an iteration get the same deadline, and the next iteration gets a later one."""
         deadlines = []
 
         async def body():
@@ -167,6 +180,38 @@ class BusyPeerTests(ReactorTestCase):
         (first, again), (second, _) = deadlines
         self.assertEqual(first, again)
         self.assertGreater(second, first)
+
+    def test_connections_share_the_deadline(self):
+        """A connection gets one portion if another has used up the iteration's time."""
+        self.patch(iteration.LoopIteration, "read_deadline", lambda _: 0.0)
+        self.patch(iteration, "LARGE_READS_S", 3600.0)
+        protocol = Slow()
+        self.flood(protocol, self.listen_tcp, _connect)
+        self.assertEqual(max(protocol.turns), PORTION_BYTES)
+
+    def test_response_to_large_request_survives_half_close(self):
+        responses = []
+
+        def ask(address, size):
+            with _connect(address) as peer:
+                peer.sendall(SENT[:size])
+                peer.shutdown(socket.SHUT_WR)
+                responses.append(peer.recv(10))
+
+        sizes = (70_000, 150_000, 256_000, 512_000)
+
+        async def body():
+            for size in sizes:
+                protocol = Answering(size)
+                port = self.listen_tcp(Recorders(lambda protocol=protocol: protocol))
+                sender = threading.Thread(target=ask, args=(port.getHost(), size))
+                sender.start()
+                await protocol.lost
+                sender.join()
+                await port.stopListening()
+
+        self.drive(body)
+        self.assertEqual(responses, [b"done"] * len(sizes))
 
 
 def _connect(address: Any) -> socket.socket:
