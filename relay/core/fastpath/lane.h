@@ -409,7 +409,7 @@ PyObject *join_json(const struct batch *batch, PyObject *sender);
 bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
 int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes);
 int64_t cost_of(PyObject *message, PyObject *cost);
-enum outcome confirm(struct run *run, const struct frame *frame);
+enum outcome take_pong(struct run *run, const struct frame *frame);
 PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
 /* mqtt_read.c and mqtt_write.c */

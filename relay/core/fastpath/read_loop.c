@@ -148,7 +148,7 @@ enum outcome attempt(struct run *run, struct frame frame)
     if (run->session == NULL)
         return leave(run, run->closed);
     if (kind == PONG)
-        return confirm(run, &frame);
+        return take_pong(run, &frame);
     if (kind == REPLY ? AT(run->lane, FastPath, replies_inspected) != Py_False : is_sampled(run))
         return leave(run, FOR_HOOK);
     if (!read_fields(&frame, run->forwarded_bytes_max))

@@ -96,9 +96,9 @@ static int64_t release_some(PyObject *kept, size_t count, PyObject *cost)
     return all;
 }
 
-/* Handle a pong that only reports the number of frames received, as Connection.receive would. Clients send one for
- * every few large messages. */
-enum outcome confirm(struct run *run, const struct frame *frame)
+/* Handle a pong that only reports the number of frames received, as Connection.receive would. These are frequent
+ * when messages are large. */
+enum outcome take_pong(struct run *run, const struct frame *frame)
 {
     struct span section = frame->fields, value;
     unsigned number;
@@ -111,7 +111,7 @@ enum outcome confirm(struct run *run, const struct frame *frame)
     const uint64_t received = read_number(value.at, value.size);
     const int64_t sent = count_of(AT(session, Session, sent));
     if (sent < 0 || received > (uint64_t)sent || count_of(AT(session, Session, received)) < 0)
-        return LEFT; /* Python closes the connection if either count is impossible */
+        return LEFT; /* Python checks both counts, and may close the connection */
     Py_XSETREF(AT(run->connection, Connection, heard), Py_NewRef(Py_True));
     if (count_in_row(AT(metrics, Metrics, frames_in), PONG, 1) < 0)
         return FAILED;

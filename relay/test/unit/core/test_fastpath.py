@@ -179,8 +179,8 @@ class TakenTests(LaneCase):
         self.assertEqual(self.ann.send(PUSH), 0)
         self.assertEqual((len(session_of(self.twins.sides[0], "bob").unacked or ()), len(NO_RESUME_BUFFER)), (1, 0))
 
-    def test_confirmations_release_buffered_frames(self):
-        """Pongs that only confirm frames are handled in C, also between other frames, with Python's results."""
+    def test_acknowledgements_release_buffered_frames(self):
+        """Pongs that only acknowledge frames are handled in C, also between other frames, with Python's results."""
         in_python = []
         handle = Connection._connection_frame
         self.patch(Connection, "_connection_frame", lambda *args: (in_python.append(args[0].session), handle(*args)))
@@ -194,7 +194,14 @@ class TakenTests(LaneCase):
             self.assertEqual(session.acked, pongs[1].get(kinds.RECEIVED))
             self.assertEqual(len(session.unacked), session.sent - session.acked)
 
-    def test_impossible_confirmation_closes_connection(self):
+    def test_acknowledgement_counts_as_heartbeat(self):
+        connections = [side.transports[self.bob.number].protocol.connection for side in self.twins.sides]
+        for each in connections:
+            each.heard = False
+        self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received}))
+        self.assertEqual([each.heard for each in connections], [True, True])
+
+    def test_impossible_acknowledgement_closes_connection(self):
         for count in (1000, 2**56 - 1, 2**64 - 1):
             self.meet()
             self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: count}))
