@@ -400,14 +400,17 @@ class ReadBacklog:
         """Begin delivery, from within uvloop's read."""
         stream = self._stream
         self._deliver()
-        if self._at >= len(self._data) and len(self._data) < _FULL_READ_BYTES:
+        delivered = self._at >= len(self._data)
+        if delivered and len(self._data) < _FULL_READ_BYTES:
             self._finish()  # after a short read, uvloop waits for the next poll anyway
             return
         stream.uv.pause_reading()
         self._scheduled = True
-        # Defer twice, so that the other sockets are polled first.
         loop = stream.turn.loop
-        loop.call_soon(loop.call_soon, self._next)
+        if delivered:
+            loop.call_soon(self._next)  # runs after the iteration's writes are sent, and before the next poll
+        else:
+            loop.call_soon(loop.call_soon, self._next)  # defer twice, so that the other sockets are polled first
 
     def release(self) -> None:
         """Resume delivery."""
