@@ -148,6 +148,10 @@ class MessageExchange:
         """
         self.local_node.linked(peer.interest.bit)
 
+    def peer_caught_up(self, peer: PeerNode) -> None:
+        """Look again for devices that have a session on both nodes, now that the peer's users are known."""
+        self._resolve_devices(peer, self.local_node.devices())
+
     def peer_expired(self, peer: PeerNode) -> None:
         """Remove the channel members of a node that has restarted or has been absent for too long."""
         self.mirror.node_lost(peer.interest.bit)

@@ -52,6 +52,7 @@ SILENCE_S: Final = 0.1
 ALIVE: Final = bytes((BATCH,))
 """The heartbeat: a frame without records, sent once a second."""
 CACHED_SETS_MAX: Final = 1024
+REPLACED_MAX: Final = 1024
 FRAME_OVERHEAD: Final = 131_072
 """An upper bound, in bytes, for a message's name, fields, sender and target."""
 
@@ -187,6 +188,12 @@ class PeerObserver(Protocol):
     def peer_ready(self, peer: PeerNode) -> None:
         """Called when a new or returning peer has become usable and has sent its interest."""
 
+    def peer_caught_up(self, peer: PeerNode) -> None:
+        """Called when the backlog of a ready peer has arrived, after the links were stalled in both directions.
+
+        ``peer_ready`` was called at the start of that backlog, when the peer's interest was still out of date.
+        """
+
     def peer_expired(self, peer: PeerNode) -> None:
         """Called when a peer has restarted, or has been lost for longer than ``forget_s``."""
 
@@ -223,6 +230,12 @@ class PeerNodes:
         self._local_info = local_info
         self.by_node: dict[int, PeerNode] = {}
         """The entries of ``all``, by node number."""
+        self._replaced: dict[int, tuple[int, PeerInfo | None]] = {}
+        """The ``link`` and ``info`` of peers whose bit was reused, oldest first.
+
+        Such a peer's own link may still be up. It then does not introduce itself again, and recognizes a new link from
+        this node only by its number.
+        """
         self._sets: dict[int, tuple[PeerNode, ...]] = {}
         self._reports = local_info(0).reports
         self._sweep_scheduled = False
@@ -358,6 +371,8 @@ class PeerNodes:
             self.batcher.flush_later()
             if not peer.interest.boot and peer.info is not None:
                 self.info_received(peer, peer.info)  # It was forgotten meanwhile, so ask for all of its interest.
+            if peer.fresh and not peer.was_unusable:
+                self._observer.peer_caught_up(peer)
             self._report_if_ready(peer)
         elif ack.boot == self._interest.boot:
             peer.acked_version = ack.version
@@ -455,9 +470,13 @@ class PeerNodes:
         peer = self.by_node.get(node)
         if peer is None:
             at = next((at for at, each in enumerate(self.all) if each.is_expired), len(self.all))
-            if at < len(self.all):
-                del self.by_node[self.all[at].node]
             peer = self.by_node[node] = PeerNode(node, 1 << at)
+            peer.link, peer.info = self._replaced.pop(node, (0, None))
+            if at < len(self.all):
+                old = self.by_node.pop(self.all[at].node)
+                self._replaced[old.node] = old.link, old.info
+                if len(self._replaced) > REPLACED_MAX:
+                    del self._replaced[next(iter(self._replaced))]
             # Reuse a forgotten peer's bit, so that the list grows only with the number of nodes alive at one time.
             self.all[at : at + 1] = [peer]
             self._sets.clear()

@@ -57,7 +57,8 @@ MISHAP_S: Final = (0.0, 0.025, 0.05, 0.1, 0.2, 0.4)
 BLINK_S: Final = (0.0, 0.05, 0.4)
 MEET_S: Final = 1.2
 """Longer than the heartbeat interval."""
-CONFIG: Final = Config(timing=Timing(resume_window_s=5.0), limits=Limits(provider_grace_s=1.0))
+# The simulated clients do not respond to pings, so the heartbeat is longer than a run.
+CONFIG: Final = Config(timing=Timing(resume_window_s=5.0, heartbeat_s=3600.0), limits=Limits(provider_grace_s=1.0))
 
 
 class World:

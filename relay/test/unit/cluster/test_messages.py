@@ -332,6 +332,23 @@ class DeviceTests(MessageTestCase):
         self.all.settle()
         self.assertEqual((one.goodbye().reason, two.peer.closed), (kinds.REPLACED, None))
 
+    def test_one_session_remains_after_links_stalled_both_ways(self):
+        """A stalled link delivers old changes of interest first, which do not mention the device's user yet."""
+        cluster = self.cluster(2)
+        for source, target in ((1, 2), (2, 1)):
+            cluster.transports[source].held.add(target)
+            cluster.guest(source, f"early{source}")
+        cluster.settle(7)
+        one = self.connect(1)
+        cluster.settle(0.5)
+        two = self.connect(2)
+        cluster.settle(0.5)
+        for source, target in ((1, 2), (2, 1)):
+            cluster.transports[source].held.clear()
+            cluster.transports[source].carry(target)
+        cluster.settle(1)
+        self.assertEqual((one.peer.closed is None, two.peer.closed is None), (False, True))
+
 
 KEPT = Config(channels=(
     ChannelRule(pattern="mem.**", history=ChannelHistory(kind="memory")),
@@ -384,6 +401,24 @@ class LinkTests(MessageTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"3").get(kinds.REACHED), 1)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "old", b"4").get(kinds.REACHED), 0)
         self.check_directories()
+
+    def test_forgotten_node_returns_after_its_bit_was_reused(self):
+        """Node 2's link to node 1 stays up, so it does not introduce itself again."""
+        cluster = self.cluster(2)
+        ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
+        cluster.transports[1].cut(2)
+        cluster.transports[2].held.add(1)
+        cluster.settle(15)
+        cluster.begin(3)
+        cluster.join(3)
+        cluster.settle()
+        self.assertNotIn(2, cluster.messages[1].peers.by_node)
+        cluster.transports[2].held.clear()
+        cluster.join(1)
+        cluster.settle(2)
+        for sender, receiver, channel in ((ann, bob, "one"), (bob, ann, "two")):
+            self.ask(receiver, kinds.SUBSCRIBE, channel)
+            self.assertEqual(self.ask(sender, kinds.PUBLISH, channel, b"1").get(kinds.REACHED), 1)
 
     def test_restarted_node_is_resynchronized(self):
         """A node that comes back knows and has nothing, and is told all."""
