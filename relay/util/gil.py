@@ -1,12 +1,10 @@
 """Tunes how often threads exchange the GIL.
 
-The switch interval affects the whole process, so a node that is embedded in another application does not change it.
+The setting affects the whole process, so a node that is embedded in another application does not change it.
 """
 
 from __future__ import annotations
 
-import contextlib
-import os
 import sys
 from typing import Final
 
@@ -22,16 +20,3 @@ would delay the reactor in the same way.
 def shorten_switch_interval() -> None:
     """Make a busy thread give up the GIL after ``SWITCH_INTERVAL_S``."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-
-
-def avoid_preempting() -> None:
-    """Stop the calling thread from taking a busy CPU core whenever it wakes up. This has an effect only on Linux.
-
-    A thread that preempts the reactor thread finds the GIL taken and goes back to sleep, which wastes two context
-    switches. The thread keeps its share of CPU time, and still starts at once on an idle core. A scheduling policy that
-    the operator has chosen is left alone.
-    """
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            if os.sched_getscheduler(0) == os.SCHED_OTHER:
-                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

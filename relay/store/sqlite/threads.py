@@ -22,7 +22,6 @@ from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR
 from relay.store.sqlite.errors import StoreFailed
 from relay.store.sqlite.ops import Op
 from relay.store.sqlite.reader import ReadOp
-from relay.util.gil import avoid_preempting
 
 if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
@@ -78,7 +77,6 @@ class SqliteThreads:
     # --- the writer -----------------------------------------------------------------------------------------------
 
     def _run_writer(self) -> None:
-        avoid_preempting()
         store = self._store
         ops: list[Op] = []
         try:
@@ -151,7 +149,6 @@ class SqliteThreads:
             store.fail(error)
 
     def _run_checkpointer(self) -> None:
-        avoid_preempting()
         try:
             while not self._ended:
                 self._copy.wait()

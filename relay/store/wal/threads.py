@@ -15,7 +15,6 @@ from collections.abc import Callable
 
 from relay.store.wal.log import LogStopped, WriteAheadLog
 from relay.store.wal.writer import Batch
-from relay.util.gil import avoid_preempting
 
 ROOM_RETRY_S = 1.0  # delay between retries on a full disk
 
@@ -76,7 +75,6 @@ class LogThreads:
                 self._wake.notify()
 
     def _run_writer(self) -> None:
-        avoid_preempting()
         log, seconds = self._log, self._seconds
         try:
             while (batch := self._next_batch()) is not None and self._written(batch):
