@@ -8,6 +8,8 @@ core requires only that appends stay in order relative to each other.
 The core often produces several messages for one group and node between two flushes, and each of them would be decoded,
 handled and answered. An append that continues the previous one is therefore joined to it, and an acknowledgement
 replaces the previous one if it covers that. The receiver sees only messages that the core could have sent itself.
+A follower ignores an append that starts below its commit index, so new entries that were joined to a stale
+retransmission are sent again after the next heartbeat.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ _WRITE: Final = BulkStatement(
 _RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
 
 
-class _PackedRow:
+class _Run:
     """Consecutive publications that have not been written yet, and to which further ones may be added.
 
     ``last`` is the offset of the last publication, and ``size`` is the total size of the frames.
@@ -63,7 +63,7 @@ class ChannelWriter:
         self._age_clock = past
         self._rows: list[tuple[Any, ...]] = []
         self._retained: dict[int, tuple[Any, ...]] = {}
-        self._runs: list[_PackedRow] = []  # ``flush`` packs them, so that a replica's reactor thread does not have to
+        self._runs: list[_Run] = []  # ``flush`` packs them, so that a replica's reactor thread does not have to
         self.saved_rows = 0
         """The number of rows saved by packing several publications into one row.
 
@@ -117,7 +117,7 @@ class ChannelWriter:
             room.bytes -= size
             budget.add(append.realm, size)
             if append.more and frame_bytes <= FRAME_BYTES_MAX * len(frames):
-                self._runs.append(_PackedRow(channel, append.at_ms, append.expires_ms, frames, frame_bytes))
+                self._runs.append(_Run(channel, append.at_ms, append.expires_ms, frames, frame_bytes))
             else:
                 number, at_ms, expires_ms = channel.number, append.at_ms, append.expires_ms
                 for offset, frame in enumerate(frames, append.offset):
@@ -141,8 +141,8 @@ class ChannelWriter:
 
         A run joins the channel's previous one if it has the same timestamps, continues its offsets, and fits.
         """
-        joined: list[_PackedRow] = []
-        latest: dict[ChannelRow, _PackedRow] = {}
+        joined: list[_Run] = []
+        latest: dict[ChannelRow, _Run] = {}
         for run in self._runs:
             row = latest.get(run.channel)
             if (

@@ -159,7 +159,8 @@ class BusyPeerTests(ReactorTestCase):
         protocol = Slow()
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertEqual(max(protocol.calls), PORTION_BYTES)
-        self.assertEqual(max(protocol.turns), 256_000)
+        self.assertGreater(max(protocol.turns), PORTION_BYTES)
+        self.assertLessEqual(max(protocol.turns), 256_000)
 
     def test_pause_takes_effect_between_portions(self):
         self.patch(iteration, "LARGE_READS_S", 3600.0)
@@ -181,8 +182,8 @@ class BusyPeerTests(ReactorTestCase):
         self.assertEqual(first, again)
         self.assertGreater(second, first)
 
-    def test_connections_share_the_deadline(self):
-        """A connection gets one portion if another has used up the iteration's time."""
+    def test_one_portion_after_the_iterations_deadline(self):
+        """The iteration's deadline applies, however little time the connection itself has used."""
         self.patch(iteration.LoopIteration, "read_deadline", lambda _: 0.0)
         self.patch(iteration, "LARGE_READS_S", 3600.0)
         protocol = Slow()

@@ -148,7 +148,8 @@ class RecordCases:
     def test_nothing_is_delivered_after_aborting(self):
         for client, application, _ in self.connections():
             application.transport.abortConnection()
-            application.transport.dataReceived(self.records(client, b"too late"))
+            for _ in range(2):
+                application.transport.dataReceived(self.records(client, b"too late"))
             self.assertEqual(application.data, b"")
 
 

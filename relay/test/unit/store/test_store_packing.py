@@ -5,6 +5,7 @@ import random
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -12,6 +13,7 @@ from relay.config.store import Store
 from relay.errors import Full, InternalError
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
 from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.history_writer import ChannelWriter
 from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools import dump
@@ -99,6 +101,25 @@ class PackingTests(SynchronousTestCase):
         store = self.open()
         self.append(store, self.run_of(FRAMES), self.run_of(FRAMES, "young"), self.run_of(FRAMES))
         self.assertEqual(self.rows(store), 2)
+
+    def test_single_publication_separates_runs(self):
+        store = self.open()
+        self.append(store, self.run_of(FRAMES[:4]), self.run_of(FRAMES[4:5]), self.run_of(FRAMES[5:]))
+        plain = self.open()
+        self.append(plain, *(self.run_of([frame]) for frame in FRAMES))
+        self.assertEqual(self.read(store).publications, self.read(plain).publications)
+        self.assertEqual(self.rows(store), 3)
+
+    def test_rollback_discards_buffered_runs(self):
+        store = self.open()
+        busy = sqlite3.OperationalError("database is locked")
+        busy.sqlite_errorcode = sqlite3.SQLITE_BUSY
+        with mock.patch.object(ChannelWriter, "flush", side_effect=busy):
+            run = self.run_of(FRAMES, "young")
+            self.append(store, run)
+        self.assertIsNotNone(run.error)
+        self.append(store, self.run_of(FRAMES))
+        self.assertEqual(self.rows(store), 1)
 
     def test_packed_rows_fill_their_pages(self):
         for count, size in ((10, 140), (10, 210), (10, 260), (3, 700), (10, 340), (10, 620)):
