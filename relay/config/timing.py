@@ -28,7 +28,7 @@ class Timing(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of the frames kept for a session until the client confirms them")
     ] = 1_048_576
     resume_ack_bytes: Annotated[
-        Positive, Meta(description="each side acknowledges received frames at least once per this many bytes")
+        Positive, Meta(description="each side acknowledges received frames once this many bytes have arrived")
     ] = 65_536
     presence_grace_s: Annotated[
         Seconds,

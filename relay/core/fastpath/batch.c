@@ -40,24 +40,6 @@ PyObject *shortcut(PyObject *peer)
     return plain ? AT(outbox, Outbox, _write) : NULL;
 }
 
-/* Return whether counting `more` bytes would make Session.count_bytes acknowledge the received frames. */
-static bool is_report_due(const struct run *run, size_t more)
-{
-    const int64_t before = count_of(AT(run->session, Session, received_bytes));
-    return AT(run->session, Session, unacked) != Py_None && (before < 0 || before + (int64_t)more >= run->report_bytes);
-}
-
-/* Return whether `frame`, counted after the frames in the batch, would trigger such an acknowledgement. */
-bool brings_report(const struct run *run, const struct frame *frame)
-{
-    const struct batch *batch = &run->batch;
-    const size_t all = batch->body_bytes + frame->body.size + (batch->count + 1) * KEPT_OVERHEAD;
-    const size_t first = batch->count ? batch->first.body.size + KEPT_OVERHEAD : 0;
-    if (first && is_report_due(run, first))
-        return (int64_t)(all - first) >= run->report_bytes; /* the count restarts after the first frame */
-    return is_report_due(run, all);
-}
-
 /* Return the Sender of frames sent by `route` (borrowed), or None. Replies have none. */
 static PyObject *sender_of(const struct run *run, PyObject *route)
 {
@@ -85,8 +67,6 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
         return LEFT; /* with its header, it might overflow the length prefix */
     if (batch->count)
         return TAKEN;
-    if (to == run->session && frame->kind && brings_report(run, frame))
-        return LEFT; /* the peer might be paused after the acknowledgement is written */
     PyObject *sender = sender_of(run, route), *stamp = sender == Py_None ? NULL : AT(sender, Sender, binary);
     if (route != NULL && (!IS_BYTES(stamp) || PyBytes_GET_SIZE(stamp) > FIELD_SECTION_BYTES_MAX / 2))
         return LEFT;
@@ -234,8 +214,7 @@ int count_in_row(PyObject *row, unsigned index, int64_t more)
     return -1;
 }
 
-/* Count received frames of one kind, as Connection.receive would. Only the first may trigger an acknowledgement.
- * Return -1 on error. */
+/* Count received frames of one kind, as Connection.receive would. Return -1 on error. */
 int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes)
 {
     PyObject *session = run->session, *metrics = AT(run->hub, Hub, metrics);
@@ -249,19 +228,14 @@ int count_arrived(struct run *run, const struct frame *first, size_t frames, siz
     PyObject **gap = &AT(run->hub, Hub, sample_gap);
     if (*gap != Py_None && first->kind != REPLY && increase(gap, -(int64_t)frames) < 0)
         return -1;
-    if (is_report_due(run, first->body.size + KEPT_OVERHEAD)) {
-        PyObject *size = increase(&AT(session, Session, received), 1) < 0 ? NULL : PyLong_FromSize_t(first->body.size);
-        const int failed = size == NULL ? -1 : done(CALL(count_bytes, session, size));
-        Py_XDECREF(size);
-        if (failed)
-            return -1;
-        frames--;
-        body_bytes -= first->body.size;
-    }
-    const size_t unreported = AT(session, Session, unacked) == Py_None ? 0 : body_bytes + frames * KEPT_OVERHEAD;
     if (increase(&AT(session, Session, received), (int64_t)frames) < 0)
         return -1;
-    return increase(&AT(session, Session, received_bytes), (int64_t)unreported);
+    if (AT(session, Session, unacked) == Py_None)
+        return 0;
+    PyObject **unreported = &AT(session, Session, received_bytes);
+    if (increase(unreported, (int64_t)(body_bytes + frames * KEPT_OVERHEAD)) < 0)
+        return -1;
+    return count_of(*unreported) < run->report_bytes ? 0 : done(CALL(report_later, session));
 }
 
 static int count_left(const struct run *run, int64_t sessions, int64_t bytes_out)

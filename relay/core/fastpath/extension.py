@@ -10,7 +10,7 @@ from typing import Final
 
 from relay.wire.speedups import compiled
 
-VERSION: Final = 12
+VERSION: Final = 13
 
 _module: Final = compiled("relay.core.fastpath._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare

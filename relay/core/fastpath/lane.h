@@ -99,7 +99,7 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 #define NAMES(X)                                                                                                      \
     X(can_remember) X(remember)                                                                                        \
     X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
-    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(acknowledge)                                     \
+    X(rest) X(answer) X(conclude) X(store) X(report_later) X(charge) X(acknowledge)                                    \
     X(send) X(grant) X(expect_reply)                                                                                   \
     X(subscribers) X(locate) X(link_route) X(await_counts) X(send_counts)
 
@@ -377,7 +377,6 @@ PyObject *straight(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max
 PyObject *shortcut(PyObject *peer);
 enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to, PyObject *route, unsigned kind);
 void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObject *number);
-bool brings_report(const struct run *run, const struct frame *frame);
 int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
 int count_in_row(PyObject *row, unsigned index, int64_t more);
 int settle(struct run *run);

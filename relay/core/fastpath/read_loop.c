@@ -158,8 +158,6 @@ enum outcome attempt(struct run *run, struct frame frame)
     run->reason = FOR_STATE;
     if (run->storing && kind != PUBLISH)
         return LEFT;
-    if (run->batch.count && brings_report(run, &frame))
-        return AGAIN; /* start a new batch with it, so that the acknowledgement is sent first */
     return kind == PULL ? pull(run, &frame) : kind == REPLY ? reply(run, &frame) : publish_or_push(run, &frame);
 }
 

@@ -33,11 +33,14 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from twisted.internet.interfaces import IPushProducer
+from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.config import Slow
 from relay.dialects.base import PACED
 from relay.wire.kinds import UNRELIABLE
+
+log = Logger(namespace="relay.core.sessions")
 
 JOIN_BYTES_MAX: Final = 65_536
 """Above this size, frames are flushed immediately. The transport writes this much in one system call."""
@@ -105,22 +108,43 @@ class Flusher:
         seconds: The clock for frame expiry. With the default, frames never expire.
 
     Attributes:
-        dirty: The outboxes to flush. For speed, an outbox appends itself, and the first one schedules ``flush``.
+        dirty: The outboxes to flush. For speed, an outbox appends itself. It must then call ``schedule``, unless
+            ``scheduled`` is already true.
     """
 
-    __slots__ = ("at_turn_end", "dirty", "seconds", "stalled")
+    __slots__ = ("_calls", "at_turn_end", "dirty", "scheduled", "seconds", "stalled")
 
     def __init__(
         self, at_turn_end: Callable[[Callable[[], None]], object], seconds: Callable[[], float] = lambda: 0.0
     ) -> None:
         self.at_turn_end = at_turn_end
         self.seconds = seconds
+        self.scheduled = False
+        self._calls: dict[Callable[[], object], None] = {}
         self.dirty: list[Outbox] = []
         # Outboxes whose transport is paused, with the time of their last progress (set by ``sweep``).
         self.stalled: dict[Outbox, float] = {}
 
+    def schedule(self) -> None:
+        """Schedule ``flush`` for the end of this reactor iteration."""
+        self.scheduled = True
+        self.at_turn_end(self.flush)
+
+    def call_before_flush(self, function: Callable[[], object]) -> None:
+        """Call ``function`` once before the next flush, which includes the frames that it sends."""
+        self._calls[function] = None
+        if not self.scheduled:
+            self.schedule()
+
     def flush(self) -> None:
         """Flush the outboxes in ``dirty``, with one write each."""
+        while self._calls:
+            function, _ = self._calls.popitem()
+            try:
+                function()
+            except Exception:  # noqa: BLE001 - logged; the outboxes must still be flushed
+                log.failure("a call before flushing the outboxes failed")
+        self.scheduled = False
         dirty = self.dirty
         self.dirty = []
         for outbox in dirty:
@@ -208,8 +232,8 @@ class Outbox:
                 self._dirty = True
                 flusher = self._flusher
                 flusher.dirty.append(self)
-                if len(flusher.dirty) == 1:
-                    flusher.at_turn_end(flusher.flush)
+                if not flusher.scheduled:
+                    flusher.schedule()
             elif self.queued_bytes > JOIN_BYTES_MAX:
                 self.flush()
                 self._dirty = True  # still on the dirty list: the next flush finds it clean

@@ -430,6 +430,18 @@ class Session:
         """Count a received frame's size, and send an acknowledgement once ``resume_ack_bytes`` have arrived."""
         self.received_bytes += size + MESSAGE_OVERHEAD_BYTES
         if self.received_bytes >= self.hub.config.timing.resume_ack_bytes:
+            self.report_later()
+
+    def report_later(self) -> None:
+        """Acknowledge the received frames at the end of this reactor iteration.
+
+        The client would not get an acknowledgement any earlier, and needs only the last one of an iteration.
+        """
+        self.hub.flusher.call_before_flush(self._report_if_due)
+
+    def _report_if_due(self) -> None:
+        # The response to a ping may have acknowledged the frames meanwhile.
+        if self.received_bytes >= self.hub.config.timing.resume_ack_bytes and not self.ended:
             self.report()
 
     def report(self, kind: int = kinds.PONG, seq: int = 0) -> None:

@@ -216,8 +216,9 @@ class Resuming(SynchronousTestCase):
         device.guest.send(kinds.PONG, seq=0, received=device.received)
         self.assertEqual((len(session.unacked or ()), session.unacked_bytes), (0, 0))
         device.send([device.publish("x", b"y" * 500) for _ in range(5)], None)
+        core.clock.advance(0)
         device.read(None)
-        self.assertLess(len(device.kept), 3)
+        self.assertEqual(len(device.kept), 0)
 
     def test_detached_sessions_are_limited(self):
         """Only so many sessions wait to be resumed; the next one ends at once."""

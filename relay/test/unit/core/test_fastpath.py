@@ -156,11 +156,13 @@ class TakenTests(LaneCase):
                 self.assertLessEqual(self.twins.sides[0].routed - before, 1)
             self.twins.agree()
 
-    def test_delivery_reports_match_python_path(self) -> None:
-        """The sender is told what has arrived at the same frames as without the lane, none of which leaves it."""
+    def test_received_frames_are_acknowledged_once_per_iteration(self) -> None:
+        """Once ``resume_ack_bytes`` have arrived, one pong covers all the frames of that reactor iteration."""
         self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
         self.assertEqual(self.ann.send(*[PUSH] * 9, *(self.pull(name) for name in ("add", "own.echo") * 4)), 0)
-        self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.got if each.kind == kinds.PONG], [4, 8, 12, 16])
+        for _ in range(5):
+            self.assertEqual(self.ann.send(PUSH), 0)
+        self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.got if each.kind == kinds.PONG], [17, 21])
 
     def test_fast_path_frames_are_resent_on_resume(self) -> None:
         """What the lane has sent is sent again after a resume, also in another form."""

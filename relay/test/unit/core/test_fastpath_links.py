@@ -132,7 +132,7 @@ class LeavingTests(LinksCase):
         """They count for a resume."""
         self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
         self.assertEqual(self.sends(*[AWAY] * 9), 0)
-        self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.take()], [4, 8])
+        self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.take()], [9])
 
 
 class ArrivingTests(LinksCase):
