@@ -155,8 +155,12 @@ class Walk:
         data = bytearray(client.written(message) if outside else client.encoded(message))
         head = 150 if client.form == "browser" else 12 + len(message.name) + 16 * bool(message.fields)
         at = rng.randrange(min(len(data), 8 if outside else head))
+        # Keep text frames complete: Python rejects invalid UTF-8 as it arrives, and the fast path waits for the rest.
+        keep_length = outside and client.form == "browser"
+        if keep_length and at < 4:
+            at = 0
         data[at] = rng.choice((0, 1, 255, data[at] ^ 1 << rng.randrange(8), rng.randrange(256), *b' ",\\'))
-        if rng.random() < 0.02:
+        if rng.random() < 0.02 and not keep_length:
             del data[rng.randrange(len(data)) :]
         return bytes(data) if outside else client.framed(bytes(data))
 
