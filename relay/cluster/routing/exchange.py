@@ -149,8 +149,9 @@ class MessageExchange:
         self.local_node.linked(peer.interest.bit)
 
     def peer_caught_up(self, peer: PeerNode) -> None:
-        """Look again for devices that have a session on both nodes, now that the peer's users are known."""
+        """Resolve duplicate sessions and ``single`` providers, given the peer's current interest."""
         self._resolve_devices(peer, self.local_node.devices())
+        self.local_node.reconcile()
 
     def peer_expired(self, peer: PeerNode) -> None:
         """Remove the channel members of a node that has restarted or has been absent for too long."""
@@ -174,8 +175,7 @@ class MessageExchange:
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
             self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, claim))
-        self._resolve_devices(peer, self.local_node.devices())
-        self.local_node.reconcile()
+        self.peer_caught_up(peer)
         for on_ready in self._on_peer_ready:
             on_ready(peer.node)
         for realm, name in list(self.mirror.channels_on(peer.interest.bit)):

@@ -189,9 +189,9 @@ class PeerObserver(Protocol):
         """Called when a new or returning peer has become usable and has sent its interest."""
 
     def peer_caught_up(self, peer: PeerNode) -> None:
-        """Called when the backlog of a ready peer has arrived, after the links were stalled in both directions.
+        """Called when a ready peer repeats the handshake, as it does after the links have stalled.
 
-        ``peer_ready`` was called at the start of that backlog, when the peer's interest was still out of date.
+        ``peer_ready`` was then called at the start of the peer's backlog, when its interest was still out of date.
         """
 
     def peer_expired(self, peer: PeerNode) -> None:

@@ -402,6 +402,20 @@ class LinkTests(MessageTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "old", b"4").get(kinds.REACHED), 0)
         self.check_directories()
 
+    def test_one_provider_remains_after_links_stalled_both_ways(self):
+        cluster = self.cluster(2)
+        for source, target in ((1, 2), (2, 1)):
+            cluster.transports[source].held.add(target)
+            cluster.guest(source, f"early{source}")
+        cluster.settle(7)
+        for node in (1, 2):
+            self.ask(cluster.guest(node, f"provider{node}"), kinds.REGISTER, "add", {"policy": "single"})
+        for source, target in ((1, 2), (2, 1)):
+            cluster.transports[source].held.clear()
+            cluster.transports[source].carry(target)
+        cluster.settle(3)
+        self.assertEqual(sum("add" in core.hub.realms["default"].procedures for core in cluster.cores.values()), 1)
+
     def test_forgotten_node_returns_after_its_bit_was_reused(self):
         """Node 2's link to node 1 stays up, so it does not introduce itself again."""
         cluster = self.cluster(2)
