@@ -408,7 +408,7 @@ class ReadBacklog:
         self._scheduled = True
         loop = stream.turn.loop
         if delivered:
-            loop.call_soon(self._next)  # runs after the iteration's writes are sent, and before the next poll
+            loop.call_soon(self._next)  # runs after the iteration's flush, and before the next poll
         else:
             loop.call_soon(loop.call_soon, self._next)  # defer twice, so that the other sockets are polled first
 

@@ -433,15 +433,12 @@ class Session:
             self.report_later()
 
     def report_later(self) -> None:
-        """Acknowledge the received frames at the end of this reactor iteration.
+        """Send one acknowledgement for all the frames of this reactor iteration, at its end."""
+        self.received_bytes = 0
+        self.hub.flusher.call_before_flush(self._report_unless_ended)
 
-        The client would not get an acknowledgement any earlier, and needs only the last one of an iteration.
-        """
-        self.hub.flusher.call_before_flush(self._report_if_due)
-
-    def _report_if_due(self) -> None:
-        # The response to a ping may have acknowledged the frames meanwhile.
-        if self.received_bytes >= self.hub.config.timing.resume_ack_bytes and not self.ended:
+    def _report_unless_ended(self) -> None:
+        if not self.ended:
             self.report()
 
     def report(self, kind: int = kinds.PONG, seq: int = 0) -> None:
