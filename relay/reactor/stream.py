@@ -419,7 +419,7 @@ class ReadBacklog:
 
     def _next(self) -> None:
         self._scheduled = False
-        if not self._is_wanted():
+        if not self._may_deliver():
             return
         if self._at >= len(self._data):
             self._finish()
@@ -429,13 +429,13 @@ class ReadBacklog:
         self._scheduled = True
         self._stream.turn.loop.call_soon(self._next)
 
-    def _is_wanted(self) -> bool:
+    def _may_deliver(self) -> bool:
         return self._stream._held is self and self._stream.reading
 
     def _deliver(self) -> None:
         stream, data = self._stream, self._data
         deadline = stream.turn.read_deadline()
-        while self._at < len(data) and self._is_wanted():
+        while self._at < len(data) and self._may_deliver():
             begin, self._at = self._at, self._at + READ_BYTES
             stream.data_received(data[begin : self._at])
             if time.monotonic() >= deadline:

@@ -149,7 +149,11 @@ class MessageExchange:
         self.local_node.linked(peer.interest.bit)
 
     def peer_caught_up(self, peer: PeerNode) -> None:
-        """Resolve duplicate sessions and ``single`` providers, given the peer's current interest."""
+        """Look for duplicates again, now that the peer's interest is current."""
+        self._resolve_duplicates(peer)
+
+    def _resolve_duplicates(self, peer: PeerNode) -> None:
+        """Keep only one session of each device, and one provider of each ``single`` procedure."""
         self._resolve_devices(peer, self.local_node.devices())
         self.local_node.reconcile()
 
@@ -175,7 +179,7 @@ class MessageExchange:
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
             self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, claim))
-        self.peer_caught_up(peer)
+        self._resolve_duplicates(peer)
         for on_ready in self._on_peer_ready:
             on_ready(peer.node)
         for realm, name in list(self.mirror.channels_on(peer.interest.bit)):
