@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _log = Logger(namespace="relay.reactor.turn")
 
-#: How long after its first large read an iteration still delivers several portions to one connection.
+#: The time that an iteration allows for large reads. After that, each connection gets 64 KiB and must then wait.
 LARGE_READS_S = 0.002
 
 

@@ -380,9 +380,9 @@ class Stream(CoalescedOutput):
 class ReadBacklog:
     """Delivers a large read in portions of ``READ_BYTES``.
 
-    uvloop would read up to 32 times in a row from a fast peer. A connection gets at most one such read per reactor
-    iteration, because a receiver whose socket is full can only be unblocked by a poll. So that slow protocols do not
-    starve the other sockets either, a connection gets only one portion after ``LoopIteration.read_deadline``.
+    uvloop would read up to 32 times in a row from a fast peer, without polling. Receivers whose sockets are full could
+    not drain meanwhile, so a connection is limited to one read per reactor iteration. Once
+    ``LoopIteration.read_deadline`` has passed, it is limited to one portion, so that it cannot starve other sockets.
 
     Delivery stops while the stream is paused. uvloop does not read again until the backlog is empty, so the end of
     input cannot be reported before the data.

@@ -53,6 +53,7 @@ ALIVE: Final = bytes((BATCH,))
 """The heartbeat: a frame without records, sent once a second."""
 CACHED_SETS_MAX: Final = 1024
 REPLACED_MAX: Final = 1024
+"""The number of forgotten peers whose link number and introduction are kept after their bit has been reused."""
 FRAME_OVERHEAD: Final = 131_072
 """An upper bound, in bytes, for a message's name, fields, sender and target."""
 

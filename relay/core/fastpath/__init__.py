@@ -15,7 +15,7 @@ Python makes the routing decisions and caches them; the C code applies them to e
     mqtt_read.c      MQTT's PUBLISH and PUBACK packets from clients
     mqtt_write.c     the same packets to clients
     batch.c          batches outgoing frames by receiver
-    resume.c         buffers sent frames for session resumption, and takes the pongs that acknowledge them
+    resume.c         buffers sent frames for session resumption, and handles the pongs that acknowledge them
     fanout.c         the delivery loop of ``Hub.deliver``
     module.c         module setup; finds the memory offsets of the ``__slots__`` attributes of the core's classes
     lane.h           lists those attributes, and the rules that all the C files follow

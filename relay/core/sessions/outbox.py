@@ -131,7 +131,10 @@ class Flusher:
         self.at_turn_end(self.flush)
 
     def call_before_flush(self, function: Callable[[], object]) -> None:
-        """Call ``function`` once before the next flush, which includes the frames that it sends."""
+        """Call ``function`` just before the next flush, so that any frames it sends are part of that flush.
+
+        A function that is passed several times is called only once.
+        """
         self._calls[function] = None
         if not self.scheduled:
             self.schedule()
