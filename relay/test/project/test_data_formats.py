@@ -1,7 +1,7 @@
 """Opens data directories that earlier revisions wrote, and checks through real nodes that nothing is missing.
 
-``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``format1`` with revision 5983718 and
-``format2`` with f7e17f4. Never regenerate them; add a new fixture when the format changes.
+``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``format1`` with version 0.1, ``format2``
+with 0.2 and ``format3`` with 0.3. Never regenerate them; add a new fixture when the format changes.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUB
 from relay.test.support.paths import DATA
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.tools.make_format import (
     BEGINNING,
     FILE_CONTENT,
@@ -236,7 +237,7 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual(now["pairs"], [pair for pair in recorded["pairs"] if not is_internal(pair["key"])])
         # The only writes since the recording created internal keys, such as the one for the revoked token.
         status = await ask("status")
-        self.assertEqual(status["revision"] - recorded["revision"], status["keys"] - len(recorded["pairs"]))
+        self.assertEqual(status["revision"] - recorded["revision"], status["keys"] - was["status"]["keys"])
         self.assertEqual((await ask("lease_keep", leases=[was["lease"]]))["lost"], [])
         duty = await ask("election", election="chief", candidate="c1")
         self.assertEqual({key: duty[key] for key in was["duty"]}, was["duty"])
@@ -325,7 +326,7 @@ class SingleNodeChecks:
 
 
 class Format1Tests(SingleNodeChecks, FixtureCase):
-    """A cluster of one node, written by 5983718."""
+    """A cluster of one node, written by version 0.1."""
 
     archive, record = DATA / "format1" / "node.tar.xz", DATA / "format1" / "written.json"
     keys_have_digests = False
@@ -348,7 +349,7 @@ class Format1Tests(SingleNodeChecks, FixtureCase):
 
 
 class Format2NodeTests(SingleNodeChecks, FixtureCase):
-    """A node without a cluster, written by f7e17f4."""
+    """A node without a cluster, written by version 0.2."""
 
     archive, record = DATA / "format2" / "node.tar.xz", DATA / "format2" / "written.json"
 
@@ -363,7 +364,7 @@ class Format2NodeTests(SingleNodeChecks, FixtureCase):
 
 
 class Format2ClusterTests(FixtureCase):
-    """A cluster of three nodes, written by f7e17f4."""
+    """A cluster of three nodes, written by version 0.2."""
 
     archive, record = DATA / "format2" / "cluster.tar.xz", DATA / "format2" / "cluster.json"
 
@@ -388,3 +389,49 @@ class Format2ClusterTests(FixtureCase):
             self.assertEqual(observer.request(subscribe(1, "wills/#")), (SUBACK, 1, 0))
             will = observer.receive()
         self.assertEqual((will.topic, will.payload), ("wills/sensor", b"gone"))
+
+
+class Format3NodeTests(Format2NodeTests):
+    """A node without a cluster, written by version 0.3."""
+
+    archive = DATA / "format3" / "node.tar.xz"
+    record = DATA / "format3" / "written.json"
+
+
+class Format3ClusterTests(Format2ClusterTests):
+    """A cluster of three nodes, written by version 0.3. Its slot files are the only copy of their data."""
+
+    archive = DATA / "format3" / "cluster.tar.xz"
+    record = DATA / "format3" / "cluster.json"
+
+
+class Format3RedisTests(SynchronousTestCase):
+    """Histories in Redis, written by version 0.3."""
+
+    def test_histories_are_complete_and_continue(self):
+        written = json.loads((DATA / "format3" / "redis.json").read_text("utf-8"))
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        for key, value in written["keys"].items():
+            redis.call("RESTORE", key, 0, base64.b64decode(value))
+
+        node = NodeProcess(written["config"] | {"redis": {"address": redis.address}})
+        self.addCleanup(node.close)
+        start([node], BEGINNING + 60)
+        asyncio.run(asyncio.wait_for(self.check_histories(node), WAIT_S))
+
+    async def check_histories(self, node):
+        """Epochs are not compared, because they change whenever the data moves to another Redis process."""
+        retained = {"n": 2, "ü": [True, None]}
+        async with await aio.connect(node.tcp, user="ann") as ann:
+            events = (await ann.history("rooms.blue")).events
+            self.assertEqual([event.value for event in events], ["first", retained, b"\x00\xff" * 40, "once"])
+            self.assertEqual((events[0].sender_user, events[0].metadata), ("ann", {"trace": "7"}))
+
+            async with ann.subscribe("rooms.blue", retained=True) as subscription:
+                self.assertEqual((await anext(subscription)).value, retained)
+
+            await ann.publish("short", "7")
+            events = (await ann.history("short")).events
+            self.assertEqual([(event.offset, event.value) for event in events], [(6, "5"), (7, "6"), (8, "7")])

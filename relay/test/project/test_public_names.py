@@ -1,6 +1,6 @@
 """Checks that every public name of earlier revisions still exists and still accepts the same arguments.
 
-``relay/test/tools/public_names.py`` wrote the records: ``public1.json`` for 5983718 and ``public2.json`` for f7e17f4.
+``relay/test/tools/public_names.py`` wrote the records: ``publicN.json`` describes version 0.N.
 """
 
 from __future__ import annotations
@@ -143,13 +143,13 @@ class RecordChecks:
 
 
 class Record1Tests(RecordChecks, SynchronousTestCase):
-    """The names of revision 5983718."""
+    """The names of version 0.1."""
 
     record = "public1.json"
 
 
 class Record2Tests(RecordChecks, SynchronousTestCase):
-    """The names of revision f7e17f4."""
+    """The names of version 0.2."""
 
     record = "public2.json"
 
@@ -162,6 +162,12 @@ class Record2Tests(RecordChecks, SynchronousTestCase):
         command = [sys.executable, "-c", LOAD_PROGRAMS, *self.was["programs"]]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
         self.assertEqual(done.returncode, 0, done.stderr)
+
+
+class Record3Tests(Record2Tests):
+    """The names of version 0.3."""
+
+    record = "public3.json"
 
 
 class AliasTests(SynchronousTestCase):

@@ -2,10 +2,11 @@
 
     python -m relay.test.tools.make_format CHECKOUT DIRECTORY
 
-The nodes and commands run the sources in CHECKOUT; the clients are today's. DIRECTORY gets two fixtures:
+The nodes and commands run the sources in CHECKOUT; the clients are today's. DIRECTORY gets three fixtures:
 
 - ``node.tar.xz`` and ``written.json``: a node without a cluster, and the command's file of known server keys.
 - ``cluster.tar.xz`` and ``cluster.json``: three nodes.
+- ``redis.json``: the keys of a Redis that holds histories, as its DUMP command serializes them.
 
 The JSON files hold the configuration and what the nodes answered when they stored each item. The nodes are stopped once
 gracefully and once with SIGKILL while messages are unacknowledged, so their logs need recovery. Their clocks are set
@@ -15,6 +16,7 @@ to a fixed date, as are those of the nodes in ``test_data_formats``, so nothing 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import functools
 import json
@@ -42,6 +44,7 @@ from relay.test.support.fixtures.mqtt import V3, V5, ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK, MqttSocket
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess
 
 BEGINNING = 1_735_689_600
 """The Unix time that the nodes' clocks show at the first start."""
@@ -337,6 +340,34 @@ def write_cluster(checkout: str, config: Written, archive: Path) -> Written:
         return found
 
 
+def write_redis(checkout: str) -> Written:
+    """Store histories in a Redis, and return its keys together with what was stored."""
+    config = {
+        "channels": [
+            {"pattern": "short", "history": {"kind": "redis", "messages_max": 3}},
+            {"pattern": "rooms.**", "history": {"kind": "redis"}},
+        ]
+    }
+
+    async def publish_all(node: NodeProcess) -> Written:
+        async with await aio.connect(node.tcp, user="ann") as ann:
+            return await channels(ann)
+
+    with (
+        contextlib.closing(RedisProcess().start()) as redis,
+        contextlib.closing(NodeProcess(config | {"redis": {"address": redis.address}})) as node,
+    ):
+        use_sources([node], checkout)
+        start([node], BEGINNING)
+        positions = asyncio.run(publish_all(node))
+        node.stop()
+
+        keys = {}
+        for key in sorted(redis.call("KEYS", "*")):
+            keys[key.decode()] = base64.b64encode(redis.call("DUMP", key)).decode()
+    return {"config": config, "channels": positions, "keys": keys}
+
+
 def wait_for_leaders(nodes: Sequence[NodeProcess]) -> None:
     """Wait until every node has joined all Raft groups and knows their leaders."""
     for node in nodes:
@@ -357,7 +388,7 @@ def pack(archive: Path, directories: dict[str, Path]) -> None:
 
 
 def main(checkout: str, directory: Path) -> None:
-    """Write both fixtures."""
+    """Write all fixtures."""
     password = relay("config", "password", "--stdin", text=f"{PASSWORD}\n", PYTHONPATH=checkout).strip()
     directory.mkdir(exist_ok=True)
     with HTTPServer(("127.0.0.1", 0), Refusing) as receiver:
@@ -367,6 +398,7 @@ def main(checkout: str, directory: Path) -> None:
             found = write(checkout, config, directory / f"{name}.tar.xz")
             (directory / f"{record}.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n", "utf-8")
         receiver.shutdown()
+    (directory / "redis.json").write_text(json.dumps(write_redis(checkout), indent=1) + "\n", "utf-8")
 
 
 if __name__ == "__main__":

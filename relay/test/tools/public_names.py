@@ -33,7 +33,7 @@ PACKAGE: Final = Path(relay.__file__).parent
 MODULES: Final = (
     "relay.app", "relay.hooks", "relay.interfaces", "relay.errors", "relay.client", "relay.wire", "relay.config",
     "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.rooms",
-    "relay.tap",
+    "relay.tap", "relay.backend", "relay.testing",
 )  # fmt: skip
 """Public modules and packages. Every module directly under ``relay`` is recorded as well."""
 CALLED: Final = (
@@ -44,7 +44,7 @@ CALLED: Final = (
     "relay.client.tunnels.tunnels", "relay.wire.kinds", "relay.wire.message", "relay.wire.names", "relay.wire.filters",
     "relay.wire.bodies", "relay.wire.contracts", "relay.wire.events", "relay.wire.handshake", "relay.config",
     "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.rooms",
-    "relay.tap",
+    "relay.tap", "relay.backend", "relay.testing",
 )  # fmt: skip
 """Modules that applications and plugins call. Their signatures and class members are recorded, not only their names."""
 REEXPORTING: Final = ("relay.config",)
@@ -100,7 +100,8 @@ def documented_programs() -> Iterator[str]:
     """Yield each module that the documentation, or a module's docstring, tells the reader to run with ``-m``."""
     docstrings = (ast.get_docstring(ast.parse(path.read_text("utf-8"))) or "" for path in PACKAGE.rglob("*.py"))
     for text in (*_documentation(), *docstrings):
-        yield from re.findall(r"-m\s+(relay(?:\.\w+)+)", text)
+        names = re.findall(r"-m\s+(relay(?:\.\w+)+)", text)
+        yield from (name for name in names if name.islower())  # A segment in capitals is a placeholder.
 
 
 def _documentation() -> Iterator[str]:
