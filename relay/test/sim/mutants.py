@@ -1,6 +1,6 @@
 """Mutation testing: runs each mutant against its layer's unit tests and the simulator, in child processes.
 
-Results are cached in ``relay/test/data/sim_verdicts.json`` with fingerprints of the mutated module and of the
+Results are cached in ``build/sim_verdicts.json`` with fingerprints of the mutated module and of the
 simulator, and are reused while those match. A fingerprint covers only behaviour (``relay.test.sim.plants.behaviour``).
 The tests stop at the first failure, and a mutant that makes them time out counts as caught.
 """
@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.test.sim.plants import PLANTS, UNIT_TESTS, WORLDS, Plant, behaviour
-from relay.test.support.paths import DATA, ROOT
+from relay.test.support.paths import ROOT
 from relay.test.tools.discovery import qualified
 
-FILE: Final = DATA / "sim_verdicts.json"
+FILE: Final = ROOT / "build" / "sim_verdicts.json"
 UNIT_CPU_S_MAX: Final = 240
 SIMULATOR_CPU_S_MAX: Final = 180
 """The limits are in CPU time, because elapsed time is meaningless on a busy machine."""
@@ -118,6 +118,7 @@ def _save(name: str, verdict: Verdict) -> None:
         fcntl.flock(out, fcntl.LOCK_EX)
         verdicts = load()
         verdicts[name] = verdict
+        FILE.parent.mkdir(exist_ok=True)
         FILE.write_text(json.dumps(dict(sorted(verdicts.items())), indent=1) + "\n", "utf-8")
 
 

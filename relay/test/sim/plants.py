@@ -16,6 +16,18 @@ import hashlib
 from dataclasses import dataclass
 from typing import Final
 
+from relay.test.sim import (
+    plants_core,
+    plants_directory,
+    plants_groups,
+    plants_kv,
+    plants_links,
+    plants_moves,
+    plants_queues,
+    plants_slots,
+    plants_store,
+)
+
 LINES_MAX: Final = 3
 
 _CORE: Final = (
@@ -120,49 +132,23 @@ class _Behaviour(ast.NodeTransformer):
         return node
 
 
-def _all() -> dict[str, Plant]:
-    from relay.test.sim import (
-        plants_core,
-        plants_groups,
-        plants_kv,
-        plants_links,
-        plants_more_groups,
-        plants_more_kv,
-        plants_more_starts,
-        plants_moves,
-        plants_rare,
-        plants_replication,
-        plants_slots,
-        plants_snapshots,
-        plants_store,
-    )
-
-    found: dict[str, Plant] = {}
-    for layer, prefix, plants in (
+def _collect_plants() -> dict[str, Plant]:
+    plants: dict[str, Plant] = {}
+    for layer, package, definitions in (
         ("core", "relay.cluster.raft", plants_core.PLANTS),
-        ("core", "relay.cluster.raft", plants_replication.PLANTS),
         ("groups", "relay.cluster", plants_groups.PLANTS),
-        ("groups", "relay.cluster", plants_snapshots.PLANTS),
         ("kv", "relay.cluster", plants_kv.PLANTS),
         ("store", "relay.store", plants_store.PLANTS),
-        ("groups", "relay.cluster", plants_more_groups.PLANTS),
-        ("groups", "relay.cluster", plants_more_starts.GROUPS),
-        ("store", "relay.store", plants_more_starts.STORE),
-        ("kv", "relay.cluster", plants_more_kv.KV),
-        ("core", "relay.cluster.raft", plants_more_kv.CORE),
-        ("groups", "relay.cluster", plants_rare.GROUPS),
-        ("core", "relay.cluster.raft", plants_rare.CORE),
-        ("store", "relay.store", plants_rare.STORE),
-        ("links", "relay", plants_links.LINKS),
-        ("directory", "relay", plants_links.DIRECTORY),
-        ("moves", "relay", plants_moves.MOVES),
-        ("slots", "relay", plants_slots.SLOTS),
-        ("queues", "relay", plants_slots.QUEUES),
+        ("links", "relay", plants_links.PLANTS),
+        ("directory", "relay", plants_directory.PLANTS),
+        ("moves", "relay", plants_moves.PLANTS),
+        ("slots", "relay", plants_slots.PLANTS),
+        ("queues", "relay", plants_queues.PLANTS),
     ):
-        for name, module, old, new in plants:
-            assert name not in found, name
-            found[name] = Plant(name, layer, f"{prefix}.{module}", old, new)
-    return found
+        for name, module, old, new in definitions:
+            assert name not in plants, name
+            plants[name] = Plant(name, layer, f"{package}.{module}", old, new)
+    return plants
 
 
-PLANTS: Final = _all()
+PLANTS: Final = _collect_plants()

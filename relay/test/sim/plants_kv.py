@@ -1,24 +1,6 @@
-"""Mutants of the key-value state machine and its clients, as ``(name, module, old, new)``."""
+"""Mutants of the key-value store, as ``(name, module, old, new)``."""
 
-from __future__ import annotations
-
-from typing import Final
-
-PLANTS: Final = (
-    (
-        "dedup-lost-in-snapshot",
-        "kv.snapshot",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
-        "state.sessions.all()]",
-        "[_Session(each.id, each.used, each.floor, []) for each in state.sessions.all()]",
-    ),
-    (
-        "dedup-floor-lost-in-snapshot",
-        "kv.snapshot",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
-        "state.sessions.all()]",
-        "[_Session(each.id, each.used, 0, sorted(each.results.items())) for each in state.sessions.all()]",
-    ),
+PLANTS = (
     (
         "dedup-late-in-snapshot",
         "kv.snapshot",
@@ -26,18 +8,6 @@ PLANTS: Final = (
         "each in state.sessions.all()]\n",
         "    sessions: Any = (_Session(each.id, each.used, each.floor, sorted(each.results.items()))\n"
         "                     for each in state.sessions.all())\n",
-    ),
-    (
-        "dedup-of-newest-only",
-        "kv.sessions",
-        "        session.results[seq] = result\n",
-        "        session.results = {seq: result}\n",
-    ),
-    (
-        "dedup-keeps-only-last-acknowledged",
-        "kv.sessions",
-        "        session.floor = ack\n",
-        "        session.floor = ack + 1\n",
     ),
     (
         "session-use-is-not-kept",
@@ -50,22 +20,6 @@ PLANTS: Final = (
         "kv.sessions",
         "key=lambda session: (session.used, session.id)",
         "key=lambda session: session.id",
-    ),
-    (
-        "retry-under-another-number",
-        "coordination.kv_client",
-        "                    return await self._propose(encode(Command(operation, client, seq, "
-        "ack()))), unknown\n",
-        "                    return await self._propose(encode(Command(operation, client, seq + "
-        "unknown * 5000, ack()))), unknown\n",
-    ),
-    (
-        "retry-without-number",
-        "coordination.kv_client",
-        "                    return await self._propose(encode(Command(operation, client, seq, "
-        "ack()))), unknown\n",
-        "                    return await self._propose(encode(Command(operation, 0 if unknown "
-        "else client, seq, ack()))), unknown\n",
     ),
     (
         "unknown-is-forgotten",
@@ -92,53 +46,10 @@ PLANTS: Final = (
         "        done(None, None)\n",
     ),
     (
-        "lease-deadline-lost-in-snapshot",
-        "kv.leases",
-        "        self._unset = {lease.id for lease in self._leases.values() if lease.deadline_ms "
-        "is None}\n",
-        "        self._unset = set()\n",
-    ),
-    (
-        "lease-time-lost-in-snapshot",
-        "kv.snapshot",
-        "            self.head.time_ms,\n"
-        "            [Lease(",
-        "            0,\n"
-        "            [Lease(",
-    ),
-    (
-        "lease-keys-lost-in-snapshot",
-        "kv.snapshot",
-        "            if pair.lease:\n"
-        "                keys",
-        "            if not pair.lease:\n"
-        "                keys",
-    ),
-    (
-        "lease-by-own-clock",
-        "kv.leases",
-        "            found.deadline_ms = self.time_ms + found.ttl_ms\n",
-        "            found.deadline_ms = now_ms + found.ttl_ms + id(self) % 97\n",
-    ),
-    (
-        "history-lost-in-snapshot",
-        "kv.snapshot",
-        "WatchHistory(self.head.compacted, self.events)",
-        "WatchHistory(self.head.compacted, self.events[1:])",
-    ),
-    (
         "history-forgets-where-it-begins",
         "kv.snapshot",
         "WatchHistory(self.head.compacted, self.events)",
         "WatchHistory(0, self.events)",
-    ),
-    (
-        "revision-of-snapshot",
-        "kv.keyspace",
-        "        self.revision = revision\n"
-        "        self.history = history\n",
-        "        self.revision = max(revision - 1, pairs[-1].mod_revision if pairs else 0)\n"
-        "        self.history = history\n",
     ),
     (
         "version-of-replaced",
@@ -147,15 +58,87 @@ PLANTS: Final = (
         "before.version + (revision % 64 > 0), lease)",
     ),
     (
-        "compare-with-empty",
-        "kv.transactions",
-        "            found = None if pair is None else pair.value\n",
-        '            found = b"" if pair is None else pair.value\n',
+        "limits-lost-in-snapshot",
+        "kv.snapshot",
+        "        state.limits = self.head.limits\n",
+        "",
     ),
     (
-        "history-goes-on-in-snapshot",
-        "kv.watch_history",
-        "        return self._events[self._first :]\n",
-        "        return self._events[self._first :] if self._first else self._events\n",
+        # This affects a node whose writes stay pending for a long time.
+        "snapshot-keeps-the-newest-results",
+        "kv.snapshot",
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
+        "state.sessions.all()]",
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())[-8:]) for each in "
+        "state.sessions.all()]",
+    ),
+    (
+        "snapshot-keeps-the-newest-sessions",
+        "kv.snapshot",
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
+        "state.sessions.all()]",
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
+        "state.sessions.all()[-16:]]",
+    ),
+    (
+        "results-of-nodes-lost-in-snapshot",
+        "kv.snapshot",
+        "sorted(each.results.items())) for each in state.sessions.all()]",
+        "sorted(each.results.items()) if each.id > 0 else []) for each in state.sessions.all()]",
+    ),
+    (
+        "failed-results-lost-in-snapshot",
+        "kv.snapshot",
+        "sorted(each.results.items())) for each in state.sessions.all()]",
+        "[(k, v) for k, v in sorted(each.results.items()) if v.succeeded]) for each in "
+        "state.sessions.all()]",
+    ),
+    (
+        # The clocks of two nodes have different origins.
+        "time-of-a-new-leader-is-its-own",
+        "coordination.lease_clock",
+        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
+        "* 1000\n",
+        "",
+    ),
+    (
+        "time-of-a-leader-is-never-behind",
+        "coordination.lease_clock",
+        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
+        "* 1000\n",
+        "            self._ahead_ms = max(0.0, self._machine.state.leases.time_ms - "
+        "self._clock.seconds() * 1000)\n",
+    ),
+    (
+        "time-of-a-former-leadership-goes-on",
+        "coordination.lease_clock",
+        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
+        "* 1000\n",
+        "            ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n"
+        "            self._ahead_ms = max(self._ahead_ms, ahead_ms) if self._ahead_ms else "
+        "ahead_ms\n",
+    ),
+    (
+        "restored-deadlines-are-no-heap",
+        "kv.leases",
+        "            (lease.deadline_ms, lease.id) for lease in self._leases.values() if "
+        "lease.deadline_ms is not None\n"
+        "        ]\n"
+        "        heapify(self._deadlines)\n",
+        "            (lease.deadline_ms, lease.id) for lease in self._leases.values() if "
+        "lease.deadline_ms is not None\n"
+        "        ]\n",
+    ),
+    (
+        "barrier-is-left-out-while-writes-are-under-way",
+        "coordination.kv_client",
+        "        self.group.read_index(done)\n",
+        "        done(None, None) if self._writes else self.group.read_index(done)\n",
+    ),
+    (
+        "barrier-is-left-out-on-the-leader",
+        "coordination.kv_client",
+        "        self.group.read_index(done)\n",
+        "        done(None, None) if self.group.leading else self.group.read_index(done)\n",
     ),
 )

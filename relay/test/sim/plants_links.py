@@ -1,15 +1,8 @@
-"""Mutants of the message links and of each node's view of its peers, as ``(name, module, old, new)``."""
+"""Mutants of the links between nodes, as ``(name, module, old, new)``."""
 
-from __future__ import annotations
-
-from typing import Final
-
-LINKS: Final = (
+PLANTS = (
     ("heard-of-any-link", "cluster.routing.peers", "if not peer.up or ack.link != peer.link:",
      "if not peer.up:"),
-    ("new-link-not-away", "cluster.routing.peers",
-     "            if self.usable & peer.interest.bit:\n"
-     "                self._lose(peer)\n", ""),
     ("new-life-not-forgotten", "cluster.routing.peers",
      "            if known.boot:\n"
      "                self._observer.peer_expired(peer)\n", ""),
@@ -25,101 +18,19 @@ LINKS: Final = (
      "if not peer.interest.boot and peer.info is not None:", "if False:"),
     ("changes-of-given-up-taken", "cluster.routing.peers", "if not (reset or known.version or known.syncing):",
      "if False:"),
-    ("silent-not-found-again", "cluster.routing.peers",
-     "if peer.lost_at is not None and peer.interest_cursor is not None:", "if False:"),
-    ("found-again-stays-lost", "cluster.routing.peers",
-     'stayed up."""\n        peer.lost_at = None\n', 'stayed up."""\n'),
     ("begun-stays-lost", "cluster.routing.peers",
      "            peer.lost_at = None\n"
      "            self._mark_usable(peer)", "            self._mark_usable(peer)"),
-    ("back-before-it-has-told", "cluster.routing.peers", "if peer.was_unusable and peer.fresh and self.usable",
-     "if peer.was_unusable and self.usable"),
-    ("lost-not-away", "cluster.routing.peers", "            peer.was_unusable = True\n"
-                                               "            self._observer.peer_lost",
-     "            self._observer.peer_lost"),
-    ("stale-not-swept", "cluster.routing.peers",
-     "            if known.stale:\n                self.sweep_later()\n", ""),
     ("heard-is-all", "cluster.routing.peers", "            peer.acked_version = ack.version\n",
      "            peer.acked_version = self._interest.version\n"),
-    ("told-when-one-has-heard", "cluster.routing.peers", "return min((each.acked_version",
-     "return max((each.acked_version"),
-    ("served-outlive-their-node", "cluster.routing.remote_calls", "if link.node == bit]:", "if False]:"),
     ("loss-ends-all-calls", "cluster.routing.remote_calls",
      "in self._outgoing.pop_lost(bit):", "in self._outgoing._pop_where(lambda call: True):"),
-    ("loss-ends-all-served", "cluster.routing.remote_calls", "if link.node == bit]:", "if link.node]:"),
     ("answered-is-remembered", "cluster.routing.remote_calls",
      "if number in link.incoming:  # Otherwise", "if True:  # Otherwise"),
-    ("met-when-known", "cluster.routing.startup_sync", "if node not in known or known[node].was_unusable]",
-     "if node not in known]"),
-    ("met-when-linked", "cluster.routing.startup_sync", "or known[node].was_unusable]", "or not known[node].up]"),
-    ("met-one-of-all", "cluster.routing.startup_sync", "if not missing and not self._barrier_sent:",
-     "if len(missing) < 2 and not self._barrier_sent:"),
-    ("source-outlives-frame", "cluster.routing.inbound", "        finally:\n            source.node = 0\n",
-     "        finally:\n            pass\n"),
     ("claim-not-repeated", "cluster.routing.inbound", "elif target.what == internode.OLDER and (realm,",
      "elif False and (realm,"),
-    ("lost-is-not-unsure", "cluster.routing.queries", "        self.unsure += 1\n", ""),
     ("loss-ends-all-questions", "cluster.routing.queries",
      "        self.waiting &= ~node\n        self.unsure += 1\n        return not self.waiting",
      "        self.unanswered += 1\n"
      "        return True"),
-)  # fmt: skip
-
-DIRECTORY: Final = (
-    ("version-of-another-life", "cluster.routing.interest",
-     "if boot == interest.boot and version <= interest.version else 0", "if version <= interest.version else 0"),
-    ("journal-skips-one", "cluster.routing.interest", "at = version - self.oldest\n",
-     "at = version - self.oldest + (version % 16 == 0)\n"),
-    ("nothing-new-not-told", "cluster.routing.interest", "return self._started and self._unsent_keys is None",
-     "return self._unsent_keys is None"),
-    ("told-again-stays-stale", "cluster.routing.directory",
-     "            if stale:\n                stale.put(key, 0)\n", ""),
-    ("reset-keeps-all", "cluster.routing.directory",
-     "            known.stale = known.bits.copy()\n            known.version = 0",
-     "            known.version = 0"),
-    ("moved-session-stays", "cluster.routing.directory", "_set_bit(self.sessions, name, known.bit, bool(after & HERE))",
-     "_set_bit(self.sessions, name, known.bit, True)"),
-    ("one-node-has-a-user", "cluster.routing.directory", "table.put(name, bit if present else 0, bit)",
-     "table.put(name, bit if present else 0, bit if present else -1)"),
-    ("group-stays", "cluster.routing.directory", "self._group(realm_directory, name, bit, bool(after & HERE))",
-     "self._group(realm_directory, name, bit, True)"),
-    ("groups-counted-down-twice", "cluster.routing.directory", "self.groups += 1 if present else -1",
-     "self.groups += 1 if present else -2"),
-    ("provider-takes-others-along", "cluster.routing.directory", "        nodes.pop(bit, None)\n",
-     "        nodes.clear()\n"),
-    ("watchers-follow-members", "cluster.routing.directory", "            if changed & WATCHED:\n",
-     "            if changed & WATCHED and changed & HERE:\n"),
-    ("expected-user-withdrawn", "cluster.routing.interest_announcer",
-     "self.set(key, HERE, interested or key in self._expected)", "self.set(key, HERE, interested)"),
-    ("expected-user-stays", "cluster.routing.interest_announcer", "self.set(key, HERE, key in self._users)",
-     "self.set(key, HERE, True)"),
-    ("told-one-version-early", "cluster.routing.interest_announcer", "if self._peers.min_acked_version() >= version:",
-     "if self._peers.min_acked_version() >= version - 1:"),
-    ("all-who-wait-are-told", "cluster.routing.interest_announcer",
-     "(waiting[0].version <= version or waiting[0].function is None)",
-     "(waiting[0].version <= version + 2 or waiting[0].function is None)"),
-    ("lost-though-moved", "cluster.routing.remote_presence",
-     "                if not self._has_migrated(node, realm, name, key):\n"
-     "                    self._emit(kinds.LEFT, realm, name, member)",
-     "                if True:\n"
-     "                    self._emit(kinds.LEFT, realm, name, member)"),
-    ("list-as-it-was", "cluster.routing.remote_presence", "return found if seen is None else seen.member_list",
-     "return found"),
-    ("who-came-meanwhile-not-told", "cluster.routing.remote_presence", "for key in after.keys() - before.keys():",
-     "for key in ():"),
-    ("compared-and-not-kept", "cluster.routing.remote_presence", "        self.replace_members(node, realm, name, "
-                                                                 "found)\n", ""),
-    ("unknown-mover-leaves", "cluster.routing.remote_presence", "return (known or not moved) and not", "return not"),
-    ("devices-not-compared", "cluster.routing.exchange", "        self._resolve_devices(peer, "
-                                                         "self.local_node.devices())\n",
-     ""),
-    ("claims-not-repeated", "cluster.routing.exchange", "for realm, user, device in self.delivery.claims:",
-     "for realm, user, device in ():"),
-    ("push-to-moved-only", "cluster.routing.outbound", "            nodes |= self._peers.owner(target.name)\n",
-     "            nodes = nodes or self._peers.owner(target.name)\n"),
-    ("push-to-one-place", "cluster.routing.outbound",
-     "            nodes = self._directory.sessions.get(target.name) & self._peers.usable\n",
-     "            nodes = self.find(realm, target)\n"),
-    ("silent-members-not-listed", "cluster.routing.outbound",
-     "known = mirror.cached_members(realm, name, sum(found.answers)) if question.watch else {}", "known = {}"),
-)  # fmt: skip
+)

@@ -1,0 +1,28 @@
+"""Mutants of replicated queues, as ``(name, module, old, new)``."""
+
+PLANTS = (
+    ("same-key-in-each-life", "core.queues.cluster.requests", "{OWN_KEY}{self._incarnation}.{self._puts}",
+     "{OWN_KEY}{self._incarnation[:2]}.{self._puts}"),
+    ("same-key-on-each-node", "core.queues.cluster.requests", "{OWN_KEY}{self._incarnation}.{self._puts}",
+     "{OWN_KEY}{self._puts}"),
+    ("forgotten-requests-wait", "core.queues.cluster.requests",
+     "if pending.consuming is consuming and not pending.request.anew:", "if False:"),
+    ("gone-meanwhile-not-told", "core.queues.cluster.proxy", "if present is None and answer.kind != kinds.ERROR:",
+     "if False:"),
+    ("leaderless-consumer-gives-up", "core.queues.cluster.proxy",
+     "            self._hub.wheel.after(LEADER_POLL_S, self.schedule_check)  # retry until the queue has a leader\n",
+     ""),
+    ("joins-twice", "core.queues.cluster.proxy", "if not each.joining and self._nodes.leader(",
+     "if self._nodes.leader("),
+    ("follower-serves", "core.queues.cluster.leader", "        if not self._nodes.leads(realm, queue):\n",
+     "        if not self._nodes.leader(realm, queue):\n"),
+    ("stand-ins-of-the-dead-stay", "core.queues.cluster.leader",
+     "                each.ending = self._hub.wheel.after(PROXY_GRACE_S, partial(self._update_state, each, "
+     "internode.ENDED))\n",
+     ""),
+    ("stand-ins-outlive-queues", "core.queues.cluster.leader", "            self._release(_session(each))\n",
+     "            pass\n"),
+    ("ended-stand-in-stays", "core.queues.cluster.leader",
+     "            queues.ended(session)\n            self._release(session)\n", "            queues.ended(session)\n"),
+    ("old-leader-goes-on", "core.queues.cluster.failover", "            _give_up(queue)\n", ""),
+)
