@@ -41,7 +41,7 @@ _SHORT: Final = Struct(">BB")
 _MIDDLE: Final = Struct(">BBH")
 _LONG: Final = Struct(">BBQ")
 
-# From this size on the tables are faster than one large integer (measured by bench/wire.py).
+# From this size on the tables are faster than one large integer.
 _BY_TABLE_BYTES_MIN: Final = 1024
 _REPEATS: Final = tuple(int.from_bytes(b"\0\0\0\1" * words) for words in range(_BY_TABLE_BYTES_MIN // 4 + 1))
 _XOR_TABLES: Final = tuple(bytes(byte ^ key for byte in range(256)) for key in range(256))

@@ -129,8 +129,11 @@ def go_version(compiler: str) -> tuple[int, int]:
 
 
 def build(compiler: str, name: str = "kcp") -> Path:
-    """A Go program of ``bench/``, built when it is older than its sources."""
-    source, binary = BENCH / name, BENCH / ".build" / name
+    """Return the path of a Go program from ``peers/`` or ``bench/``, building it if its sources have changed."""
+    source = Path(__file__).parent / "peers" / name
+    if not source.is_dir():
+        source = BENCH / name
+    binary = BENCH / ".build" / name
     sources = [*source.glob("*.go"), *source.glob("*.mod")]
     if not binary.exists() or any(each.stat().st_mtime > binary.stat().st_mtime for each in sources):
         binary.parent.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Compatibility scenarios that use the original Go clients, where available. ``bench/five`` is built on demand."""
+"""Compatibility scenarios that use the original Go clients, where available. ``peers/five`` is built on demand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-module relay/bench/centrifuge
+module relay/interop/centrifuge
 
 go 1.25.0
 

@@ -1,4 +1,4 @@
-module relay/bench/five
+module relay/interop/five
 
 go 1.25.0
 
