@@ -22,10 +22,10 @@ import attrs
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, node, pin
+from relay.compat.cable.protocol import packets
+from relay.compat.due.protocol.frames import FrameLayout
+from relay.compat.teleport.protocol import frames
 from relay.config.due import Due
-from relay.dialects.cable import packets
-from relay.dialects.due.frames import FrameLayout
-from relay.dialects.teleport import frames
 from relay.errors import ConfigError
 from relay.wire import kinds
 from relay.wire.binary import encode_stream

@@ -69,7 +69,12 @@ def show(file: str | None, as_json: bool) -> None:
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted."""
-    from relay.config.imports import cable, centrifugo, due, majula, mosquitto, teleport
+    from relay.compat.cable import importer as cable
+    from relay.compat.centrifuge import importer as centrifugo
+    from relay.compat.due import importer as due
+    from relay.compat.majula import importer as majula
+    from relay.compat.teleport import importer as teleport
+    from relay.config.imports import mosquitto
     from relay.config.imports.source_file import convert_file
 
     if server in ("centrifugo", "mosquitto"):

@@ -158,55 +158,55 @@ def _mqtt_session(parts: Mapping[str, bytes]) -> PersistentSessionState:
 
 
 def _centrifuge_json(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.centrifuge.protocol import CentrifugeJson
+    from relay.compat.centrifuge.protocol.dialect import CentrifugeJson
 
     return CentrifugeJson(setting)
 
 
 def _centrifuge_protobuf(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.centrifuge.protocol import CentrifugeProtobuf
+    from relay.compat.centrifuge.protocol.dialect import CentrifugeProtobuf
 
     return CentrifugeProtobuf(setting)
 
 
 def _centrifuge_one_way(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.centrifuge.http_streaming import Unidirectional
+    from relay.compat.centrifuge.protocol.http_streaming import Unidirectional
 
     return Unidirectional(setting)
 
 
 def _due(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.due.protocol import DueProtocol
+    from relay.compat.due.protocol.dialect import DueProtocol
 
     return DueProtocol(setting)
 
 
 def _teleport(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.teleport.protocol import TeleportProtocol
+    from relay.compat.teleport.protocol.dialect import TeleportProtocol
 
     return TeleportProtocol(setting)
 
 
 def _cable(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.cable.protocol import CableProtocol
+    from relay.compat.cable.protocol.dialect import CableProtocol
 
     return CableProtocol(setting)
 
 
 def _fabrica(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.fabrica.protocol import FabricaProtocol
+    from relay.compat.fabrica.protocol.dialect import FabricaProtocol
 
     return FabricaProtocol(setting)
 
 
 def _janus(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.fabrica.janus import JanusProtocol
+    from relay.compat.fabrica.protocol.janus import JanusProtocol
 
     return JanusProtocol(setting)
 
 
 def _majula(setting: ListenerSettings) -> BoundedDialect:
-    from relay.dialects.majula.link import MajulaLinkProtocol
+    from relay.compat.majula.protocol.link import MajulaLinkProtocol
 
     return MajulaLinkProtocol(setting)
 

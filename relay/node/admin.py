@@ -31,6 +31,7 @@ from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.admin.rest.api import RestApi
 from relay.admin.rpc import add_procedures
 from relay.admin.schema.catalog import PREFIX
+from relay.compat.centrifuge.api import CentrifugoApi
 from relay.config import Config
 from relay.core.auth.chain import allows_anonymous, external_credential_setting
 from relay.core.collaborators import HubCollaborators
@@ -38,7 +39,6 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.bridges.webhooks import WebhookService
-from relay.node.compat.centrifuge.api import CentrifugoApi
 from relay.node.config_view import settings
 from relay.node.core import CoreService
 from relay.node.health import HealthService

@@ -60,15 +60,15 @@ def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Ite
     yield FileService
     yield AdmissionService
     if config.due_cluster is not None:
-        from relay.node.compat.due.service import DueService
+        from relay.compat.due.service import DueService
 
         yield DueService
     if config.majula.token:
-        from relay.node.compat.majula.service import MajulaService
+        from relay.compat.majula.service import MajulaService
 
         yield MajulaService
     if config.teleport_servers:
-        from relay.node.compat.teleport import TeleportServersService
+        from relay.compat.teleport.servers import TeleportServersService
 
         yield TeleportServersService
     if config.rooms.classes:

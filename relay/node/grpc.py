@@ -15,7 +15,7 @@ from relay.node.health import HealthService
 from relay.node.service import NodeServices
 
 if TYPE_CHECKING:
-    from relay.node.compat.cable.api import CableContext
+    from relay.compat.cable.api import CableContext
     from relay.protocols.grpc import GrpcMethods
 
 T = TypeVar("T")
@@ -41,7 +41,7 @@ class LazyGrpcService:
 
     def _make(self) -> GrpcMethods:
         from relay.admin.grpc.service import GrpcAdminService
-        from relay.node.compat.cable import grpc
+        from relay.compat.cable import grpc
 
         node, core = self._node, self._node[CoreService]
         keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max

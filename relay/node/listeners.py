@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from relay.admin.handlers.listeners import ListenerOperations
 from relay.admin.rest import problems
 from relay.admin.site import metrics_handler, pages_of, site
+from relay.compat.centrifuge import http_transports
 from relay.config import Config, Listener
 from relay.config.listener import EXTERNAL
 from relay.dialects.registry import ADMIN, CABLE, GRPC, OWN_UPGRADES, PROXY
@@ -27,7 +28,6 @@ from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.auth import users_in_redis
-from relay.node.compat.centrifuge import http_transports
 from relay.node.core import CoreService
 from relay.node.endpoints import endpoint
 from relay.node.grpc import LazyGrpcService
@@ -46,8 +46,8 @@ from relay.protocols.listener import ListenerService
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
 
 if TYPE_CHECKING:
-    from relay.node.compat.cable.api import CableContext
-    from relay.node.compat.majula.http.routes import MajulaWeb
+    from relay.compat.cable.api import CableContext
+    from relay.compat.majula.http.routes import MajulaWeb
 
 log = Logger(namespace="relay.tap")
 
@@ -168,7 +168,7 @@ class ListenersService(NodeService, MultiService):
                 if listener.http.api:
                     api += administration.centrifugo.routes()
             if CABLE in listener.protocols and listener.http.api:
-                from relay.node.compat.cable import api as cable
+                from relay.compat.cable import api as cable
 
                 api += cable.routes(self._cable(), self._health.ready)
             api += self._majula_routes(config, listener)
@@ -226,7 +226,7 @@ class ListenersService(NodeService, MultiService):
         return WebSiteServer(context, resource, lambda: self._node.config.api.request_bytes_max)
 
     def _cable(self) -> CableContext:
-        from relay.node.compat.cable.api import CableContext
+        from relay.compat.cable.api import CableContext
 
         node = self._node
         keys = node[AdminService].api.keys
@@ -235,7 +235,7 @@ class ListenersService(NodeService, MultiService):
     def _majula_routes(self, config: Config, listener: Listener) -> list[Route]:
         if OWN_UPGRADES.isdisjoint(listener.protocols):
             return []
-        from relay.node.compat.majula.http.routes import MajulaWeb
+        from relay.compat.majula.http.routes import MajulaWeb
 
         self._majula = self._majula or MajulaWeb(self._node)
         return self._majula.routes(listener, config.api.request_bytes_max)

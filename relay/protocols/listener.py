@@ -344,7 +344,7 @@ class ListenerService(Service):
             )
             return datagrams
         if listener.transport == "udp" and CABLE in listener.protocols:
-            from relay.protocols.cable_udp import CableEndpoint
+            from relay.compat.cable.udp import CableEndpoint
 
             return CableEndpoint(self._reactor, listener.address, listener.reuse_port, inherited and inherited.dup())
         if listener.transport == "udp":

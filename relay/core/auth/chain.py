@@ -157,7 +157,7 @@ class AuthenticatorChain:
         if config.wamp:
             self._chain.append(wamp)
         if config.janus is not None:
-            from relay.core.auth.janus import JanusAuthenticator
+            from relay.compat.fabrica.janus_auth import JanusAuthenticator
 
             self._chain.append(JanusAuthenticator(config.janus, unix_time))
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)

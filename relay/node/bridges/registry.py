@@ -121,7 +121,7 @@ def catalog_for(
 def _directory_for(service: OutsideService, section: Registry, catalog: ServiceCatalog) -> ServiceDirectory:
     if not service.due_mesh:
         return catalog
-    from relay.node.compat.due.registry import DueRegistry  # only needed with due
+    from relay.compat.due.registry import DueRegistry  # only needed with due
 
     assert isinstance(catalog, RecordCatalog)
     return DueRegistry(catalog, section.kind)

@@ -13,6 +13,7 @@ from typing import Final
 
 from twisted.application.reactors import getReactorTypes
 
+from relay.compat.majula.check import check_majula
 from relay.config import Config
 from relay.config.loader.error_messages import nearest
 from relay.config.proxy import Proxy
@@ -27,7 +28,6 @@ from relay.node.checks.queues import check_queues, check_schedules
 from relay.node.checks.redis import check_redis
 from relay.node.checks.tracing import check_tracing
 from relay.node.checks.webhooks import check_webhooks
-from relay.node.compat.majula.check import check_majula
 
 _PLUGIN: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
 
@@ -80,14 +80,14 @@ def _proxy(config: Config) -> Iterator[str]:
 
 def _due_cluster(config: Config) -> Iterator[str]:
     if config.due_cluster is not None:
-        from relay.node.compat.due import check
+        from relay.compat.due import check
 
         yield from (f"due_cluster{each}" for each in check.problems(config, config.due_cluster))
 
 
 def _teleport_servers(config: Config) -> Iterator[str]:
     if config.teleport_servers:
-        from relay.node.compat.teleport import check_servers
+        from relay.compat.teleport.servers import check_servers
 
         yield from check_servers(config.teleport_servers)
 

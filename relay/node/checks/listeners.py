@@ -226,17 +226,17 @@ def _dialects(listener: Listener, path: str) -> Iterator[str]:
             "allow only cable, or also websocket with websocket.native: false"
         )
     if listener.due.encryptor is not None:
-        from relay.dialects.due.encryption import encryptor_of
+        from relay.compat.due.protocol.encryption import encryptor_of
 
         yield from errors_from(f"{path}.due.encryptor", encryptor_of, listener.due.encryptor)
     if JANUS in listener.protocols and listener.janus.encrypted:
-        from relay.dialects.fabrica.keys import keys_of
+        from relay.compat.fabrica.protocol.keys import keys_of
 
         yield from errors_from(f"{path}.janus", keys_of, listener.janus)
 
 
 def _signaling(listener: Listener, path: str) -> Iterator[str]:
-    """Check the settings of the signaling server for Majula networks (``relay.dialects.majula.signaling``)."""
+    """Check the settings of the signaling server for Majula networks (``relay.compat.majula.protocol.signaling``)."""
     if SIGNALING not in listener.protocols:
         if listener.majula_signaling != Listener(address=listener.address).majula_signaling:
             yield f"{path}.majula_signaling: has no effect without {SIGNALING} in {path}.protocols"

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
-from relay.dialects.majula.address_echo import reflected
+from relay.compat.majula.protocol.address_echo import reflected
 from relay.dialects.registry import SIGNALING
 from relay.nat.ice.binding import AMPLIFICATION_MAX, AlternateAddresses, answer_at
 from relay.nat.ice.stun import HostPort, is_stun, plain

@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from relay.client.aio import connect
-from relay.dialects.centrifuge import commands, protobuf
+from relay.compat.centrifuge.protocol import commands, protobuf
 from relay.dialects.mqtt import packets
 from relay.dialects.mqtt.codec import Reader
 from relay.dialects.mqtt.codes import PROTOCOL, MqttProtocolError

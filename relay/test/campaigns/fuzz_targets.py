@@ -26,14 +26,14 @@ from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_APP, Entry
 from relay.cluster.raft.types import Message as RaftMessage
 from relay.cluster.routing import codec as routing
+from relay.compat.due.protocol import link as due_link
+from relay.compat.fabrica.protocol.keys import sealed
+from relay.compat.fabrica.protocol.packets import Packet, to_protobuf
+from relay.compat.majula.protocol import frames as majula
+from relay.compat.teleport.protocol import frames as teleport
 from relay.config import ChannelHistory, ChannelRule, Config, Timing
 from relay.core.wamp.meta_api import add_procedures
-from relay.dialects.due import link as due_link
-from relay.dialects.fabrica.keys import sealed
-from relay.dialects.fabrica.packets import Packet, to_protobuf
-from relay.dialects.majula import frames as majula
 from relay.dialects.registry import ROWS
-from relay.dialects.teleport import frames as teleport
 from relay.errors import RemoteProtocolError
 from relay.http.message import HttpPeer
 from relay.http.site import Route, Site

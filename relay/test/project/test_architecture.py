@@ -23,6 +23,12 @@ LAYERS = {
     "relay.config_auth": 1,
     "relay.wire": 1,
     "relay.dialects": 1,
+    "relay.compat.cable.protocol": 1,
+    "relay.compat.centrifuge.protocol": 1,
+    "relay.compat.due.protocol": 1,
+    "relay.compat.fabrica.protocol": 1,
+    "relay.compat.majula.protocol": 1,
+    "relay.compat.teleport.protocol": 1,
     "relay.cluster.raft": 1,
     "relay.cluster.kv": 1,
     "relay.nat.ice": 1,
@@ -48,6 +54,7 @@ LAYERS = {
     "relay.service": 5,
     "relay.tap": 5,
     "relay.node": 5,
+    "relay.compat": 5,
     "relay.config.imports": 5,
     "relay.config.loader": 5,
     "relay.client": 5,
@@ -356,7 +363,7 @@ class RuleTests(SynchronousTestCase):
         for importer, imported in (
             ("relay.store.new", "relay.store.wal.log"),
             ("relay.dialects.mqtt.new", "relay.dialects.base"),
-            ("relay.protocols.new", "relay.dialects.cable.packets"),
+            ("relay.protocols.new", "relay.compat.cable.protocol.packets"),
             ("relay.reactor.new", "relay.reactor.uv"),
         ):
             self.assertEqual(self.check(layer_violations, importer, f"import {imported}"), [])

@@ -206,7 +206,7 @@ class ProxyRuntime:
     def _opener(self, address: str) -> Connector:
         reactor = self._node.reactor
         if address.startswith(MAJULA_NODE):
-            from relay.node.compat.majula.service import MajulaService
+            from relay.compat.majula.service import MajulaService
 
             node, _, server = address.removeprefix(MAJULA_NODE).rpartition("/")
             return self._node[MajulaService].connector(node, server)

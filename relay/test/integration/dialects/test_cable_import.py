@@ -9,9 +9,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.admin.auth import hash_of
 from relay.bench.ports import free_port
-from relay.config.imports import cable
+from relay.compat.cable import importer as cable
+from relay.compat.cable.protocol import mapping, packets
 from relay.config.imports.source_file import ForeignConfig
-from relay.dialects.cable import mapping, packets
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.unit.dialects.test_cable import ACCEPTED, REQUEST, TO_CHANNEL, TO_USER, connect
 

@@ -17,11 +17,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.ports import free_port
 from relay.cluster.coordination.procedures import KeyValueProcedures
 from relay.cluster.coordination.raft_elections import RaftElections
+from relay.compat.majula.http.operations import METHODS
 from relay.config import Limits, WebSocket
 from relay.config.api import Api
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.node.compat.majula.http.operations import METHODS
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.majula_web import KEYS, WebCase
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess

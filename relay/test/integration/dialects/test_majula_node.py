@@ -24,16 +24,16 @@ from twisted.trial.unittest import TestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
+from relay.compat.majula.protocol import frames
+from relay.compat.majula.protocol.frames import Frame
+from relay.compat.majula.service import MajulaService
 from relay.config import Config, Kcp, Listener, Timing
 from relay.config.api import Api
 from relay.config.majula import Majula, MajulaFiles, MajulaForward, MajulaSignalingClient, MajulaTarget, MajulaTls
 from relay.config.proxy import Backend, Pool, Proxy, Route
 from relay.config.tls import Tls
-from relay.dialects.majula import frames
-from relay.dialects.majula.frames import Frame
 from relay.errors import ConfigError, Refused
 from relay.node.assembly import service_classes
-from relay.node.compat.majula.service import MajulaService
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 from relay.test.support.fixtures.listener import MASK, request_head

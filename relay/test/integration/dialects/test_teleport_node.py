@@ -7,9 +7,9 @@ import tempfile
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.dialects.teleport import frames
-from relay.dialects.teleport.frames import AUTH_CALL, AUTH_REPLY, CALL, REPLY, V6, Frame, Status
-from relay.dialects.teleport.mapping import PLAIN
+from relay.compat.teleport.protocol import frames
+from relay.compat.teleport.protocol.frames import AUTH_CALL, AUTH_REPLY, CALL, REPLY, V6, Frame, Status
+from relay.compat.teleport.protocol.mapping import PLAIN
 from relay.test.support.servers.node_process import NodeProcess
 
 WAIT_S = 60

@@ -15,12 +15,12 @@ from relay.bridges.redis.cluster import slot_of
 from relay.bridges.redis.presence import RedisPresence
 from relay.bridges.redis.transport import RedisTransport, cluster_prefix
 from relay.bridges.redis.users import RedisUserDirectory
+from relay.compat.due.locator import Locator
 from relay.config.auth import EVERYTHING
 from relay.config.due import DueLocator
 from relay.config.redis import RedisUsers
 from relay.core.auth.grant import Grant, identity_of
 from relay.errors import Unavailable
-from relay.node.compat.due.locator import Locator
 from relay.test.interop.bridges.test_redis_links import Listening
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.paths import DOCS

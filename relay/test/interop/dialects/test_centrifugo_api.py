@@ -25,11 +25,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.auth import ApiKeyAuthenticator, hash_of
 from relay.admin.handlers.sessions import SessionOperations
 from relay.admin.schema.catalog import OPERATIONS
+from relay.compat.centrifuge import api
+from relay.compat.centrifuge.api import METHODS, CentrifugoApi
 from relay.config.api import Api
 from relay.core.auth.revocations import Revocations
 from relay.errors import Unsupported
-from relay.node.compat.centrifuge import api
-from relay.node.compat.centrifuge.api import METHODS, CentrifugoApi
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.api import HERE, ApiCase
 from relay.test.support.fixtures.http import Talk, answers

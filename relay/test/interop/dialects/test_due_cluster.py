@@ -20,17 +20,17 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.bench.ports import free_port
+from relay.compat.due import service
+from relay.compat.due.gate import WAITING_MAX
+from relay.compat.due.links import DueLinkFactory
+from relay.compat.due.locator import Locator
+from relay.compat.due.protocol import link
+from relay.compat.due.protocol.encryption import encryptor_of
+from relay.compat.due.protocol.instances import Instance, Route, RouteTable, instance_in
+from relay.compat.due.protocol.link import Request
 from relay.config import Config, Limits
 from relay.config.due import Due, DueCluster, DueLocator, DuePeer, DueRoute
-from relay.dialects.due import link
-from relay.dialects.due.encryption import encryptor_of
-from relay.dialects.due.instances import Instance, Route, RouteTable, instance_in
-from relay.dialects.due.link import Request
 from relay.node.checks.config import problems
-from relay.node.compat.due import service
-from relay.node.compat.due.gate import WAITING_MAX
-from relay.node.compat.due.links import DueLinkFactory
-from relay.node.compat.due.locator import Locator
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.length_prefixed import FramedCase

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
+from relay.compat.centrifuge import api
 from relay.config import Api
-from relay.node.compat.centrifuge import api
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.test.support.fixtures.http import Talk
 

@@ -12,20 +12,20 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import WRONG_KEY_S
 from relay.admin.monitoring.rejection_log import RejectionLog
+from relay.compat.cable import api as cable_api
+from relay.compat.centrifuge.api import CentrifugoApi
+from relay.compat.centrifuge.protocol import channels
+from relay.compat.teleport.protocol import mapping
 from relay.config import Config
 from relay.config.api import Api
 from relay.config.auth import Permit
 from relay.core.auth import password_pool
 from relay.core.auth.passwords import PasswordHash
 from relay.core.permissions import permissions_for
-from relay.dialects.centrifuge import channels
 from relay.dialects.mqtt import topics
-from relay.dialects.teleport import mapping
 from relay.dialects.wamp import uris
 from relay.dialects.wamp.serializers import CBOR
 from relay.errors import BadBody, BadName, Unauthenticated
-from relay.node.compat.cable import api as cable_api
-from relay.node.compat.centrifuge.api import CentrifugoApi
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode
 from relay.test.support.fixtures.http import Talk

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 from relay.admin.auth import hash_of
+from relay.compat.centrifuge import http_transports
 from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.loader.load import load
@@ -14,7 +15,6 @@ from relay.core.system_topics import SystemTopics
 from relay.errors import ConfigError, Denied
 from relay.http.site import Site
 from relay.node.checks.config import problems
-from relay.node.compat.centrifuge import http_transports
 from relay.test.integration.cli.test_cli_config import CommandCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door, request_head

@@ -8,8 +8,8 @@ from xml.sax.saxutils import escape, quoteattr
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.due import importer as due
 from relay.config import Config
-from relay.config.imports import due
 from relay.config.imports.source_file import convert_file
 from relay.config.loader.load import read
 from relay.errors import ConfigError

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.majula.check import check_majula
+from relay.compat.majula.importer import imported
 from relay.config import Config
-from relay.config.imports.majula import imported
 from relay.config.imports.source_file import ForeignConfig
 from relay.nat.proxy.validation import of_address
-from relay.node.compat.majula.check import check_majula
 
 
 class ImportTests(SynchronousTestCase):

@@ -28,6 +28,15 @@ from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.schema.base import Request
 from relay.admin.schema.catalog import OPERATIONS
 from relay.app import Application
+from relay.compat.cable.protocol import packets as cable
+from relay.compat.fabrica.protocol.packets import Packet
+from relay.compat.majula.core_adapter import CoreAdapter
+from relay.compat.majula.http.api import MajulaApi
+from relay.compat.majula.http.auth import ApiAccess
+from relay.compat.majula.http.operations import MajulaOperations
+from relay.compat.majula.http.signaling import SignalingApi
+from relay.compat.majula.protocol import frames as majula_frames
+from relay.compat.teleport.protocol import frames as teleport_frames
 from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.auth import EVERYTHING, Anonymous, Auth, Permit, Procedures
 from relay.config.due import Due, DueRoute
@@ -40,22 +49,13 @@ from relay.core.fastpath import route_cache
 from relay.core.identity import Identity
 from relay.core.permissions import ACTIONS, permissions_for
 from relay.dialects import registry
-from relay.dialects.cable import packets as cable
-from relay.dialects.fabrica.packets import Packet
-from relay.dialects.majula import frames as majula_frames
 from relay.dialects.mqtt import codec as mqtt_codec
-from relay.dialects.teleport import frames as teleport_frames
 from relay.http.site import Site
 from relay.nat.ice.strategies import StrategyStats
 from relay.nat.procedures import DirectProcedures
 from relay.nat.signaling import SignalingService
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
-from relay.node.compat.majula.core_adapter import CoreAdapter
-from relay.node.compat.majula.http.api import MajulaApi
-from relay.node.compat.majula.http.auth import ApiAccess
-from relay.node.compat.majula.http.operations import MajulaOperations
-from relay.node.compat.majula.http.signaling import SignalingApi
 from relay.protocols.listener_context import ListenerContext
 from relay.test.support.fixtures import majula, mqtt
 from relay.test.support.fixtures.authorizer import Authorizer

@@ -15,11 +15,11 @@ from relay import errors
 from relay.admin.auth import ApiKeyAuthenticator
 from relay.admin.grpc import schema
 from relay.admin.grpc.service import GrpcAdminService
+from relay.compat.cable.protocol import packets as cable
+from relay.compat.teleport.protocol import frames as teleport
 from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.api import Api
 from relay.config.due import Due, DueRoute
-from relay.dialects.cable import packets as cable
-from relay.dialects.teleport import frames as teleport
 from relay.http.site import Route
 from relay.http2.status import GrpcError
 from relay.test.support.fixtures.api import HERE, ApiCase

@@ -10,11 +10,11 @@ from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.compat.cable.protocol import packets
+from relay.compat.cable.udp import CablePort
 from relay.config import Listener
 from relay.config.cable import Cable, CableCopy, CableKind
 from relay.core.identity import Identity
-from relay.dialects.cable import packets
-from relay.protocols.cable_udp import CablePort
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.length_prefixed import FramedCase

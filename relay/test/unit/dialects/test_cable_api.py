@@ -7,8 +7,8 @@ from unittest.mock import create_autospec
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.cable import api, grpc
 from relay.errors import BadBody
-from relay.node.compat.cable import api, grpc
 
 
 class RequestTests(SynchronousTestCase):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from relay.compat.due.protocol.frames import FrameLayout
 from relay.config import Config, Listener
 from relay.config.due import Due, DueRoute
-from relay.dialects.due.frames import FrameLayout
 from relay.errors import Unsupported
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.length_prefixed import FramedCase

@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.due.protocol.encryption import encryptor_of
 from relay.config import Config, Listener
 from relay.config.due import Due, DueCluster, DueEncryptor
-from relay.dialects.due.encryption import encryptor_of
 from relay.errors import RemoteProtocolError
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.length_prefixed import FramedCase

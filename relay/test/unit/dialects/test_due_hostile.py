@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from relay.compat.due.protocol import link
+from relay.compat.due.protocol.link import Request
 from relay.config import Limits
-from relay.dialects.due import link
-from relay.dialects.due.link import Request
 from relay.test.interop.dialects.test_due_cluster import HI, LinkedCase
 
 

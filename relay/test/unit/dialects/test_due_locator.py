@@ -8,8 +8,8 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.due import locator
 from relay.config.due import DueLocator
-from relay.node.compat.due import locator
 
 
 class KeyTests(SynchronousTestCase):

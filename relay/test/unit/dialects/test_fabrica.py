@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from relay import errors
+from relay.compat.fabrica.janus_auth import JanusAuthenticator
+from relay.compat.fabrica.protocol import packets
+from relay.compat.fabrica.protocol.keys import keys_of, sealed, unsealed
+from relay.compat.fabrica.protocol.packets import Packet
 from relay.config import Config, Listener
 from relay.config.auth import JanusTokens
 from relay.config.fabrica import Fabrica, Janus
-from relay.core.auth.janus import JanusAuthenticator
 from relay.core.identity import Identity
-from relay.dialects.fabrica import packets
-from relay.dialects.fabrica.keys import keys_of, sealed, unsealed
-from relay.dialects.fabrica.packets import Packet
 from relay.node.checks.config import problems
 from relay.protocols.listener_context import ListenerContext
 from relay.test.support.fakes import WireTransport

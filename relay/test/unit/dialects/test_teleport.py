@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.compat.teleport.protocol import frames
+from relay.compat.teleport.protocol.frames import CALL, PUSH, REPLY, V3, V6, VERSIONS, Frame, Status, Version
+from relay.compat.teleport.protocol.mapping import JSON, PLAIN, name_of, route_of
 from relay.config.teleport import Naming, Teleport
 from relay.core.identity import Identity
-from relay.dialects.teleport import frames
-from relay.dialects.teleport.frames import CALL, PUSH, REPLY, V3, V6, VERSIONS, Frame, Status, Version
-from relay.dialects.teleport.mapping import JSON, PLAIN, name_of, route_of
 from relay.test.support.fixtures.length_prefixed import FramedCase
 from relay.test.support.strategies import runs
 from relay.wire import kinds

@@ -7,8 +7,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.registries import base
 from relay.bridges.registries.base import Record
-from relay.dialects.due.instances import Instance, Route
-from relay.node.compat.due.registry import DueRegistry
+from relay.compat.due.protocol.instances import Instance, Route
+from relay.compat.due.registry import DueRegistry
 
 ENDPOINT = "drpc://127.0.0.1:4001?is_secure=false"
 ROUTES = [Route(1), Route(3, stateful=True), Route(4, internal=True, authorized=True)]

@@ -29,8 +29,8 @@ OPTIONAL = (
     "twisted.web.client", "twisted.web.http", "relay.admin.grpc", "relay.admin.rest.openapi", "relay.client",
     "relay.cluster.raft", "relay.protocols.kcp", "relay.protocols.quic", "relay.protocols.udp",
     "relay.bridges.logs", "relay.bridges.registries", "relay.bridges.services", "relay.config.loader.xml_file",
-    "relay.dialects.due.encryption", "relay.node.compat.cable", "relay.node.compat.due",
-    "relay.node.compat.majula.service", "relay.node.compat.teleport", "relay.protocols.unix_packet",
+    "relay.compat.due.protocol.encryption", "relay.compat.cable", "relay.compat.due",
+    "relay.compat.majula.service", "relay.compat.teleport.servers", "relay.protocols.unix_packet",
 )  # fmt: skip
 
 

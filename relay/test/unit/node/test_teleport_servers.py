@@ -4,8 +4,8 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.teleport.servers import check_servers
 from relay.config.teleport import TeleportServer
-from relay.node.compat.teleport import check_servers
 
 
 def problems(address):

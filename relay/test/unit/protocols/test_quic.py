@@ -10,8 +10,8 @@ from unittest.mock import Mock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
+from relay.compat.teleport.protocol import frames
 from relay.config import Limits
-from relay.dialects.teleport import frames
 from relay.test.support.fixtures.listener import json_lines, publication
 from relay.test.support.fixtures.mqtt import connect
 from relay.test.support.fixtures.quic import AWAY, HOME, Client, World

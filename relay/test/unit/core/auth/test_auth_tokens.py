@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from twisted.logger import capturedLogs, formatEvent
 from zope.interface.verify import verifyObject
 
+from relay.compat.centrifuge.protocol.dialect import CentrifugeJson
 from relay.config.auth import Jwt, Permit
 from relay.core.auth.jwt import jwt_authenticator
 from relay.core.auth.jwt_keys import pem_key
 from relay.core.identity import Identity
-from relay.dialects.centrifuge.protocol import CentrifugeJson
 from relay.errors import ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator
 from relay.test.support.fixtures.token import NOW, SECRET, URL, TokenTestCase, forge, pem, private_key, sign, sign_raw

@@ -1,1 +1,1 @@
-"""Unit tests of ``relay.dialects.centrifuge``."""
+"""Unit tests of ``relay.compat.centrifuge.protocol``."""

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.dialects.centrifuge import commands
-from relay.dialects.centrifuge.channels import channel_of, name_of
+from relay.compat.centrifuge.protocol import commands
+from relay.compat.centrifuge.protocol.channels import channel_of, name_of
 from relay.errors import Expired, RemoteProtocolError, Unauthenticated, Unavailable
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode, Json

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.dialects.centrifuge.delta import DIGITS, checksum, delta
+from relay.compat.centrifuge.protocol.delta import DIGITS, checksum, delta
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode, Json
 from relay.test.support.strategies import runs
 from relay.wire import kinds

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.centrifuge import http_transports
 from relay.config import ChannelHistory, ChannelRule, Config, Timing, WebSocket
 from relay.core.identity import Identity
 from relay.errors import Expired, Unauthenticated
 from relay.http.site import Site
-from relay.node.compat.centrifuge import http_transports
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.centrifuge import Json

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from msgspec import Raw
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.dialects.centrifuge import commands, protobuf
+from relay.compat.centrifuge.protocol import commands, protobuf
 from relay.errors import RemoteProtocolError
 from relay.protocols.websocket import frames_of
 from relay.test.campaigns.garbage_inputs import mutated

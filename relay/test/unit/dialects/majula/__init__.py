@@ -1,1 +1,1 @@
-"""Unit tests of ``relay.dialects.majula``."""
+"""Unit tests of ``relay.compat.majula.protocol``."""

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from twisted.internet.defer import Deferred
 
+from relay.compat.majula.protocol import frames
 from relay.config.majula import MajulaFiles
-from relay.dialects.majula import frames
 from relay.test.support.fixtures.majula import MajulaCase, link_set
 from relay.wire import kinds
 

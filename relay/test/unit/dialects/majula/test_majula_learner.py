@@ -10,9 +10,9 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.router_requests import RouterRequester
-from relay.dialects.majula import frames
-from relay.node.compat.majula.http.operations import MajulaOperations
-from relay.node.compat.majula.learners import Learners
+from relay.compat.majula.http.operations import MajulaOperations
+from relay.compat.majula.learners import Learners
+from relay.compat.majula.protocol import frames
 from relay.test.support.fixtures.majula import MajulaCase, Neighbour
 from relay.wire.message import Message
 

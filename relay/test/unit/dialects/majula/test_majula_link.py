@@ -12,11 +12,11 @@ from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Task
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.tx import TwistedRuntime
+from relay.compat.majula.connections import PeerDialer
+from relay.compat.majula.protocol import frames
+from relay.compat.majula.protocol.remote_node import NOT_FOUND
+from relay.compat.majula.protocol.routes import Edge, Routes
 from relay.config.auth import Permit
-from relay.dialects.majula import frames
-from relay.dialects.majula.remote_node import NOT_FOUND
-from relay.dialects.majula.routes import Edge, Routes
-from relay.node.compat.majula.connections import PeerDialer
 from relay.test.support.fixtures.majula import MajulaCase, Mesh, Neighbour, link_set
 from relay.wire import kinds
 

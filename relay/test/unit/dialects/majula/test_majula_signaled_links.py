@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from twisted.internet.testing import StringTransport
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.node.compat.majula.signaled_links import _Connection
+from relay.compat.majula.signaled_links import _Connection
 
 
 class ConnectionTests(SynchronousTestCase):

@@ -9,13 +9,13 @@ from unittest.mock import ANY
 from hypothesis import given
 from hypothesis import strategies as st
 
+from relay.compat.majula.protocol.address_echo import reflected
+from relay.compat.majula.protocol.signaling import NAME
 from relay.config import Config, Listener
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.config.direct import Direct
 from relay.config.majula import MajulaSignaling
 from relay.core.hub import Hub
-from relay.dialects.majula.address_echo import reflected
-from relay.dialects.majula.signaling import NAME
 from relay.nat.signaling import SignalingService
 from relay.node.checks.config import problems
 from relay.protocols.stun.port import StunPort

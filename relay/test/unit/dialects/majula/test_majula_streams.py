@@ -8,9 +8,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from relay.compat.majula.protocol import frames
+from relay.compat.majula.protocol.streams import CHUNK_BYTES, Stub
 from relay.config.majula import MajulaFiles, MajulaTarget
-from relay.dialects.majula import frames
-from relay.dialects.majula.streams import CHUNK_BYTES, Stub
 from relay.errors import Denied, Full
 from relay.test.support.fixtures.majula import MajulaCase, Neighbour
 from relay.wire import kinds

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.majula.protocol import frames, names
+from relay.compat.majula.protocol.frames import Frame
+from relay.compat.majula.protocol.neighbours import DuplicateFilter
 from relay.config import Config, Limits, Listener
 from relay.config.majula import Majula, MajulaForward, MajulaTarget
-from relay.dialects.majula import frames, names
-from relay.dialects.majula.frames import Frame
-from relay.dialects.majula.neighbours import DuplicateFilter
 from relay.errors import BadName
 from relay.node.checks.config import problems
 from relay.test.support.fakes import WireTransport

@@ -1,0 +1,1 @@
+"""Compatibility with other messaging systems, in one package for each."""

@@ -1,0 +1,75 @@
+"""Maps Cable's message kinds, properties and status codes to relay's names, metadata and errors.
+
+Cable is a third-party messaging server. Its message kinds and property keys are numbers, which are mapped as follows:
+
+- A message of kind 3 becomes a push named ``cable.3``. If the message is published to a channel instead, the kind is
+  stored in the metadata key ``cable.kind``.
+- Property 7 becomes the metadata key ``cable.7``. Properties 1 (user) and 2 (channel) give the message's destination.
+- A broadcast is marked with the metadata key ``cable.to``. relay normally adds the recipient's name to a push as
+  property 1, but does not do so for a broadcast.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay import errors
+from relay.compat.cable.protocol.packets import Properties
+from relay.dialects.length_prefixed import parse_integer
+from relay.dialects.payloads import is_json, text_or_raw
+from relay.wire import kinds
+from relay.wire.message import Message
+
+PREFIX: Final = "cable."
+KIND: Final = "cable.kind"
+TO_ALL: Final = {"cable.to": "all"}
+NAMES: Final = tuple(f"{PREFIX}{number}" for number in range(256))
+"""relay's name for each Cable message kind or property key, indexed by its number."""
+NUMBERS: Final = {name: number for number, name in enumerate(NAMES)}
+BYTES: Final = {name: bytes((number,)) for name, number in NUMBERS.items()}
+
+ACCEPTED, AUTH_FAILED, SERVER_ERROR = 0, 1, 3
+"""CONNACK result codes."""
+INVALID_PACKET: Final = 6
+INTERNAL_ERROR: Final = 7
+CLOSE_CODES: Final = {
+    kinds.NORMAL: 0, kinds.KICKED: 1, kinds.IDLE: 3, kinds.UNAUTHORIZED: 4, kinds.EXPIRED: 4, kinds.REVOKED: 4,
+    kinds.HANDSHAKE_TIMEOUT: 5, kinds.PROTOCOL: INVALID_PACKET, kinds.TOO_LARGE: INVALID_PACKET, kinds.REPLACED: 8,
+    kinds.DRAIN: 9, kinds.SLOW_CONSUMER: 10, kinds.RATE: 10, kinds.LIMIT: 10,
+}  # fmt: skip
+
+OK: Final = 200
+FAILED: Final = 102
+STATUSES: Final = {
+    errors.NotFound.code: 100, errors.NoProvider.code: 100, errors.NoReceiver.code: 100,
+    errors.Unauthenticated.code: 101, errors.Expired.code: 101, errors.BadBody.code: 103, errors.Denied.code: 104,
+    errors.Refused.code: 104, errors.BadName.code: 255, errors.Unsupported.code: 255,
+}  # fmt: skip
+ERRORS: Final = {status: code for code, status in reversed(STATUSES.items())}
+"""Maps each Cable status to a relay error. If several errors in ``STATUSES`` share a status, the first is used."""
+
+
+def codec_of(payload: bytes) -> int:
+    """Guess a payload's codec: JSON for a JSON object or array, text for other UTF-8, and otherwise raw."""
+    if not payload:
+        return kinds.RAW
+    return kinds.JSON if payload[0] in b"{[" and is_json(payload) else text_or_raw(payload)
+
+
+def metadata_of(properties: Properties) -> dict[str, str]:
+    """Convert Cable properties to relay metadata."""
+    return {NAMES[key]: value for key, value in properties.items()}
+
+
+def properties_of(message: Message) -> Properties:
+    """Convert a message's metadata to Cable properties."""
+    metadata = message.get(kinds.METADATA) or {}
+    return {NUMBERS[key]: value for key, value in metadata.items() if key in NUMBERS}
+
+
+def kind_of(message: Message) -> int:
+    """Return the Cable message kind of a push or event, or 0 if it has none."""
+    declared = parse_integer((message.get(kinds.METADATA) or {}).get(KIND, ""))
+    if declared is not None and 0 <= declared < len(NAMES):
+        return declared
+    return NUMBERS.get(message.name, 0) if message.kind == kinds.PUSH else 0

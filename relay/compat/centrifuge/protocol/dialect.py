@@ -1,0 +1,378 @@
+"""The state machine of a Centrifuge client connection.
+
+    waiting ──connect──▶ checking ──welcome and server-side subscriptions──▶ open ──▶ closed
+
+A client may send further commands in the same frame as its ``connect`` command. The core buffers those commands, and
+this module buffers their replies until the reply to ``connect`` has been sent.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import ClassVar, Final
+
+import msgspec
+
+from relay.compat.centrifuge.protocol import codes, replies
+from relay.compat.centrifuge.protocol import commands as c
+from relay.compat.centrifuge.protocol.channels import Subscription, channel_of, is_private
+from relay.compat.centrifuge.protocol.client_info import client_info_of
+from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
+from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
+from relay.compat.centrifuge.protocol.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
+from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
+from relay.compat.centrifuge.protocol.requests import CommandHandler
+from relay.compat.centrifuge.protocol.tokens import ServerSideSubscription, claims_of
+from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
+from relay.errors import BadBody, Expired, FrameTooLarge, LimitExceeded, RemoteProtocolError
+from relay.wire import kinds, names
+from relay.wire.handshake import Login, Welcome, read, write
+from relay.wire.message import Message
+
+WAITING: Final = 0
+CHECKING: Final = 1
+OPEN: Final = 2
+CLOSED: Final = 3
+
+PING: Final[Json] = {}
+HEARTBEATS_TO_PING: Final = 1.5
+"""The core pings at most this many heartbeat intervals after the client's last activity."""
+VERSION: Final = "relay"
+FRAME: Final = 0
+"""The value to store for a channel in ``DialectProtocol.ready``.
+
+That value selects a variant of the event frame that is encoded once and shared by many clients. Each Centrifuge
+encoding has only one variant, so the value is always 0.
+"""
+FOSSIL: Final = "fossil"
+"""The delta format that the SDKs support."""
+PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
+"""The fields of a subscribe result that are included in a subscribe push."""
+
+
+class CentrifugeProtocol(DialectProtocol):
+    """Translates between a Centrifuge client and the core. Subclasses choose the encoding by setting ``serializer``."""
+
+    serializer: ClassVar[Encoding]
+    uses_expire_at = True
+    answers_pings = True
+    """Whether the client answers pings."""
+    address = ""
+    """The session address for emulation requests, if the client cannot write to the connection."""
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self.state = WAITING
+        self._options = setting.listener.centrifuge
+        self._requests = CommandHandler(setting, self.serializer, self._write_reply)
+        self.ready = self._requests.ready
+        self._to_unsubscribe: list[str] = []
+        """Channels whose subscription the core accepted although the client got an error. They must be unsubscribed."""
+        self._connect_id = 0
+        self._welcome: Welcome | None = None
+        """The core's welcome, held until the connect reply is sent."""
+        self._user = self._session = ""
+        self._server_subscriptions: dict[str, Json] = {}
+        """The server-side subscriptions to list in the connect reply."""
+        self._missing = 0
+        """The number of server-side subscriptions that the core has not answered yet."""
+        self._buffered: list[bytes] = []
+        self._buffered_bytes = 0
+        self._close = 0
+        """A close code that overrides the one derived from relay's close reason."""
+        self._pinged_at = 0.0
+
+    # --- from the client ------------------------------------------------------------------------------------------
+
+    def receive(self, data: bytes) -> Iterator[Message]:
+        """Translate the commands in one frame."""
+        try:
+            if len(data) > self.frame_bytes_max:
+                raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
+            while self._to_unsubscribe:
+                yield Message(kinds.UNSUBSCRIBE, self._to_unsubscribe.pop())
+            for id_, request in self.serializer.read(data, self._options.commands_max):
+                if request is None:
+                    yield Message(kinds.PONG)
+                elif (self.state == WAITING) != (type(request) is c.Connect):
+                    raise CentrifugeProtocolError(BAD_COMMAND, "connect must be the first command, and sent only once")
+                elif type(request) is c.Connect:
+                    yield from self._connect(id_, request)
+                elif type(request) is c.Send:
+                    self._sent()
+                else:
+                    yield from self._requests.of(id_, request)
+        except RemoteProtocolError as error:
+            self.failed = error
+
+    def closed(self) -> None:
+        """Release the client's channel names at once, instead of at the next garbage collection."""
+        self._requests.pending.clear()
+        self._requests.channels.clear()
+        self._requests.claims = claims_of("")
+
+    def _connect(self, id_: int, request: c.Connect) -> Iterator[Message]:
+        self.state = CHECKING
+        self._connect_id = id_
+        claims = self._requests.claims = claims_of(request.token)
+        client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
+        client_data = request.data if bytes(request.data) else None
+        self._requests.user = claims.sub
+        subscriptions = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe())
+        subscriptions |= {
+            channel: command for channel, command in request.subs.items()
+            if self._requests.may(channel) and (channel in subscriptions or not is_private(channel))
+        }  # fmt: skip
+        self._missing = len(subscriptions)
+        yield write(kinds.HELLO, Login(token=request.token, client=client, info=client_data))
+        for channel, command in subscriptions.items():
+            own = claims.subs.get(channel) or ServerSideSubscription()
+            try:
+                message = self._requests.join(0, msgspec.structs.replace(command, channel=channel, token=""), own)
+            except (BadBody, LimitExceeded) as error:
+                raise CentrifugeProtocolError(BAD_COMMAND, f"{channel}: {error}") from None
+            yield message
+
+    def _sent(self) -> None:
+        """Discard a ``send`` command, and ping the client if a ping is due.
+
+        A ping is due one heartbeat interval after the last one. The core pings only idle clients, and a ``send``
+        command gets no reply. A client that keeps sending such commands would therefore receive nothing, and its SDK
+        would conclude that the server is gone.
+        """
+        now = self.setting.wall()
+        if now - self._pinged_at >= self.setting.timing.heartbeat_s:
+            self._ping(now)
+
+    # --- to the client --------------------------------------------------------------------------------------------
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        assert isinstance(shared, EncodedPush)
+        message = shared.message
+        kind = message.kind
+        # Fast path: a publication. One that has a history offset is never dropped for a slow client.
+        if kind == kinds.EVENT:
+            subscription = self._requests.channels.get(message.name)
+            if subscription is not None and subscription.live:
+                if subscription.tag_filter is not None and not subscription.tag_filter(message.get(kinds.TAGS) or {}):
+                    return
+                if subscription.delta:
+                    data = shared.after(subscription.base)
+                    subscription.base = shared.payload
+                    self._write(data)  # Must not be dropped: the next delta depends on it.
+                elif message.get(kinds.OFFSET):
+                    self._write(shared.data)
+                else:
+                    self._write(shared.data, key, flags)
+        elif kind in (kinds.REPLY, kinds.ERROR):
+            if message.seq in self._requests.pending:
+                self._answered(message)
+        elif kind == kinds.WELCOME:
+            welcome = self._welcome = read(message, Welcome)
+            self._user, self._session = welcome.user, welcome.session
+            self._requests.user = welcome.user
+            if not self._missing:
+                self._open()
+        elif kind == kinds.PING:
+            self._ping(self.setting.wall())
+        elif kind == kinds.GOODBYE:
+            self._handle_goodbye()
+        elif shared.data:
+            if kind == kinds.UNSUBSCRIBE and not self._requests.drop(message.name):
+                return
+            self._write(shared.data)
+
+    def _answered(self, message: Message) -> None:
+        pending = self._requests.pending[message.seq]
+        request = pending.request
+        if message.flags & kinds.MORE:
+            if type(request) is c.History:
+                try:
+                    pending.publications.append(publication(message, self.serializer))
+                except BadBody as error:
+                    skipped = BadBody(f"a publication was left out of the history: {error}")
+                    self.line.rejected(skipped, kinds.HISTORY, pending.name)
+            return
+        del self._requests.pending[message.seq]
+        if type(request) is c.Subscribe:
+            self._joined(pending, message)
+        elif message.kind == kinds.ERROR:
+            if type(request) is c.Refresh:
+                self._refresh_failed(message)
+            else:
+                self._write_reply({"id": pending.id, "error": codes.error_of(message)})
+        elif type(request) is c.History:
+            self._write_reply({"id": pending.id} | replies.history(message, pending))
+        else:
+            reply_key, result = _RESULTS[type(request)]
+            try:
+                self._reply(pending.id, reply_key, result(self, pending, message))
+            except BadBody as error:
+                self._write_reply({"id": pending.id, "error": codes.error(codes.INTERNAL, str(error))})
+
+    def _refreshed(self, pending: PendingCommand, message: Message) -> Json:
+        """Apply a refreshed token.
+
+        If the new token lists different channels than the previous token, close the connection so that the SDK
+        reconnects.
+        """
+        before, claims = self._requests.claims, pending.detail
+        self._requests.claims = claims
+        if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:
+            self._close = self._close or codes.INSUFFICIENT
+            self.line.disconnect(kinds.NORMAL, "the refreshed token lists different channels")
+        left_ms = msgspec.json.decode(message.body)["expires_in_ms"]
+        return self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
+
+    def _joined(self, pending: PendingCommand, message: Message) -> None:
+        """Handle the core's response to a subscribe request."""
+        pending_subscription: PendingSubscription = pending.detail
+        subscription = pending_subscription.subscription
+        current = self._requests.channels.get(pending.name) is subscription
+        failed = codes.error_of(message) if message.kind == kinds.ERROR else None
+        document = {} if failed is not None else replies.subscribed(message, pending_subscription)
+        if pending_subscription.command.flag & 2 and document.get("was_recovering") and not document.get("recovered"):
+            failed = codes.error(codes.UNRECOVERABLE)
+            if current:
+                self._to_unsubscribe.append(pending.name)
+        if failed is None:
+            subscription.live = True
+            patterns = self._options.delta
+            if pending_subscription.command.delta == FOSSIL and any(
+                names.matches(each, pending.name) for each in patterns
+            ):
+                subscription.delta = document["delta"] = True
+        elif current:
+            del self._requests.channels[pending.name]
+        if pending_subscription.server_side:
+            self._missing -= 1
+            if self.state == OPEN and failed is None:
+                push_fields: Json = {key: document[key] for key in PUSH_FIELDS if key in document}
+                self._write_reply(push(pending_subscription.command.channel, "subscribe", push_fields))
+            elif failed is None:
+                self._server_subscriptions[pending_subscription.command.channel] = document
+            if not self._missing:
+                self._open()
+        elif failed is not None:
+            self._write_reply({"id": pending.id, "error": failed})
+        else:
+            self._reply(pending.id, "subscribe", document)
+            if current and self.state == OPEN and not subscription.delta and subscription.tag_filter is None:
+                self.ready[pending.name] = FRAME  # Events with a history offset still go through ``send``.
+            if subscription.join_leave:
+                client_info = client_info_of(self._user, self._session, subscription.info)
+                self._write_reply(push(pending_subscription.command.channel, "join", {"info": client_info}))
+
+    def _open(self) -> None:
+        """Send the connect reply, followed by the buffered output."""
+        welcome = self._welcome
+        if welcome is None or self.state != CHECKING:
+            return
+        self.state = OPEN
+        self._welcome = None
+        for name in welcome.subscriptions:
+            if not names.is_pattern(name) and name not in self._requests.channels:
+                self._requests.channels[name] = Subscription(live=True)
+                self._server_subscriptions[channel_of(name)] = {}
+        heartbeat_s = welcome.heartbeat_ms / 1000
+        left_ms = welcome.expires_in_ms
+        document = self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
+        document |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
+        if self.answers_pings:
+            document["pong"] = True
+        if self.address:
+            document["session"] = self.address
+        if self._server_subscriptions:
+            document["subs"] = self._server_subscriptions
+        self._server_subscriptions = {}
+        self._reply(self._connect_id, "connect", document)
+        buffered, self._buffered = self._buffered, []
+        for data in buffered:
+            self._write(data)
+
+    def _client(self) -> Json:
+        return {"client": self._session, "version": VERSION}
+
+    def _handle_goodbye(self) -> None:
+        """Handle the core's decision to close the connection. The client learns the reason from the close code.
+
+        An expired token is also reported as an error reply, which makes the SDK fetch a new one.
+        """
+        state, self.state = self.state, CLOSED
+        if state == CHECKING and isinstance(self.refused, Expired):
+            document = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
+            self.line.write(self.serializer.write(document))
+
+    def _refresh_failed(self, error: Message) -> None:
+        """Close the connection. The SDK reconnects unless the close code says that the token is invalid."""
+        reason = kinds.UNAVAILABLE if error.get(kinds.TEMPORARY) else kinds.UNAUTHORIZED
+        if error.get(kinds.ERROR_CODE) == Expired.code:
+            reason = kinds.EXPIRED
+        self.line.disconnect(reason, f"the token could not be refreshed: {codes.text_of(error)}")
+
+    def joined(self, name: str) -> None:
+        if not names.is_pattern(name) and name not in self._requests.channels:
+            self._requests.channels[name] = Subscription(live=True)
+            self._write_reply(push(channel_of(name), "subscribe", {}))
+
+    def parted(self, name: str) -> None:
+        if self._requests.drop(name):
+            document = {"code": codes.BY_THE_SERVER, "reason": "unsubscribed by the server"}
+            self._write_reply(push(channel_of(name), "unsubscribe", document))
+
+    def dismiss(self, code: int) -> None:
+        self._close = code
+
+    def close_code(self, reason: int) -> int:
+        if isinstance(self.failed, CentrifugeProtocolError):
+            return self.failed.close
+        return self._close or codes.CLOSES[reason]
+
+    def _ping(self, now: float) -> None:
+        self._pinged_at = now
+        self._write_reply(PING)
+
+    def _reply(self, id_: int, reply_key: str, result: Json) -> None:
+        self._write_reply({"id": id_, reply_key: result})
+
+    def _write_reply(self, document: Json) -> None:
+        self._write(self.serializer.write(document))
+
+    def _write(self, data: bytes, key: str | None = None, flags: int = 0) -> None:
+        if self.state == OPEN:
+            self.line.write(data, b"", key, flags)
+        elif self.state == CHECKING:
+            self._buffered.append(data)
+            self._buffered_bytes += len(data)
+            if self._buffered_bytes > self._options.held_bytes_max:
+                self._open()  # The remaining server-side subscriptions will be sent as pushes.
+
+
+class CentrifugeJson(CentrifugeProtocol):
+    """Centrifuge with JSON in text frames."""
+
+    name = "centrifuge.json"
+    text = True
+    serializer = JSON
+    encode = JsonPush
+
+
+class CentrifugeProtobuf(CentrifugeProtocol):
+    """Centrifuge with protobuf in binary frames."""
+
+    name = "centrifuge.protobuf"
+    serializer = PROTOBUF
+    encode = ProtobufPush
+
+
+_RESULTS: Final[dict[type, tuple[str, Callable[[CentrifugeProtocol, PendingCommand, Message], Json]]]] = {
+    c.Publish: ("publish", lambda protocol, pending, message: {}),
+    c.Unsubscribe: ("unsubscribe", lambda protocol, pending, message: {}),
+    c.Presence: ("presence", lambda protocol, pending, message: replies.presence(message)),
+    c.PresenceStats: ("presence_stats", lambda protocol, pending, message: replies.presence_stats(message)),
+    c.Rpc: ("rpc", lambda protocol, pending, message: {"data": protocol.serializer.data(message)}),
+    c.Refresh: ("refresh", CentrifugeProtocol._refreshed),
+    c.SubRefresh: ("sub_refresh", lambda protocol, pending, message: replies.lifetime(pending.detail)),
+}

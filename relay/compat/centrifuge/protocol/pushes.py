@@ -1,0 +1,121 @@
+"""Converts the core's messages to Centrifuge pushes (server-initiated messages).
+
+Each push is encoded once and shared by all clients that use the same encoding.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from relay.compat.centrifuge.protocol import codes
+from relay.compat.centrifuge.protocol.channels import channel_of
+from relay.compat.centrifuge.protocol.client_info import client_info_of
+from relay.compat.centrifuge.protocol.delta import delta
+from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
+from relay.dialects.base import SharedEncoding
+from relay.wire import kinds
+from relay.wire.handshake import Member, read
+from relay.wire.message import Message
+
+
+def member_of(member: Member) -> Json:
+    """Convert a presence member to a client info object."""
+    return client_info_of(member.user, member.session, member.info)
+
+
+def publication(message: Message, serializer: Encoding) -> Json:
+    """Convert a live or historical event to a publication. Raises ``BadBody`` if its body is malformed."""
+    document: Json = {"data": serializer.data(message)}
+    sender = message.sender
+    if sender is not None:
+        document["info"] = client_info_of(sender.user, sender.session)
+    elif message.get(kinds.FROM_SESSION):
+        document["info"] = client_info_of(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
+    offset = message.get(kinds.OFFSET)
+    if offset:
+        document["offset"] = offset
+        if offset == 1:
+            document["epoch"] = message.get(kinds.EPOCH)
+    tags = message.get(kinds.TAGS)
+    if tags:
+        document["tags"] = tags
+    return document
+
+
+def push(channel: str, push_key: str, document: Json) -> Json:
+    """Wrap a channel notification in a push envelope."""
+    return {"push": {"channel": channel, push_key: document}}
+
+
+class EncodedPush(SharedEncoding):
+    """An outgoing message for all clients of one encoding. ``data`` is the push, or empty if there is none."""
+
+    serializer: ClassVar[Encoding]
+    payload = b""
+    """The base for the next delta. Set by ``after``."""
+
+    def __init__(self, message: Message) -> None:
+        super().__init__(message)
+        self._after: dict[int, tuple[bytes | None, bytes]] = {}
+        if message.kind == kinds.EVENT and not message.get(kinds.OFFSET):
+            self.name = message.name
+        document = self._pushed()
+        self.data = b"" if document is None else self.serializer.write(self.wrapped(document))
+
+    def frame(self, number: int) -> bytes:
+        return self.data
+
+    def after(self, base: bytes | None) -> bytes:
+        """Encode the event for a client whose previous payload was ``base``.
+
+        A delta against ``base`` is used if it is shorter than the payload. The result is cached for all clients that
+        have the same base.
+        """
+        known = self._after.get(id(base))
+        if known is None:
+            document = publication(self.message, self.serializer)
+            payload = self.payload = self.payload or bytes(document["data"])
+            changed = payload if base is None else delta(base, payload, self.serializer.text)
+            if len(changed) < len(payload):
+                document["delta"] = True
+            else:
+                changed = payload
+            document["data"] = self.serializer.chained(changed)
+            frame = self.serializer.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
+            known = self._after[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
+        return known[1]
+
+    def wrapped(self, document: Json) -> Json:
+        """Return the push in the envelope that these clients expect."""
+        return document
+
+    def _pushed(self) -> Json | None:
+        message = self.message
+        kind = message.kind
+        if kind == kinds.EVENT:
+            return push(channel_of(message.name), "pub", publication(message, self.serializer))
+        if kind in (kinds.JOINED, kinds.LEFT):
+            push_key = "join" if kind == kinds.JOINED else "leave"
+            return push(channel_of(message.name), push_key, {"info": member_of(read(message, Member))})
+        if kind == kinds.UNSUBSCRIBE:
+            expired = codes.OF_ERRORS.get(message.get(kinds.ERROR_CODE, 0)) == codes.TOKEN_EXPIRED
+            code = codes.SUBSCRIPTION_EXPIRED if expired else codes.BY_THE_SERVER
+            reason = codes.text_of(message)
+            return push(channel_of(message.name), "unsubscribe", {"code": code, "reason": reason})
+        if kind == kinds.PUSH:
+            return {"push": {"message": {"data": self.serializer.data(message)}}}
+        return None
+
+
+class JsonPush(EncodedPush):
+    """A push encoded as JSON."""
+
+    serializer = JSON
+
+
+class ProtobufPush(EncodedPush):
+    """A push encoded as protobuf."""
+
+    serializer = PROTOBUF

@@ -1,0 +1,366 @@
+"""Runs relay as a gate of the "due" game server framework: the gateway between game clients and due's nodes.
+
+    client frame ─▶ ``DueProtocol`` ─▶ core (rate limits, hooks, permissions) ─▶ ``DueGate.pull`` ─▶ due node
+    node request ─▶ ``GateRequestHandler`` ─▶ sessions
+
+In this module, a "node" is one of due's back-end servers. Each frame from a client has a route, which is a number that
+selects the node and handler that process the frame. The gate maps each route to a procedure name and registers that
+procedure, unless relay already has a local handler with the same name. A node does not reply to a forwarded frame, but
+sends the client a separate message instead. A call therefore completes as soon as it has been forwarded.
+
+The locator is a Redis database in which due records the nodes that each user is bound to.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred, succeed
+from zope.interface import implementer
+
+from relay import errors
+from relay.compat.due.links import IncomingLink
+from relay.compat.due.locator import Locator
+from relay.compat.due.peers import Peers
+from relay.compat.due.protocol import link
+from relay.compat.due.protocol.dialect import DueProtocol
+from relay.compat.due.protocol.frames import ROUTE, SEQ, VERBATIM, FrameLayout
+from relay.compat.due.protocol.instances import Route, RouteTable, uid_of
+from relay.compat.due.protocol.link import Request
+from relay.core.hub import Hub
+from relay.core.node_api import NodeApi
+from relay.core.sessions.session import Session
+from relay.interfaces import ILocalProvider, IResponder
+from relay.wire import kinds, names
+from relay.wire.message import Fields, Message
+
+NO_SUCH_CLIENT: Final = "no such client"
+WAITING_MAX: Final = 64
+"""How many frames of one client may be queued while the gate asks the locator for that client's nodes."""
+
+
+@attrs.define(eq=False)
+class GateClient:
+    """A client of the gate.
+
+    ``cid`` is its connection ID and ``uid`` is its user ID. due's nodes use these to refer to the client.
+
+    Attributes:
+        waiting: The frames that are queued until the locator reports the user's nodes. Each frame is paired with its
+            responder if it is a call, and otherwise with None. Only the first frame needs the locator's result. The
+            rest are queued behind it to preserve their order.
+    """
+
+    cid: int
+    session: Session
+    machine: DueProtocol
+    uid: int = 0
+    waiting: list[tuple[Message, IResponder | None]] = attrs.field(factory=list)
+
+
+@implementer(ILocalProvider)
+class DueGate:
+    """A plugin that tracks the gate's clients and forwards their frames to due's nodes.
+
+    Args:
+        layouts: The frame layout of each due listener.
+    """
+
+    name = "due_cluster"
+
+    def __init__(
+        self, hub: Hub, access: NodeApi, peers: Peers, layouts: list[FrameLayout], locator: Locator | None
+    ) -> None:
+        self.clients: dict[int, GateClient] = {}
+        self.users: dict[int, GateClient] = {}
+        self._hub = hub
+        self._access = access
+        self._peers = peers
+        self._layouts = layouts
+        self._locator = locator
+        self._by_session: dict[Session, GateClient] = {}
+        self._nodes = RouteTable()
+        self._provided: dict[str, int] = {}
+        self._cid = 0
+
+    def peers_changed(self) -> None:
+        """Register a procedure for each route that the known nodes serve."""
+        self._nodes, local = RouteTable(self._peers.instances.values()), self._hub.local
+        for name in self._provided:
+            del local[name]
+        route_numbers = {layout.meaning(number)[1]: number for layout in self._layouts for number in self._nodes.routes}
+        self._provided = {name: number for name, number in route_numbers.items() if name not in local}
+        self._hub.provide(dict.fromkeys(self._provided, self))
+
+    def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
+        """Bind a client to user ``uid``, or unbind the client if ``uid`` is 0.
+
+        Returns:
+            A Deferred that fires with False if the locator fails, in which case the client is unbound.
+
+        Raises:
+            RelayError: If the core rejects the binding.
+        """
+        self._access.bind(client.session, str(uid) if uid else "")
+
+        def undo_unless(known: bool) -> bool:
+            if not known and client.uid == uid and not client.session.ended:
+                self.bind(client, 0)
+            return known
+
+        return self._follow(client).addCallback(undo_unless)
+
+    def _follow(self, client: GateClient) -> Deferred[bool]:
+        """Report the session's user to due's nodes.
+
+        Any older connection of the same user is closed, because due allows only one connection per user.
+        """
+        uid = uid_of(client.session.user)
+        if uid != client.uid:
+            self._unbind(client)
+        if not uid:
+            return succeed(True)
+        older = self.users.get(uid, client)
+        client.uid, self.users[uid] = uid, client
+        if older is not client:
+            older.uid = 0
+            older.session.close(kinds.REPLACED, "the user has connected again")
+
+        def located(known: bool) -> bool:
+            if known and client.uid == uid:
+                self._trigger(link.BOUND, client)
+            return known
+
+        return (succeed(True) if self._locator is None else self._locator.bind(uid)).addCallback(located)
+
+    def _unbind(self, client: GateClient) -> None:
+        if client.uid:
+            del self.users[client.uid]
+            if self._locator is not None:
+                self._locator.unbind(client.uid)
+            client.uid = 0
+
+    def _trigger(self, event: int, client: GateClient) -> None:
+        for each in self._peers.instances.values():
+            if event in each.events:
+                self._peers.try_send(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
+
+    def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
+        """Forward a client's frame to the due node that serves its route. Raises ``RelayError``.
+
+        If the frame is a call, the call is completed with an empty reply as soon as the frame has been forwarded.
+        """
+        client, number = self._by_session.get(session), self._provided.get(message.name)
+        if client is None or number is None or client.machine.layout.route_of(message.name) != number:
+            raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
+        if client.waiting:
+            if len(client.waiting) >= WAITING_MAX:
+                raise errors.Full(f"{WAITING_MAX} frames of this client are waiting for due_cluster.locator")
+            client.waiting.append((message, answer))
+            return
+        if uid_of(session.user) != client.uid:
+            self._follow(client)  # a handler has bound the session to a user
+        bound = None if self._locator is None else self._locator.nodes.get(client.uid, {})
+        try:
+            node = self._nodes.choose(number, client.uid, bound)
+        except errors.NoProvider:
+            if not (may_wait and self._locator is not None and self._nodes.routes[number].stateful):
+                raise
+            # A login binds the user to a node, but the client's next frame can arrive before the locator's event for
+            # that binding. Ask the locator directly.
+            client.waiting.append((message, answer))
+            self._locator.refresh(client.uid).addCallback(lambda _: self._deliver_waiting(client))
+            return
+        machine = client.machine
+        seq = 0 if answer is None else machine.pending.get(message.seq, (0, 0))[1]
+        body = message.body if machine.encryptor is None else machine.encryptor.for_node(message.body, os.urandom)
+        frame = machine.layout.head_of(number, seq, len(body)) + body
+        self._peers.send(node.id, Request(link.DELIVER, 0, 0, client.cid, client.uid, frame))
+        if answer is not None:
+            machine.pending.pop(message.seq, None)  # keeps the empty reply from being sent to the client
+            answer.reply(b"", kinds.RAW)
+
+    def _deliver_waiting(self, client: GateClient) -> None:
+        waiting, client.waiting = client.waiting, []
+        for index, (message, answer) in enumerate(waiting):
+            if client.session.ended or (answer is not None and answer.done):
+                continue
+            try:
+                self._deliver(client.session, message, answer, may_wait=index > 0)
+            except errors.RelayError as error:
+                if answer is None:
+                    self._peers.links.warn("waiting", f"a frame is lost: {error}")
+                else:
+                    answer.fail(error)
+
+    # --- ILocalProvider ---------------------------------------------------------------------------------------------
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        """Forward a call to the due node that serves its route."""
+        try:
+            self._deliver(session, message, answer)
+        except errors.RelayError as error:
+            answer.fail(error)
+
+    def push(self, session: Session, message: Message) -> None:
+        """Forward a one-way message to a due node, with sequence number 0."""
+        self._deliver(session, message, None)
+
+    # --- hooks ------------------------------------------------------------------------------------------------------
+
+    def session_started(self, session: Session) -> None:
+        """Assign a connection ID to a new due client and notify the nodes."""
+        if session.peer is not None and isinstance(session.peer.machine, DueProtocol):
+            self._cid += 1
+            client = GateClient(self._cid, session, session.peer.machine)
+            self.clients[client.cid] = self._by_session[session] = client
+            self._trigger(link.CONNECTED, client)
+
+    def session_ended(self, session: Session, text: str) -> None:
+        """Notify the nodes that a due client has disconnected."""
+        client = self._by_session.pop(session, None)
+        if client is not None:
+            del self.clients[client.cid]
+            self._trigger(link.DISCONNECTED, client)
+            self._unbind(client)
+
+
+class GateRequestHandler:
+    """Handles the requests that due's nodes send to a gate.
+
+    Each request method returns its result, or raises ``NoReceiver`` if the client is not connected to this gate.
+    """
+
+    events: tuple[int, ...] = ()
+
+    def __init__(
+        self, hub: Hub, access: NodeApi, peers: Peers, layouts: list[FrameLayout], locator: Locator | None
+    ) -> None:
+        self._hub = hub
+        self._access = access
+        self._links = peers.links
+        self._layout = layouts[0]
+        self._gate = DueGate(hub, access, peers, layouts, locator)
+        self._table: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
+            link.BIND: self._bind, link.UNBIND: self._unbind, link.GET_IP: self._address, link.STAT: self._count,
+            link.IS_ONLINE: self._is_online, link.DISCONNECT: self._disconnect, link.PUSH: self._push,
+            link.MULTICAST: self._push_many, link.BROADCAST: self._push_many, link.PUBLISH: self._publish,
+            link.SUBSCRIBE: self._subscribe, link.UNSUBSCRIBE: self._subscribe,
+        }  # fmt: skip
+        hub.hooks.add(self._gate)
+
+    def routes(self) -> list[Route]:
+        """Return an empty list, because only nodes have routes."""
+        return []
+
+    def peers_changed(self) -> None:
+        """Update the gate's routes after the set of nodes has changed."""
+        self._gate.peers_changed()
+
+    def serve(self, source: IncomingLink, request: Request) -> None:
+        """Run a node's request and reply with the result or an error code."""
+        try:
+            if request.route not in self._table:
+                raise errors.Unsupported("a gate does not support this route")
+            result = self._table[request.route](request)
+        except errors.NoReceiver:
+            source.answer(request, link.NOT_FOUND)
+        except errors.RelayError as error:
+            self._links.warn(f"route {request.route}", f"route {request.route} failed for {source.id!r}: {error}")
+            source.answer(request, link.FAILED)
+        else:
+            if isinstance(result, bytes):
+                source.answer(request, link.OK, result)
+            else:
+                result.addCallback(lambda done: source.answer(request, link.OK if done else link.FAILED))
+
+    def unlinked(self, source: IncomingLink) -> None:
+        """Do nothing. Clients stay connected when a node goes away."""
+
+    def _bind(self, request: Request) -> Deferred[bool]:
+        if request.uid <= 0:
+            raise errors.BadBody("a uid must be positive")
+        return self._gate.bind(self._find_client(link.CONNECTION, request.target), request.uid)
+
+    def _unbind(self, request: Request) -> Deferred[bool]:
+        return self._gate.bind(self._find_client(link.USER, request.uid), 0)
+
+    def _address(self, request: Request) -> bytes:
+        peer = self._find_client(request.kind, request.target).session.peer
+        try:
+            return IPv4Address(peer.address if peer is not None else "").packed
+        except ValueError:
+            return b""  # the protocol has room for IPv4 only
+
+    def _count(self, request: Request) -> bytes:
+        return link.total(len(self._clients_of_kind(request.kind)))
+
+    def _is_online(self, request: Request) -> bytes:
+        return bytes((request.target in self._clients_of_kind(request.kind),))
+
+    def _disconnect(self, request: Request) -> bytes:
+        _close((self._find_client(request.kind, request.target).session,))
+        return b""
+
+    def _push(self, request: Request) -> bytes:
+        self._send(request, kinds.PUSH, "", [self._find_client(request.kind, request.target).session])
+        return b""
+
+    def _push_many(self, request: Request) -> bytes:
+        return self._send(request, kinds.PUSH, "", list(self._sessions(request)))
+
+    def _publish(self, request: Request) -> bytes:
+        """Publish to local subscribers only, because the due node sends the request to every gate."""
+        name = names.to_name(request.text)
+        found = [realm.channels[name] for realm in self._hub.realms.values() if name in realm.channels]
+        members = [each for channel in found for each in channel.members if _speaks_due(each)]
+        return self._send(request, kinds.EVENT, name, members)
+
+    def _subscribe(self, request: Request) -> bytes:
+        change = self._access.subscribe if request.route == link.SUBSCRIBE else self._access.unsubscribe
+        for session in list(self._sessions(request)):
+            change(session, names.to_name(request.text))
+        return b""
+
+    def _send(self, request: Request, kind: int, name: str, sessions: list[Session]) -> bytes:
+        layout = self._layout
+        if not layout.is_data(request.frame):
+            raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
+        route, seq = (*layout.head.unpack_from(request.frame)[2:], 0)[:2]
+        # If the game uses encryption, the node has already applied it.
+        fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq), VERBATIM: "true"}}
+        body = request.frame[layout.head.size :]
+        message = Message(kind, name or layout.meaning(route)[1], body, layout.codec, 0, 0, fields)
+        reached = self._hub.deliver(message, sessions)
+        if request.last:
+            _close(sessions)
+        return link.total(reached)
+
+    def _clients_of_kind(self, kind: int) -> dict[int, GateClient]:
+        if kind not in (link.CONNECTION, link.USER):
+            raise errors.BadBody(f"there are no sessions of kind {kind}")
+        return self._gate.clients if kind == link.CONNECTION else self._gate.users
+
+    def _find_client(self, kind: int, target: int) -> GateClient:
+        client = self._clients_of_kind(kind).get(target)
+        if client is None:
+            raise errors.NoReceiver(NO_SUCH_CLIENT)
+        return client
+
+    def _sessions(self, request: Request) -> Iterator[Session]:
+        known = self._clients_of_kind(request.kind)
+        targets = known if request.route == link.BROADCAST else request.targets
+        return (known[each].session for each in targets if each in known)
+
+
+def _speaks_due(session: Session) -> bool:
+    return session.peer is not None and isinstance(session.peer.machine, DueProtocol)
+
+
+def _close(sessions: Iterable[Session]) -> None:
+    for each in sessions:
+        each.close(kinds.KICKED, "a node of due has disconnected it")

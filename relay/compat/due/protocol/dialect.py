@@ -1,0 +1,117 @@
+"""Translates between the client frames of the "due" game server framework and the core's messages.
+
+The protocol has no login. The session starts with the connection and is anonymous until a handler binds it to a user.
+The protocol has no error messages either. A rejected frame therefore gets no response, and the reason is only logged.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from relay.compat.due.protocol.frames import HEARTBEAT, SIZE_BYTES, VERBATIM, layout_of
+from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
+from relay.dialects.length_prefixed import NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello
+from relay.errors import Unsupported
+from relay.wire import kinds
+from relay.wire.handshake import Login
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.compat.due.protocol.encryption import Encryptor
+
+SILENT_INTERVALS_MAX: Final = 2.5
+
+
+class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
+    """The protocol state of one due connection. Pending requests are tracked by route and seq."""
+
+    name = "due"
+
+    def __init__(self, setting: ListenerSettings) -> None:
+        super().__init__(setting)
+        self._options = setting.listener.due
+        self.layout = layout_of(self._options)
+        self.encryptor: Encryptor | None = None
+        if self._options.encryptor is not None:
+            from relay.compat.due.protocol.encryption import encryptor_of  # only needed with an encryptor
+
+            self.encryptor = encryptor_of(self._options.encryptor)
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """Start an anonymous session, and the heartbeat timer if one is configured."""
+        super().opened(turns)
+        if self._options.heartbeat == "tick":
+            turns.after(self._options.heartbeat_s, self._tick)
+        return (hello(Login(client=self.name, silence_s=self._options.heartbeat_s * SILENT_INTERVALS_MAX)),)
+
+    def size_of(self, data: bytes, at: int) -> int:
+        if len(data) < at + SIZE_BYTES:
+            return 0
+        size: int = self.layout.size.unpack_from(data, at)[0]
+        return SIZE_BYTES + size
+
+    def handle_frame(self, frame: bytes) -> Iterable[Message]:
+        """Translate one frame. A frame that is too short to hold a route and seq is skipped, as due itself does."""
+        layout = self.layout
+        if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
+            if self._options.heartbeat == "resp":
+                self._send_heartbeat()
+            return NOTHING
+        if len(frame) < layout.head.size:
+            if len(frame) > SIZE_BYTES:
+                self.setting.warn("due short", "due: a frame is too short for due.route_bytes and due.seq_bytes")
+            return NOTHING
+        head = layout.head.unpack_from(frame)
+        kind, name = layout.meaning(head[2])
+        fields = None
+        if head[2] in layout.stateful:
+            if self.identity is None or not self.identity.user:
+                self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
+                return NOTHING
+            fields = {kinds.ORDERING_KEY: self.identity.user}
+        body = frame[layout.head.size :]
+        if self.encryptor is not None:
+            body = self.encryptor.decrypt(body)
+        seq = self.add_pending((head[2], head[3] if layout.has_seq else 0)) if kind == kinds.PULL else 0
+        return (Message(kind, name, body, layout.codec, 0, seq, fields),)
+
+    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
+        message, layout = shared.message, self.layout
+        if message.kind == kinds.REPLY:
+            route_and_seq = self.answered(message)
+            if route_and_seq is not None and message.fields is not None:
+                route_and_seq = layout.route_and_seq_of(message, *route_and_seq)
+            if route_and_seq is not None:
+                body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
+                self.line.write(layout.head_of(route_and_seq[0], route_and_seq[1], len(body)), body)
+        elif message.kind in ONE_WAY_KINDS:
+            route_and_seq = layout.route_and_seq_of(message)
+            if route_and_seq is None:
+                text = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
+                self.setting.warn("due route", text)
+            else:
+                body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
+                self.line.write(layout.head_of(*route_and_seq, len(body)), body, key, flags)
+        elif message.kind == kinds.ERROR:
+            route_and_seq = self.answered(message)
+            self.log_error(
+                message,
+                f"{message.name if route_and_seq is None else layout.meaning(route_and_seq[0])[1]} is not answered",
+            )
+        elif message.kind == kinds.PULL:
+            self.refuse(message, Unsupported("due clients cannot answer calls"))
+
+    def _encrypted(self, encryptor: Encryptor, message: Message) -> bytes:
+        if VERBATIM in (message.get(kinds.METADATA) or ()):
+            return message.body
+        return encryptor.for_client(message, self.setting.random_bytes)
+
+    def _tick(self) -> None:
+        self._send_heartbeat()
+        self.scheduler.after(self._options.heartbeat_s, self._tick)
+
+    def _send_heartbeat(self) -> None:
+        self.line.write(self.layout.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))

@@ -1,0 +1,212 @@
+"""Connections to the core that do not come from a listener.
+
+There are two kinds: virtual connections that represent remote Majula nodes, and links that relay dials itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+from OpenSSL import SSL, crypto
+from twisted.internet.error import ConnectionDone
+from twisted.python.failure import Failure
+
+from relay.client.options import TlsFiles
+from relay.client.protocol.reconnect import Address, parse
+from relay.client.runtime import Runtime, Task, Transport
+from relay.client.tx import tls_options
+from relay.compat.majula.protocol.link import MajulaLinkProtocol
+from relay.config.majula import MajulaTls
+from relay.dialects.base import DialectProtocol
+from relay.errors import ConfigError
+from relay.protocols.listener_context import ListenerContext, PendingConnection
+from relay.protocols.peer import Peer
+from relay.protocols.stream import DialectStreamProtocol
+from relay.util.backoff import Backoff
+
+REDIAL_S_MIN: Final = 0.1
+"""The first reconnect delay. It doubles after each failure, up to ``majula.idle_timeout_s``."""
+KCP: Final = (("cipher", "null"), ("error_correction", "10/3"))
+"""The KCP options that Majula's nodes use."""
+
+
+def client_tls(options: MajulaTls, host: str) -> Any:
+    """Create TLS options that verify ``host``. Raises ``ConfigError`` if a file is unusable."""
+    try:
+        return tls_options(TlsFiles(ca=options.ca, certificate=options.certificate, key=options.key), host)
+    except OSError as error:
+        raise ConfigError(f"majula.tls: {error.filename}: {error.strerror}") from None
+    except (SSL.Error, crypto.Error, ValueError) as error:
+        raise ConfigError(f"majula.tls: cannot use the PEM files for the host {host!r}: {error}") from None
+
+
+class NullTransport:
+    """A transport that discards everything written to it.
+
+    It connects the protocol adapter ``machine`` to the core without using a socket. ``stream`` is the Twisted
+    protocol of that connection.
+    """
+
+    def __init__(
+        self, listener_context: ListenerContext, machine: DialectProtocol, host: str = "", label: str = "majula"
+    ) -> None:
+        self._listener_context = listener_context
+        self._host = host
+        self._closed = False
+        self._producer: Any = None
+        self.stream = DialectStreamProtocol(
+            listener_context, Peer(PendingConnection(listener_context, None, host), self, label, machine), machine
+        )
+
+    def start(self) -> None:
+        """Open the connection to the core."""
+        self._listener_context.arrive(self._host)
+        self.stream.makeConnection(self)
+
+    def end(self, reason: str) -> None:
+        """Report the connection as lost. Later calls do nothing."""
+        if not self._closed:
+            self._closed = True
+            self.stream.connectionLost(Failure(ConnectionDone(reason)))
+
+    def writable(self, yes: bool) -> None:
+        """Resume or pause the producer as the underlying transport drains or fills."""
+        if self._producer is not None:
+            (self._producer.resumeProducing if yes else self._producer.pauseProducing)()
+
+    # --- StreamTransport --------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        """Discard the data."""
+
+    def loseConnection(self) -> None:
+        """End the connection in the next reactor iteration."""
+        self._listener_context.clock.callLater(0, self.end, "closed")
+
+    def abortConnection(self) -> None:
+        self.loseConnection()
+
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
+        self._producer = producer
+
+    def unregisterProducer(self) -> None:
+        self._producer = None
+
+    def pauseProducing(self) -> None:
+        """Do nothing. The core buffers incoming messages, within its limits."""
+
+    def resumeProducing(self) -> None:
+        """Do nothing, because reading is never paused."""
+
+
+class _DialledTransport(NullTransport):
+    """The transport of a dialled link."""
+
+    def __init__(
+        self, listener_context: ListenerContext, link: MajulaLinkProtocol, address: Address, underlying: Transport
+    ) -> None:
+        self._underlying = underlying
+        super().__init__(listener_context, link, address.host, address.scheme)
+
+    def write(self, data: bytes) -> None:
+        self._underlying.write(data)
+
+    def loseConnection(self) -> None:
+        self._underlying.close()
+
+    def abortConnection(self) -> None:
+        self._underlying.abort()
+
+
+class PeerDialer:
+    """Keeps a link to one Majula peer open, reconnecting with backoff.
+
+    It opens TCP, TLS or KCP connections with the ``Runtime`` class of relay's client library, and implements the
+    callbacks that ``Runtime`` expects. If ``redials`` is false, it stops when its first attempt fails or its link is
+    lost.
+    """
+
+    def __init__(
+        self, listener_context: ListenerContext, runtime: Runtime, peer: str, timeout_s: float, redials: bool = True
+    ) -> None:
+        self._redials = redials
+        self._listener_context = listener_context
+        self._runtime = runtime
+        self._address = replace(parse(peer), kcp=KCP)
+        self._timeout_s = timeout_s
+        self._backoff = Backoff(REDIAL_S_MIN, timeout_s)
+        self._timer: Task | None = None
+        self._attempt: Task | None = None
+        self._open: tuple[MajulaLinkProtocol, _DialledTransport] | None = None
+        self.stopped = False
+
+    def dial(self) -> None:
+        """Start a connection attempt that times out after ``timeout_s``."""
+        self._schedule(self._timeout_s, self._timed_out)
+        # implements the same callbacks
+        self._attempt = self._runtime.open(self._address, self)  # type: ignore[arg-type]
+
+    def stop(self) -> None:
+        """Stop dialling. An open link is left for the core to close."""
+        self.stopped = True
+        self._cancel()
+        if self._open is None and self._attempt is not None:
+            self._attempt.cancel()
+
+    # --- Line -------------------------------------------------------------------------------------------------------
+
+    def opened(self, transport: Transport, reached: bool = True) -> None:
+        """Hand the new connection to the core, which enforces timeouts from here on."""
+        self._cancel()
+        link = MajulaLinkProtocol(self._listener_context, dialled=True)
+        self._open = link, _DialledTransport(self._listener_context, link, self._address, transport)
+        self._open[1].start()
+
+    def received(self, data: bytes) -> None:
+        """Pass received bytes to the link."""
+        if self._open is not None:
+            self._open[1].stream.dataReceived(data)
+
+    def writable(self, yes: bool) -> None:
+        """Apply the transport's backpressure to the link."""
+        if self._open is not None:
+            self._open[1].writable(yes)
+
+    def reached(self) -> None:
+        """Do nothing, because a link counts as established only when Majula's register message arrives."""
+
+    def told(self, places: Sequence[str] = ()) -> None:
+        """Ignore alternative addresses and network hints."""
+
+    def lost(self, reason: str) -> None:
+        """Schedule a reconnect after a failed attempt or a lost link."""
+        was_open, self._open = self._open, None
+        if was_open is not None:
+            link, transport = was_open
+            transport.end(reason)
+            reason = str(link.failed or reason)
+            if link.registered:
+                self._backoff.reset()
+        if not self.stopped and not self._redials:
+            self._listener_context.warn(str(self._address), f"no link to {self._address}: {reason}")
+            self.stopped = True
+            self._cancel()
+        elif not self.stopped:
+            self._listener_context.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
+            self._schedule(self._backoff.next_s(), self.dial)
+
+    def _timed_out(self) -> None:
+        assert self._attempt is not None
+        self.lost("no connection in time (majula.idle_timeout_s)")
+        self._attempt.cancel()
+
+    def _schedule(self, delay_s: float, function: Callable[[], None]) -> None:
+        self._cancel()
+        self._timer = self._runtime.call_at(self._runtime.now() + delay_s, function)
+
+    def _cancel(self) -> None:
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.cancel()

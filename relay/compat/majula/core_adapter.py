@@ -1,0 +1,135 @@
+"""Adapts relay's core to the interface that Majula's ``Network`` expects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from relay.compat.majula.connections import NullTransport
+from relay.compat.majula.files import InThread, SharedFolder
+from relay.compat.majula.inbound_streams import InboundStreams
+from relay.compat.majula.protocol import names
+from relay.compat.majula.protocol.network import Network
+from relay.compat.majula.protocol.remote_node import RemoteNodeProtocol
+from relay.compat.majula.tunnels import TargetConnector
+from relay.config.auth import Permit
+from relay.config.majula import Majula
+from relay.core.authorization import is_allowed
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.dialects.base import ListenerSettings
+from relay.dialects.registry import MAJULA
+from relay.protocols.listener_context import ListenerContext
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+    from relay.nat.tunnels.endpoints import TunnelEndpoint
+
+T = TypeVar("T")
+
+SCAN_FACTOR: Final = 16
+"""Limits the cost of finding the topics and functions to announce to other Majula nodes.
+
+That search runs every second. It examines at most ``SCAN_FACTOR * majula.topics_max`` channels, and the same number
+of procedures.
+"""
+
+
+class CoreAdapter:
+    """Gives Majula's ``Network`` access to relay's sessions, channels, procedures and streams.
+
+    Args:
+        listener_context: The listener context for connections that bypass the listeners.
+        tunnel: Looks up one of relay's tunnels by name.
+        in_thread: Runs a blocking function in a thread.
+    """
+
+    def __init__(
+        self,
+        options: Majula,
+        hub: Hub,
+        listener_context: ListenerContext,
+        tunnel: Callable[[str], TunnelEndpoint | None],
+        in_thread: InThread,
+    ) -> None:
+        self.setting: ListenerSettings = listener_context
+        self._listener_context = listener_context
+        self._options = options
+        self._hub = hub
+        self._permissions = permissions_for(options.permissions, "")
+        self.network = Network(options, self, Identity("", options.realm, permissions_for(Permit(), ""), MAJULA))
+        self.folder = None if options.files is None else SharedFolder(options.files, self.network.streams, in_thread)
+        self.openings = InboundStreams(
+            self.network, TargetConnector(self.network, listener_context.clock, hub.wheel, tunnel), self.folder
+        )
+        listener_context.common[MAJULA] = self.network
+
+    def now(self) -> float:
+        """Return the monotonic time in seconds."""
+        return float(self._listener_context.clock.seconds())
+
+    def serve(self, member: RemoteNodeProtocol) -> None:
+        """Create a session in the core for a remote Majula node."""
+        user = names.user_of(member.node)
+        identity = Identity(user, self._options.realm, permissions_for(self._options.permissions, user), MAJULA)
+        transport = NullTransport(self._listener_context, member)
+        member.connect(identity, transport.stream.apart)
+        transport.start()
+
+    def open(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+        """Handle ``node``'s call to open or close a stream, and pass the result to ``answer``."""
+        self.openings.ask(node, function, params, answer)
+
+    def topics(self) -> Collection[str]:
+        """Return the topics to announce to other Majula nodes.
+
+        These are:
+
+        - The configured topics.
+        - The channels that relay clients subscribe to.
+        - The topics of other nodes that match a relay client's pattern subscription.
+        """
+        return self._first(chain(self._options.topics, self._wanted()), "topics")
+
+    def services(self) -> Collection[tuple[str, str]]:
+        """Return the functions to announce: the node's handlers and the procedures of relay's clients."""
+        realm = self._hub.realms.get(self._options.realm)
+        provided = (
+            each.name for each in self._limit_scan(realm.procedures.values() if realm else ())
+            if not each.pattern and _any_native(provider.session for provider in each.providers)
+        )  # fmt: skip
+        known = chain(self._hub.local, provided)
+        allowed = (each for each in known if is_allowed(self._permissions, "call", "procedure", each))
+        return self._first(filter(None, map(names.service_of, allowed)), "functions")
+
+    def _wanted(self) -> Iterator[str]:
+        realm = self._hub.realms.get(self._options.realm)
+        if realm is None:
+            return
+        for channel in self._limit_scan(realm.channels.values()):
+            if channel.pattern or not is_allowed(self._permissions, "publish", "channel", channel.name):
+                continue
+            if _any_native(channel.members) or realm.patterns.match(channel.name):
+                topic = names.topic_of(channel.name)
+                if topic is not None:
+                    yield topic
+
+    def _limit_scan(self, found: Iterable[T]) -> Iterator[T]:
+        return islice(found, SCAN_FACTOR * self._options.topics_max)
+
+    def _first(self, found: Iterable[T], what: str) -> Collection[T]:
+        limit = self._options.topics_max
+        first: dict[T, None] = {}
+        for each in found:
+            if len(first) >= limit and each not in first:
+                self.setting.warn(what, f"majula: relay's {what} beyond {limit} are not announced (majula.topics_max)")
+                break
+            first[each] = None
+        return first
+
+
+def _any_native(sessions: Iterable[Session]) -> bool:
+    """Return whether any session belongs to a relay client rather than a Majula node."""
+    return any(names.node_of(each.user) is None for each in sessions)

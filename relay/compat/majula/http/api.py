@@ -1,0 +1,171 @@
+"""The HTTP endpoints under ``/majula``.
+
+Parameters can be given in the body, as JSON or as a form, and in the query string. If a parameter is in both, the query
+string takes precedence.
+
+Non-streaming requests have no session. Their client ID is only validated and echoed back, so they do not affect a
+connected client that has the same ID.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import parse_qs
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.compat.majula.http.auth import SECRETS, ApiAccess, admit, guarded, json_response, refusal, refused_for
+from relay.compat.majula.http.operations import BY_PATH, MajulaOperations, WebSocketBackend
+from relay.compat.majula.protocol import names, packages
+from relay.compat.majula.protocol.client import MajulaClientProtocol
+from relay.compat.majula.protocol.login import check_id
+from relay.compat.majula.protocol.packages import Args, texts
+from relay.compat.majula.protocol.sse import MajulaSseProtocol
+from relay.http.message import Headers, HttpError, Request, Response, RouteLimits
+from relay.http.response_writer import head_of
+from relay.http.site import Route
+from relay.protocols.http.streaming import arrival_of, head, preflight, streaming_response, upgraded
+
+PARAMETERS_MAX: Final = 100
+FORM: Final = b"application/x-www-form-urlencoded"
+WITH_ID: Final = ("ws", "h", "sub", "pub", "rpc", "send", "list_rpc")
+CALL: Final = ("fun", "target_node", "provider")
+ID_BITS: Final = 48
+"""The number of random bits in a generated client ID. A counter would produce the same IDs on every worker."""
+
+
+class MajulaApi:
+    """Serves the ``/majula`` endpoints on one listener."""
+
+    def __init__(self, operations: MajulaOperations, admission: ApiAccess) -> None:
+        self._operations = operations
+        self._admission = admission
+
+    def routes(self, request_bytes_max: int) -> list[Route]:
+        """Return the API's HTTP routes."""
+        limits, serve = RouteLimits(request_bytes_max, 60.0, None), guarded(self._serve)
+        handlers = {"GET": serve, "POST": serve, "OPTIONS": _options}
+        return [Route(method, "/majula/*", handler, limits, refusal) for method, handler in handlers.items()]
+
+    async def _serve(self, request: Request, headers: Headers) -> Response:
+        path, _, client = request.rest.removesuffix("/").partition("/")
+        if path not in WITH_ID:
+            path, client = request.rest.removesuffix("/"), ""
+        if (path not in WITH_ID and path not in BY_PATH) or "/" in client:
+            return Response(b"404 page not found", HTTPStatus.NOT_FOUND, [(b"Content-Type", b"text/plain"), *headers])
+        if request.method == "HEAD":
+            raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, "GET or POST expected", [(b"Allow", b"GET, OPTIONS, POST")])
+        caller = await self._admission.caller(request)
+        args = parameters(request, await request.read())
+        client = client or f"client-{secrets.randbits(ID_BITS)}"
+        check_id(client, "the client id")
+        if client == names.INIT:
+            raise errors.BadName(f"the client id: {names.INIT} is the provider of the node's own functions")
+        if path == "ws":
+            node = WebSocketBackend(self._operations, caller)
+            return upgraded(
+                request,
+                MajulaClientProtocol(arrival_of(request).listener_context, node, client, partial(admit, caller))
+            )
+        if path in ("h", "sub"):
+            topic = texts(args, "topic")[0] if path == "sub" else ""
+            machine = MajulaSseProtocol(
+                arrival_of(request).listener_context, self._operations.config.node, client, topic,
+                partial(admit, caller),
+                head(b"text/event-stream", headers), partial(_raw_error_response, headers),
+            )  # fmt: skip
+            return streaming_response(request, machine)
+        if path in BY_PATH:
+            return json_response(
+                await _with_majula_errors(self._operations.execute(path, caller, args)), headers=headers
+            )
+        one_shot = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}
+        return json_response(await one_shot[path](caller, client, args), headers=headers)
+
+    async def _publish(self, caller: Caller, client: str, args: Args) -> Args:
+        topic, text = texts(args, "topic", "msg", missing="missing topic or msg")
+        await self._operations.publish(caller, topic, text)
+        return {"status": "published", "topic": topic, "client": client, "message": text}
+
+    async def _send(self, caller: Caller, client: str, args: Args) -> Args:
+        missing = "missing required fields: to_node, to_client, msg"
+        node, target, text = texts(args, "target_node", "target_client", "msg", missing=missing)
+        await self._operations.send(caller, node, target, text)
+        return {
+            "status": "sent", "source_client": client, "target_node": node, "target_client": target, "message": text,
+        }  # fmt: skip
+
+    async def _call(self, caller: Caller, client: str, args: Args) -> Args:
+        function, node, provider = texts(args, *CALL, missing="missing required fields: fun, targetNode, provider")
+        raw_args = args.get("args")
+        call_args = (
+            packages.object_in(raw_args) if isinstance(raw_args, str) else {k: args[k] for k in args if k not in CALL}
+        )
+        if call_args is None:
+            raise errors.BadBody("invalid args JSON")
+        call_fields = {"fun": function, "args": call_args, "client": client, "provider": provider, "target_node": node}
+        try:
+            result = await self._operations.call(caller, node, provider, function, call_args)
+        except errors.RelayError as error:
+            why = {"error": packages.failure(node, provider), "detail": str(error)}
+            return call_fields | {"result": None, "success": False} | why
+        return call_fields | {"result": result, "success": True}
+
+    async def _list(self, caller: Caller, client: str, args: Args) -> Args:
+        node, provider = texts(args, "target_node", "provider", missing="missing to_node or provider")
+        try:
+            found = await self._operations.call(caller, node, names.INIT, "allrpcs", {"rpc_provider": provider})
+        except errors.Denied:
+            raise
+        except errors.RelayError:
+            raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "RPC call failed or timed out") from None
+        listed = [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
+        rpcs = [{"name": each.get("name", ""), "note": each.get("note", "")} for each in listed]
+        return {"target_node": node, "provider": provider, "rpcs": rpcs}
+
+
+def parameters(request: Request, body: bytes) -> Args:
+    """Return the request's parameters without its credentials, or raise ``BadBody``.
+
+    JSON is accepted whatever the content type, because ``curl -d`` labels it as a form.
+    """
+    found = packages.object_in(body or b"{}")
+    if found is None and request.media_type != FORM:
+        raise errors.BadBody("the body must be a JSON object or a form")
+    try:
+        for text in (body.decode() if found is None else "", request.query):
+            fields = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=PARAMETERS_MAX)
+            found = (found or {}) | {key: " ".join(values) for key, values in fields.items() if key not in SECRETS}
+    except ValueError as error:
+        raise errors.BadBody(f"at most {PARAMETERS_MAX} parameters in UTF-8 are expected: {error}") from None
+    return found or {}
+
+
+async def _with_majula_errors(outcome: Awaitable[object]) -> object:
+    """Await an operation, and convert its errors to the HTTP statuses that Majula uses.
+
+    Majula reports most errors with the status 500. The main exception is a malformed request.
+    """
+    try:
+        return await outcome
+    except errors.Unsupported as error:
+        raise HttpError(HTTPStatus.NOT_IMPLEMENTED, str(error)) from None
+    except (errors.BadBody, errors.BadName, errors.Denied, errors.NotFound):
+        raise
+    except errors.RelayError as error:
+        raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, str(error)) from None
+
+
+async def _options(request: Request) -> Response:
+    return json_response("Options Request!", headers=(await preflight(request)).headers)
+
+
+def _raw_error_response(headers: Headers, error: errors.RelayError) -> bytes:
+    response = refusal(refused_for(error, headers))
+    assert isinstance(response.body, bytes)
+    length = b"Content-Length: %d\r\n" % len(response.body)
+    return head_of(response.status, response.headers, length, b"close") + response.body

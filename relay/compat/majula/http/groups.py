@@ -1,0 +1,133 @@
+"""Implements Majula's Raft groups and elections on relay's cluster (docs/guides/key-value.md).
+
+Majula is a third-party messaging system that relay is compatible with. Key ``k`` of group ``g`` is stored as JSON under
+``majula/g/k``, and a write is acknowledged once a majority has it. Election ``g`` is named ``majula.g``, and its
+candidate is the relay node itself rather than the client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+import attrs
+import msgspec
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.compat.majula.protocol.frames import UNREADABLE
+from relay.compat.majula.protocol.learner import NO_KEY
+from relay.compat.majula.protocol.packages import Args, texts
+from relay.config.auth import Permit
+from relay.core.permissions import Permissions
+from relay.core.sessions.internal_session import SEQ
+from relay.wire import kinds
+from relay.wire.bodies import shallow
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.candidacy import Candidacy
+    from relay.cluster.coordination.raft_elections import RaftElections
+
+RAFT: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
+STATES: Final = {"standby": 1, "on-duty": 2}
+"""Maps the states of an election candidate to Majula's numbers. Any other state is reported as 0 ("busy")."""
+OVERTIME_MS: Final = 3000
+NO_GROUP: Final = "选举组不存在"
+"""Majula's own error message for "the election group does not exist"."""
+
+Pull = Callable[[Caller, Message], Awaitable[Message]]
+
+
+@attrs.define
+class _Joined:
+    candidacy: Candidacy
+    changes: int = 0
+
+
+class RaftGroupApi:
+    """Runs Majula's key and election operations for a node. Every method may raise ``RelayError``.
+
+    Args:
+        elections: Returns the node's elections, or raises ``RelayError`` if they are unavailable.
+        local_id: Returns the node's Majula ID.
+    """
+
+    def __init__(self, pull: Pull, elections: Callable[[], RaftElections], local_id: Callable[[], str]) -> None:
+        self._pull = pull
+        self._elections = elections
+        self._local_id = local_id
+        self._joined: dict[str, _Joined] = {}
+        """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
+
+    async def keys(self, action: str, caller: Caller, args: Args) -> Args:
+        """Run the key action ``put``, ``delete`` or ``get``."""
+        group, key = texts(args, "group", "key")
+        request = {"key": f"majula/{quote(group, safe='')}/{key}"}
+        if action == "put":
+            request["value"] = msgspec.json.encode(args.get("value")).decode()
+        message = Message(kinds.PULL, f"$raft.{action}", msgspec.json.encode(request), kinds.JSON, 0, SEQ)
+        try:
+            reply = await self._pull(attrs.evolve(caller, name_permissions=RAFT), message)
+        except errors.NotFound:
+            raise errors.Refused(NO_KEY) from None
+        result = {"value": _value(reply.body)} if action == "get" else {"message": f"{action} committed"}
+        return key_response(group, key, result)
+
+    async def elect(self, action: str, caller: Caller, args: Args) -> Args:
+        """Run the election action ``join``, ``giveup``, ``leave`` or ``status``."""
+        elections = self._elections()
+        if action == "status" and not args.get("group"):
+            return {"status": "ok", "stats": {group: self._stats(group) for group in self._joined}}
+        (group,) = texts(args, "group")
+        if action == "join":
+            if group in self._joined:
+                raise errors.Conflict(f"candidate for group {group} already exists")
+            self._joined[group] = _Joined(self._campaign(elections, group))
+            base_timeout = args.get("base_overtime_t")
+            config = {
+                "BaseOvertimeT": base_timeout if isinstance(base_timeout, int) else OVERTIME_MS,
+                "GroupName": group,
+            }
+            return {"status": "ok", "group": group, "config": config}
+        if group not in self._joined:
+            raise errors.NotFound(NO_GROUP)
+        if action == "status":
+            return {"status": "ok", "stats": self._stats(group), "group": group}
+        # The node withdraws immediately. The others find out with the next commit, which needs a majority.
+        self._joined[group].candidacy.give_up()
+        joined = self._joined.pop(group)
+        if action == "giveup":
+            self._joined[group] = _Joined(self._campaign(elections, group), joined.changes)
+        return {"status": "ok", "group": group, "action": action}
+
+    def _campaign(self, elections: RaftElections, group: str) -> Candidacy:
+        def changed(candidacy: object) -> None:
+            if group in self._joined:
+                self._joined[group].changes += 1
+
+        return elections.campaign(f"majula.{quote(group, safe='')}", changed)
+
+    def _stats(self, group: str) -> Args:
+        joined = self._joined[group]
+        state = joined.candidacy.state
+        return {
+            "id": self._local_id(), "state": STATES.get(state, 0), "group": group, "heartbeat_count": 0,
+            "state_changes": joined.changes, "is_duty": state == "on-duty",
+        }  # fmt: skip
+
+
+def key_response(group: str, key: str, result: Args) -> Args:
+    """Build the response to a successful ``put``, ``delete`` or ``get``."""
+    return {"status": "ok", "result": {"success": True, **result}, "group": group, "key": key}
+
+
+def _value(pair: bytes) -> object:
+    """Decode a stored value as JSON. A value that is not JSON, because another API wrote it, is returned as text."""
+    found = msgspec.json.decode(pair)
+    text = found.get("value", found.get("data", ""))
+    try:
+        return shallow(msgspec.json.decode(text))
+    except UNREADABLE:
+        return text

@@ -1,0 +1,302 @@
+"""The operations of Majula's API that need no session.
+
+They serve both HTTP requests and WebSocket messages, which Majula calls packages.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import msgspec
+from msgspec import UNSET, DecodeError
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay import errors
+from relay.admin.auth import PERMISSIONS
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.schema import messages, procedures
+from relay.admin.schema.base import PAGE_MAX
+from relay.compat.majula.http.groups import RaftGroupApi, key_response
+from relay.compat.majula.protocol import names, packages
+from relay.compat.majula.protocol.builtin_functions import ALL_FUNCTIONS, OWN, list_functions
+from relay.compat.majula.protocol.client import Done
+from relay.compat.majula.protocol.packages import Args, texts
+from relay.config.majula import Majula
+from relay.core.authorization import allows_everything, is_allowed
+from relay.core.sessions.internal_session import SEQ
+from relay.dialects.payloads import is_json
+from relay.wire import kinds
+from relay.wire.bodies import shallow
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.raft_elections import RaftElections
+    from relay.compat.majula.service import MajulaService
+    from relay.compat.majula.signaled_links import SignaledLinks
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+
+log = Logger(namespace="relay.node.majula_web.operations")
+
+JOIN: Final = "join_raft_learner"
+JOIN_FAST: Final = "join_raft_learner_with_fast_sync"
+LEAVE: Final = "leave_raft_learner"
+LEARNER: Final = (JOIN, JOIN_FAST, LEAVE)
+CONNECT: Final = "connect_to_node"
+METHODS: Final = {
+    "PUT_IN_GROUP": "raft/put", "DELETE_FROM_GROUP": "raft/delete", "GET_FROM_GROUP": "raft/get",
+    "JOIN_ELECTION": "elect/join", "GIVEUP_ELECTION": "elect/giveup", "LEAVE_ELECTION": "elect/leave",
+    "GET_ELECTION_STATUS": "elect/status", "CONNECT_TO_NODE": CONNECT,
+    "JOIN_RAFT_LEARNER": JOIN, "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": JOIN_FAST, "LEAVE_RAFT_LEARNER": LEAVE,
+    "REGISTER_NGINX_FRP_AND_RUN": "map/start", "UNREGISTER_NGINX_FRP": "map/stop",
+    "UPLOAD_FILE": "upload", "DOWNLOAD_FILE": "download", "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
+    "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
+    "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
+}  # fmt: skip
+"""Maps the method of each WebSocket message (a "package" in Majula) to the equivalent HTTP path."""
+BY_PATH: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
+ADMIN: Final = ("frp", "upload", "download", "map")
+"""The API paths that give access to other hosts or to files.
+
+They require the role ``admin``, as relay's own ``tunnel.open`` does.
+"""
+
+
+class MajulaOperations:
+    """Runs Majula's API operations for a node. Every method may raise ``RelayError``.
+
+    Args:
+        elections: Returns the node's elections. See ``RaftGroupApi``.
+        service: Returns the service that runs the links, or None if ``majula.token`` is not set.
+    """
+
+    def __init__(
+        self,
+        hub: Hub,
+        router: Router,
+        dispatcher: AdminDispatcher,
+        elections: Callable[[], RaftElections],
+        service: Callable[[], MajulaService | None],
+    ) -> None:
+        self.hub = hub
+        self._service = service
+        self._router = router
+        self._dispatcher = dispatcher
+        self._requester = RouterRequester(hub)
+        self._groups = RaftGroupApi(self._pull, elections, lambda: self.config.node)
+
+    @property
+    def config(self) -> Majula:
+        """The current ``majula`` section."""
+        return self.hub.config.majula
+
+    async def publish(self, caller: Caller, topic: str, text: str) -> None:
+        """Publish ``text`` to a topic, as JSON if it parses as JSON."""
+        data = text.encode()
+        request = messages.Publish(
+            channel=names.channel_of(topic), data=data, codec="json" if is_json(data) else "text"
+        )
+        await self._dispatcher.execute(messages.PUBLISH, request, caller)
+
+    async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
+        """Send a private message. It is not an error if the client is offline."""
+        push = packages.build_push(self.config.node, node, client, text, SEQ)
+        request = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
+        try:
+            await self._dispatcher.execute(messages.PUSH, request, caller)
+        except errors.NoReceiver:
+            return
+
+    async def call(self, caller: Caller, node: str, provider: str, function: str, args: Args) -> object:
+        """Call a provider's function and return its result."""
+        config = self.config
+        is_builtin = (node, provider) == (config.node, names.INIT)
+        if is_builtin and function == ALL_FUNCTIONS:
+            return await self.built_in(caller, function, args)
+        pull = packages.build_call(config, node, provider, function, args, SEQ)
+        request = messages.Call(
+            name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
+        )
+        try:
+            called = await self._dispatcher.execute(messages.CALL, request, caller)
+        except errors.NoProvider:
+            if is_builtin and function in OWN:
+                return await self.built_in(caller, function, args)
+            raise
+        result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
+        try:
+            why = packages.error_in(shallow(result), config.node, node)
+        except DecodeError as error:
+            why = f"the result: {error}"
+        if why is not None:
+            raise errors.Refused(why)
+        return result
+
+    async def built_in(self, caller: Caller, function: str, args: Args) -> object:
+        """Call one of ``relay.compat.majula.protocol.builtin_functions``."""
+        params = msgspec.json.encode(args)
+        if function == ALL_FUNCTIONS:
+            provider = str(args.get("rpc_provider", names.INIT))
+            return msgspec.json.decode(list_functions(params, await self._services(caller, provider)))
+        return msgspec.json.decode(OWN[function](params, self.config.node, self))
+
+    def wall(self) -> float:
+        """Return the Unix time, for the built-in functions."""
+        return self.hub.wall()
+
+    def random_bytes(self, size: int) -> bytes:
+        """Return random bytes, for the built-in functions."""
+        return os.urandom(size)
+
+    async def execute(self, path: str, caller: Caller, args: Args) -> object:
+        """Run one of the node-wide operations in ``BY_PATH``, and return the body of its HTTP response."""
+        part, _, action = path.partition("/")
+        if part == CONNECT:
+            (node,) = texts(args, "target_node_id")
+            self._signaling(caller).connect_soon(node)
+            return {"status": "connecting", "target_node": node, "message": "the request was sent; see the log"}
+        _authorize(caller, part)
+        if part in LEARNER:
+            return await self._learner(part, args)
+        if part in ADMIN:
+            service = self._require_links(path)
+            if part == "map":
+                result = service.make_maps().execute(action, args)
+                fields = {key: args.get(key) for key in ("remote_node", "url")}
+            else:
+                result = fields = await service.starts.execute(path, args)
+            if action != "list":
+                log.info(
+                    "{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=fields
+                )
+            return result
+        linked, group = self._service(), args.get("group")
+        if part == "raft" and linked is not None and isinstance(group, str) and group in linked.learners.joined:
+            (key,) = texts(args, "key")
+            return key_response(group, key, await linked.learners.execute(action, group, key, args.get("value")))
+        if "$raft" not in self.hub.guards:
+            remedy = "or join the group of linked nodes as a learner" if part == "raft" else "even of one node"
+            raise errors.Unsupported(f"/majula/{path} needs a cluster section (docs/guides/key-value.md), {remedy}")
+        return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
+
+    async def perform(self, method: str, caller: Caller, args: Args) -> object:
+        """Run one of the WebSocket methods in ``METHODS``, and return its result."""
+        path = METHODS[method]
+        if path == CONNECT:
+            (node,) = texts(args, "target_node_id")
+            signaling = self._signaling(caller)
+            try:
+                address, why = await signaling.connect(node), ""
+            except errors.RelayError as error:
+                address, why = "", str(error)
+            return {"success": not why, "target_node": node, "public_addr": address, "error_msg": why}
+        result = await self.execute(path, caller, _map_parameters(args) if path.startswith("map/") else args)
+        return result.get("result", result.get("stats")) if isinstance(result, dict) else None
+
+    async def _learner(self, path: str, args: Args) -> Args:
+        learners, (group,) = self._require_links(path).learners, texts(args, "group")
+        if path == LEAVE:
+            await learners.leave(group)
+            return {"status": "ok", "group": group}
+        await learners.join(group, fast=path == JOIN_FAST)
+        result = {"status": "ok", "group": group, "dbpath": args.get("dbpath", "")}
+        return result | {"method": "fast_sync"} if path == JOIN_FAST else result
+
+    def _require_links(self, path: str) -> MajulaService:
+        service = self._service()
+        if service is None:
+            raise errors.Unsupported(f"/majula/{path} works with linked nodes, which need majula.token")
+        return service
+
+    def _signaling(self, caller: Caller) -> SignaledLinks:
+        service = self._service()
+        if service is None or service.signaling is None:
+            raise errors.Unavailable("signaling client not available; set majula.signaling")
+        _authorize(caller, CONNECT)
+        return service.signaling
+
+    async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
+        """List the provider's functions that the caller is allowed to call."""
+        reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
+        pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
+        request = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
+        page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, request, reader)
+        known = [each.procedure for each in page.procedures]
+        local = (each for each in self.hub.local if each[0] != "$")
+        known += [each for each in local if is_allowed(caller.name_permissions, "call", "procedure", each)]
+        return [each for each in map(names.service_of, known) if each is not None]
+
+    async def _pull(self, caller: Caller, message: Message) -> Message:
+        found = self._requester.request(caller, self._router.procedures.pull, message)
+        return found if isinstance(found, Message) else await found
+
+
+def _authorize(caller: Caller, part: str) -> None:
+    """Raise ``Denied`` unless ``caller`` may use the paths under ``/majula/PART``."""
+    role = "admin" if part in ADMIN else "operate"
+    if role not in caller.permissions or not allows_everything(caller.name_permissions, "push"):
+        raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
+    caller.require_node_wide()
+
+
+def _map_parameters(args: Args) -> Args:
+    """Convert the arguments of the SDK's proxy methods to the parameters of ``/map``. Raises ``BadBody``."""
+    node, base = texts(args, "remote_node", "remote_url")
+    path, extra = args.get("mapped_path", ""), args.get("extra_args") or "null"
+    conditions = {} if extra == "null" else packages.object_in(extra) if isinstance(extra, str) else None
+    if conditions is None or not isinstance(path, str):
+        raise errors.BadBody("mapped_path must be a string, and extra_args a string that contains a JSON object")
+    return conditions | {"remote_node": node, "url": base + path}
+
+
+class WebSocketBackend:
+    """Implements ``relay.compat.majula.protocol.client.ClientBackend`` for one WebSocket."""
+
+    def __init__(self, operations: MajulaOperations, caller: Caller) -> None:
+        self._operations = operations
+        self._caller = caller
+        self._open = 0
+
+    @property
+    def config(self) -> Majula:
+        """The current ``majula`` section."""
+        return self._operations.config
+
+    def perform(self, method: str, args: Args, done: Done) -> None:
+        """Run the method of a WebSocket message, and pass the outcome to ``done``. Unknown methods are ignored."""
+        if method in METHODS:
+            self._begin(lambda: self._operations.perform(method, self._caller, args), done)
+
+    def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
+        """Start the built-in function named ``function`` and return True, or return False if there is none.
+
+        ``provided`` is true if a procedure with the same name might be registered. In that case, the only built-in
+        function that is considered is ``ALL_FUNCTIONS``.
+        """
+        conflicts = function == ALL_FUNCTIONS if provided else function in OWN
+        if conflicts:
+            self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
+        return conflicts
+
+    def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:
+        calls_max = self._operations.hub.config.limits.pending_pulls_max
+        if self._open >= calls_max:
+            done(errors.LimitExceeded(f"at most {calls_max} unanswered packages per client (limits.pending_pulls_max)"))
+            return
+
+        async def report() -> None:
+            self._open += 1
+            try:
+                result = await work()
+            except errors.RelayError as error:
+                result = error
+            finally:
+                self._open -= 1
+            done(result)
+
+        Deferred.fromCoroutine(report()).addErrback(lambda failure: log.failure("a package of Majula failed", failure))

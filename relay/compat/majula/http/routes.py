@@ -1,0 +1,70 @@
+"""Selects the HTTP routes for listeners that enable both ``http`` and a Majula protocol."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from relay import errors
+from relay.compat.majula.http.api import MajulaApi
+from relay.compat.majula.http.auth import ApiAccess
+from relay.compat.majula.http.operations import MajulaOperations
+from relay.compat.majula.http.signaling import SignalingApi
+from relay.config import Listener
+from relay.dialects.registry import MAJULA, SIGNALING
+from relay.http.site import Route
+from relay.node.admin import AdminService
+from relay.node.core import CoreService
+from relay.node.service import NodeServices
+from relay.protocols.http.server import HttpServer
+from relay.protocols.listener_context import ListenerContext
+
+if TYPE_CHECKING:
+    from relay.cluster.coordination.raft_elections import RaftElections
+    from relay.compat.majula.service import MajulaService
+    from relay.http.connection import HttpConnection, RequestProcessor
+    from relay.http.head import ParsedHead
+
+
+class MajulaWeb:
+    """Holds the state that Majula's HTTP routes share. A node creates one for the first listener that needs it."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        core = self._core = node[CoreService]
+        self._admission = ApiAccess(node[AdminService].api.keys, lambda: node.config)
+        self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._service)
+
+    def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
+        """Return the API and signaling routes that ``listener`` enables."""
+        result = []
+        if MAJULA in listener.protocols and listener.http.api:
+            result += MajulaApi(self._operations, self._admission).routes(request_bytes_max)
+        if SIGNALING in listener.protocols:
+            result += SignalingApi(self._core.dispatcher, self._admission, self._core.hub.wall).routes()
+        return result
+
+    def serve_maps(self, context: ListenerContext) -> None:
+        """Make a listener that serves the API also serve the paths of the dynamic proxy."""
+        service, listener = self._service(), context.listener
+        if service is None or MAJULA not in listener.protocols or not listener.http.api:
+            return
+
+        def forwarder(connection: HttpConnection, head: ParsedHead) -> RequestProcessor | None:
+            return None if service.maps is None else service.maps.forwarder(context, connection, head)
+
+        if isinstance(context.http, HttpServer):
+            context.http.divert(forwarder)
+
+    def _elections(self) -> RaftElections:
+        from relay.node.cluster.service import ClusterNodeService
+
+        if self._node.worker is not None:
+            raise errors.Unsupported("Majula's elections need workers: 1; `$raft.campaign` works with any number")
+        return self._node[ClusterNodeService].elections()
+
+    def _service(self) -> MajulaService | None:
+        if not self._node.config.majula.token:
+            return None
+        from relay.compat.majula.service import MajulaService
+
+        return self._node[MajulaService]

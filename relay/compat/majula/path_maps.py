@@ -1,0 +1,173 @@
+"""Majula's dynamic proxy, which forwards HTTP requests to servers that are reached through other Majula nodes.
+
+Majula is a third-party messaging network that relay can join. The proxy runs on the listeners that serve Majula's HTTP
+API.
+
+A *map* forwards the requests under one path, and is implemented as a backend pool in relay's reverse proxy. If several
+maps match a request, the one with the longest path is used. Ties go to the map with the most conditions.
+
+A condition tests one query parameter. ``VALUE`` matches only that value, ``~VALUE`` matches every other value, and ""
+matches any value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl, urlsplit
+
+import attrs
+
+from relay import errors
+from relay.admin.key_sessions import looks_like_key
+from relay.compat.majula.backend import LinkedNodeConnector
+from relay.compat.majula.connections import client_tls
+from relay.compat.majula.protocol.frames import is_node
+from relay.compat.majula.protocol.network import Network
+from relay.compat.majula.protocol.packages import Args, texts
+from relay.config.addresses import written
+from relay.config.proxy import Route
+from relay.http.connection import HttpConnection, RequestProcessor
+from relay.http.head import ParsedHead
+from relay.http.message import HttpError
+from relay.nat.proxy import headers, validation
+from relay.nat.proxy.connectors import MAJULA_NODE, TUNNEL, DynamicBackend
+from relay.nat.proxy.frontend import client_of
+from relay.nat.proxy.request import RequestForwarder
+from relay.nat.proxy.routes import plain_path
+
+if TYPE_CHECKING:
+    from relay.nat.proxy.proxy import Proxy
+    from relay.protocols.listener_context import ListenerContext
+
+PORTS: Final = {"http": 80, "https": 443}
+API: Final = "/majula/"
+"""The API's own path. It is never forwarded, so the API can still be used to stop a map of ``/``."""
+
+Key = tuple[str, tuple[tuple[str, str], ...]]
+"""A map's path without a trailing slash, and its conditions."""
+
+
+@attrs.frozen
+class _Map:
+    """A mapped path. ``name`` identifies its pool in the proxy."""
+
+    name: str
+    scheme: str
+    address: str
+    path: str
+
+
+class PathMaps:
+    """The maps that the API has started. ``proxy`` returns the node's reverse proxy, creating it if necessary."""
+
+    def __init__(self, network: Network, reactor: Any, proxy: Callable[[], Proxy]) -> None:
+        self._network = network
+        self._reactor = reactor
+        self._proxy = proxy
+        self._maps: dict[Key, _Map] = {}
+        """The maps, in the order in which they are tried."""
+        self._numbers = count(1)
+
+    def execute(self, action: str, args: Args) -> object:
+        """Run ``start``, ``stop`` or ``list``, and return Majula's response. Raises ``RelayError``."""
+        if action == "list":
+            return [_describe(key, each) for key, each in self._maps.items()] or None
+        if action not in ("start", "stop"):
+            raise errors.BadBody("invalid action; use /majula/map/start, /majula/map/stop or /majula/map/list")
+        node, url = texts(args, "remote_node", "url")
+        scheme, host, port, path = _split(url)
+        conditions = {name: _text(value) for name, value in args.items() if name not in ("remote_node", "url")}
+        key = path.rstrip("/"), tuple(sorted(conditions.items()))
+        if action == "stop":
+            if key not in self._maps:
+                raise errors.BadBody("proxy not found")
+            self._proxy().withdraw(self._maps.pop(key).name)
+            return {"ok": True}
+        if not is_node(node):
+            raise errors.BadBody("remote_node is not a valid node id")
+        options, address = self._network.options, written(host, port)
+        if key not in self._maps and len(self._maps) >= options.started_max:
+            raise errors.LimitExceeded(f"the API can map at most {options.started_max} paths (majula.started_max)")
+        name = self._maps[key].name if key in self._maps else f"majula/{next(self._numbers)}"
+        tls = client_tls(options.tls, host) if scheme == "https" else None
+        connector = LinkedNodeConnector(self._network.streams, self._reactor, node, address, tls)
+        self._proxy().offer(name, [DynamicBackend(f"{MAJULA_NODE}{node}/{address}", connector)])
+        self._maps[key] = _Map(name, scheme, address, path)
+        self._maps = dict(sorted(self._maps.items(), key=lambda each: (-len(each[0][0]), -len(each[0][1]))))
+        return {"ok": True, "local": ""}
+
+    def forwarder(
+        self, context: ListenerContext, connection: HttpConnection, head: ParsedHead
+    ) -> RequestProcessor | None:
+        """Return the processor for a request that matches a map, or None to leave the request to the listener."""
+        if not self._maps:
+            return None
+        try:
+            found = self._find(head)
+            if found is None or _has_api_key(head):
+                return None
+            address, requested = client_of(
+                connection, head, context.locality, lambda address: not context.gate.admit(address, context.name)
+            )
+        except HttpError:
+            return None  # The path is ambiguous or the client is not admitted, so the listener rejects the request.
+        proxy, requested = self._proxy(), headers.with_host(requested, found.address.encode())
+        return RequestForwarder(
+            connection, head, proxy, proxy.pools[TUNNEL + found.name], requested, head.target, address
+        )
+
+    def _find(self, head: ParsedHead) -> _Map | None:
+        path = plain_path(head.path) + "/"
+        if path.startswith(API):
+            return None
+        query = dict(reversed(parse_qsl(head.query, keep_blank_values=True)))
+        for (prefix, conditions), each in self._maps.items():
+            if path.startswith(prefix + "/") and all(
+                _value_matches(value, query.get(name, "")) for name, value in conditions
+            ):
+                return each
+        return None
+
+
+def _has_api_key(head: ParsedHead) -> bool:
+    """Return whether a request carries an API key, which shows that the request is meant for relay.
+
+    Such a request must not be forwarded, or a map of ``/`` would reveal an operator's key to the mapped server.
+    """
+    credentials = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
+    credentials += [value for name, value in parse_qsl(head.query) if name == "api_key"]
+    return any(looks_like_key(word) for each in credentials for word in each.split())
+
+
+def _split(url: str) -> tuple[str, str, int, str]:
+    """Return the scheme, host, port and path of a map's URL. Raises ``BadBody``."""
+    try:
+        parts = urlsplit(url)
+        host, port = parts.hostname or "", parts.port
+    except ValueError as error:
+        raise errors.BadBody(f"invalid url: {error}") from None
+    if parts.scheme not in PORTS:
+        raise errors.BadBody("unsupported scheme; the url must begin with http:// or https://")
+    port = port or PORTS[parts.scheme]
+    if not validation.is_server(written(host, port)):
+        raise errors.BadBody(f"invalid url: {host[:80]!r} is not a host name or an IP address")
+    for problem in validation.of_route(Route(path=parts.path or "/", pool="")):
+        raise errors.BadBody(f"invalid url: {problem}")
+    if (parts.path + "/").startswith(API):
+        raise errors.BadBody(f"invalid url: paths under {API} belong to the API")
+    return parts.scheme, host, port, parts.path
+
+
+def _text(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _value_matches(expected: str, actual: str) -> bool:
+    return actual != expected[1:] if expected.startswith("~") else expected in ("", actual)
+
+
+def _describe(key: Key, found: _Map) -> Args:
+    fields = {"schema": found.scheme, "host_addr": found.address, "mapped_addr": found.path, "args": dict(key[1])}
+    return {name: value for name, value in fields.items() if value}

@@ -1,0 +1,140 @@
+"""Link-state routing for a Majula network: tracks known links and finds the cheapest path to each node.
+
+Every link has a version number, which the node that owns the link keeps incrementing. A node's heartbeats list all the
+links that it knows.
+
+- A link is considered alive while its version keeps rising. It is not enough that heartbeats still list the link,
+  because Majula nodes keep passing a dead node's links to each other forever.
+
+- A dead link is remembered for as long as any heartbeat lists it. Otherwise it would be mistaken for a new link.
+
+- Information about a neighbour's links is accepted only from that neighbour. If the neighbour omits a link, the link is
+  removed immediately. If it reports a lower version, the neighbour has restarted.
+
+- When a distant node restarts, its version numbers start again from a low value. They are ignored for a while, because
+  the old numbers were higher, so its links appear to be dead. A link is therefore also used if the link in the opposite
+  direction is alive.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from heapq import heappop, heappush
+from typing import Final
+
+import msgspec
+
+from relay.compat.majula.protocol.frames import Int64, is_node
+
+COST_MIN: Final = 1
+"""The minimum link cost in nanoseconds. Positive costs ensure that each hop brings a message closer to its target."""
+CHANNEL_CHARACTERS_MAX: Final = 255
+
+
+class Edge(msgspec.Struct, gc=False):
+    """One direction of a link, as listed in a heartbeat. ``cost`` is its round-trip time in nanoseconds."""
+
+    source: str = ""
+    target: str = ""
+    cost: Int64 = 0
+    version: Int64 = 0
+    channel: str = msgspec.field(default="", name="Channel")
+    updated: str = msgspec.field(default="", name="LastUpdateTime")
+
+
+LinkSet = dict[str, dict[str, Edge] | None]
+
+
+class _KnownLink(msgspec.Struct, gc=False):
+    """A known link. ``updated_s`` is when its version last rose, and ``seen_s`` is when a heartbeat last listed it."""
+
+    edge: Edge
+    updated_s: float
+    seen_s: float
+    withdrawn: bool = False
+
+
+class Routes:
+    """The routing table of the node ``node_id``.
+
+    ``own`` maps each neighbour to the cost of its link. Times are seconds on a monotonic clock.
+    """
+
+    def __init__(self, node_id: str, timeout_s: float, links_max: int) -> None:
+        self.own: dict[str, int] = {}
+        self.hops: dict[str, str] = {}
+        """Maps each reachable node, nearest first, to the next hop. Updated by ``find``."""
+        self._node_id = node_id
+        self._timeout_s = timeout_s
+        self._links_max = links_max
+        self._known: dict[tuple[str, str], _KnownLink] = {}
+
+    def merge(self, neighbour: str, links: LinkSet, now_s: float) -> bool:
+        """Merge a neighbour's heartbeat. Return False if some links were ignored because the table is full."""
+        room = True
+        for source, edges in links.items():
+            if source == self._node_id or (source != neighbour and source in self.own):
+                continue
+            for target, edge in (edges or {}).items():
+                if not (is_node(source) and is_node(target)):
+                    continue
+                edge.source, edge.target, edge.updated = source, target, ""
+                edge.channel = edge.channel[:CHANNEL_CHARACTERS_MAX]
+                known = self._known.get((source, target))
+                if known is None and len(self._known) >= self._links_max:
+                    room = False
+                elif known is None or edge.version > known.edge.version or (
+                    source == neighbour and edge.version < known.edge.version
+                ):
+                    self._known[source, target] = _KnownLink(edge, now_s, now_s)
+                else:
+                    known.seen_s = now_s
+        named = links.get(neighbour) or {}
+        for (source, target), known in self._known.items():
+            if source == neighbour:
+                known.withdrawn = target not in named
+        return room
+
+    def find(self, now_s: float) -> None:
+        """Recompute ``hops`` with Dijkstra's algorithm."""
+        self._known = {key: each for key, each in self._known.items() if now_s - each.seen_s <= self._timeout_s}
+        outgoing: dict[str, list[Edge]] = {}
+        for (source, target), known in self._known.items():
+            if self._is_live(known, now_s) or (
+                not known.withdrawn and self._is_live(self._known.get((target, source)), now_s)
+            ):
+                outgoing.setdefault(source, []).append(known.edge)
+        hops: dict[str, str] = {}
+        nearest = sorted((max(cost, COST_MIN), node, node) for node, cost in self.own.items())
+        while nearest:
+            cost, node, hop = heappop(nearest)
+            if node not in hops and node != self._node_id:
+                hops[node] = hop
+                for edge in outgoing.get(node, ()):
+                    heappush(nearest, (cost + max(edge.cost, COST_MIN), edge.target, hop))
+        self.hops = hops
+
+    def advertised_links(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
+        """Return the live links to list in a heartbeat.
+
+        This node's own links are given the version ``version``. ``time`` is the current time in RFC 3339 format.
+
+        A Majula node searches for a route forever if it learns of a node that it cannot reach. A link is therefore
+        listed only if it can be reached from this node through the other listed links.
+        """
+        edges = deque(Edge(self._node_id, node, cost, version, f"{self._node_id}-1") for node, cost in self.own.items())
+        outgoing: dict[str, list[Edge]] = {}
+        for known in self._known.values():
+            if self._is_live(known, now_s):
+                outgoing.setdefault(known.edge.source, []).append(known.edge)
+        links: dict[str, dict[str, Edge]] = {}
+        while edges:
+            edge = edges.popleft()
+            edges += outgoing.pop(edge.target, ())
+            edge.updated = time
+            links.setdefault(edge.source, {})[edge.target] = edge
+        return links
+
+    def _is_live(self, known: _KnownLink | None, now_s: float) -> bool:
+        return known is not None and not known.withdrawn and now_s - known.updated_s <= self._timeout_s

@@ -1,0 +1,373 @@
+"""Reliable byte streams for Majula's tunnels and file transfers, without I/O.
+
+Majula calls each end of a stream a *stub*. Each of the two stubs has its own ID::
+
+    StreamEndpoint ──write──▶ Stub ── FRPData seq ──▶
+    StreamEndpoint ◀──data─── Stub ── FRPAck ──▶
+
+Sent data is buffered until it is acknowledged. After each second without progress, the oldest and newest segments are
+retransmitted. Received data is acknowledged only once the endpoint has consumed it. A Majula sender keeps thousands of
+messages in flight, however slow the receiver is. relay therefore drops data that exceeds its window, and requests it
+again later (FRPResendRequest).
+
+The FRPClose message carries only one of the two stub IDs, and Majula is inconsistent about which. It puts the sender's
+ID in the messages that it sends, but expects the receiver's ID in those that it receives. relay therefore sends the
+receiver's ID, and accepts either ID. relay's stub IDs are random, so they cannot be confused with the other side's.
+
+An FRPClose with the receiver's ID comes from another relay, which sends it only after all its data has been
+acknowledged. It therefore takes effect at once. An FRPClose with the sender's ID comes from Majula. It can overtake the
+data, or belong to an earlier connection with the same ID, so it takes effect only once the stream has been idle for
+``CLOSE_IDLE_S``.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
+
+import msgspec
+
+from relay.compat.majula.protocol import frames
+from relay.compat.majula.protocol.builtin_functions import parameters
+from relay.compat.majula.protocol.frames import Frame, Int64
+from relay.compat.majula.protocol.names import INIT
+from relay.compat.majula.protocol.remote_node import NULL, Request, Response
+from relay.errors import Full
+
+if TYPE_CHECKING:
+    from relay.compat.majula.protocol.network import Network
+
+CHUNK_BYTES: Final = 32_768
+AHEAD_MAX: Final = 7024
+"""Majula's window, in messages."""
+CLOSE_IDLE_S: Final = 5
+"""How long a stream must be idle before Majula's close takes effect, as in Majula."""
+RESEND_REQUESTS_MAX: Final = 100
+"""The maximum number of missing messages to request at a time, as in Majula."""
+OVERHEAD_BYTES: Final = 128
+"""The memory overhead of a buffered message, in addition to its data."""
+
+StubId = Annotated[str, msgspec.Meta(max_length=255)]
+
+
+class StreamEndpoint(Protocol):
+    """The local source and destination of a stream's bytes."""
+
+    def data(self, data: bytes) -> None:
+        """Consume the next bytes."""
+
+    def writable(self, is_writable: bool) -> None:
+        """Resume or pause writing, depending on whether the stub can accept more."""
+
+    def closed(self, reason: str) -> None:
+        """Handle the end of the stream. ``reason`` is "" if it is complete. Not called after ``Stub.close``."""
+
+
+class StreamSegment(msgspec.Struct):
+    """The ``Data`` of FRPData, FRPAck and FRPResendRequest. ``stub_id`` identifies the receiver's stub."""
+
+    stub_id: StubId
+    seq: Int64 = 0
+    ack: Int64 = 0
+    data: bytes | None = None
+
+
+class _Opened(msgspec.Struct):
+    """The result of a call that opens a stream."""
+
+    peer_stub_id: StubId = ""
+    error: str = ""
+
+
+class Stub:
+    """relay's end of one stream.
+
+    Attributes:
+        peer: The ID of the remote stub, or "" until it is known.
+        quiet_s: Seconds since the remote node last responded. It is also reset when relay starts waiting for an
+            acknowledgement.
+    """
+
+    def __init__(self, network: Network, id_: str, node: str, peer: str, end: StreamEndpoint) -> None:
+        self.id = id_
+        self.node = node
+        self.peer = peer
+        self.quiet_s = 0
+        self._network = network
+        self._window = network.options.stream_window_bytes
+        self._end: StreamEndpoint | None = end
+        self._closed = False
+        self._waiting: deque[bytes] = deque()
+        self._unacked: dict[int, bytes] = {}
+        self._unacked_bytes = 0
+        self._sent = 0
+        self._full = self._stuck = False
+        self._out_of_order: dict[int, bytes] = {}
+        self._out_of_order_bytes = 0
+        self._received = self._highest = 0
+        self._resend_requested: set[int] = set()
+        self._window_messages = 1
+        """How many messages fit in the window, assuming that they have the size of the most recent one.
+
+        At most this many missing messages are requested at a time.
+        """
+        self._paused = self._peer_closing = self._peer_closed = False
+
+    # --- for the endpoint -------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        """Queue ``data`` for sending."""
+        if not self._closed and not self._peer_closed:
+            self._waiting += (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
+            self.pump()
+
+    def close(self) -> None:
+        """Close the stream once all sent data is acknowledged. Further incoming data is discarded."""
+        self._end, self._paused = None, False
+        self._deliver()
+        self.pump()
+
+    def reset(self, reason: str, notify_peer: bool = True) -> None:
+        """Close the stream immediately, and notify the remote node if ``notify_peer`` is set."""
+        if self._closed:
+            return
+        self._closed = True
+        self._network.streams.remove(self)
+        if notify_peer and self.peer:
+            self._network.send(self.node, Frame(frames.CLOSE, self.peer))
+        end, self._end = self._end, None
+        if end is not None:
+            end.closed(reason)
+
+    def pause(self) -> None:
+        """Stop delivering data to the endpoint."""
+        self._paused = True
+
+    def resume(self) -> None:
+        """Resume delivering data to the endpoint."""
+        self._paused = False
+        self._deliver()
+
+    # --- for Streams ------------------------------------------------------------------------------------------------
+
+    def handle_segment(self, type_: int, piece: StreamSegment) -> None:
+        """Handle data, an acknowledgement or a retransmission request."""
+        self.quiet_s = 0
+        if type_ == frames.DATA:
+            self._buffer_segment(piece.seq, piece.data or b"")
+            self._deliver(force_ack=True)
+        elif type_ == frames.RESEND:
+            self._retransmit(piece.seq)
+        else:
+            while self._unacked and (seq := next(iter(self._unacked))) <= piece.ack:
+                self._unacked_bytes -= len(self._unacked.pop(seq)) + OVERHEAD_BYTES
+                self._stuck = False
+
+    def peer_closing(self) -> None:
+        """Handle Majula's close message, which may arrive before the last data.
+
+        The stream stays open until it is idle.
+        """
+        if not self._peer_closing:
+            self._peer_closing, self.quiet_s = True, 0
+
+    def peer_closed(self) -> None:
+        """Handle a close from the remote stub, after delivering the data that it sent."""
+        self._peer_closed = True
+        self._waiting.clear()
+        self._deliver()
+
+    def pump(self) -> None:
+        """Send as much queued data as the window and the link allow."""
+        if self._closed:
+            return
+        while self._waiting and self.peer and self._unacked_bytes < self._window and self._network.has_room(self.node):
+            if not self._unacked:
+                self.quiet_s = 0
+            self._sent += 1
+            chunk = self._unacked[self._sent] = self._waiting.popleft()
+            self._unacked_bytes += len(chunk) + OVERHEAD_BYTES
+            self._send(frames.DATA, seq=self._sent, data=chunk)
+        if self._end is None:
+            if not self._waiting and not self._unacked and self.peer:
+                self.reset("")
+        elif self._full != bool(self._waiting):
+            self._full = not self._full
+            self._end.writable(not self._full)
+
+    def tick(self) -> None:
+        """Check timeouts and retransmit. Called every second."""
+        options = self._network.options
+        self.quiet_s += 1
+        self._resend_requested.clear()
+        if not self.peer and self.quiet_s > options.call_timeout_s:
+            self.reset(f"{self.node} has not answered in time (majula.call_timeout_s)")
+        elif self.quiet_s > options.idle_timeout_s and (
+            self._is_awaiting_peer() or self.node not in self._network.members
+        ):
+            self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
+        elif self.quiet_s > options.stream_idle_s:
+            self.reset("the stream was idle for too long (majula.stream_idle_s)")
+        else:
+            # If the node is unreachable, the silence does not show that it has sent everything.
+            if self._peer_closing and self.quiet_s > CLOSE_IDLE_S and self.node in self._network.members:
+                self.peer_closed()
+            if self._stuck and self._unacked:
+                for seq in sorted({next(iter(self._unacked)), self._sent}):
+                    self._retransmit(seq)
+            self._stuck = bool(self._unacked)
+            self._deliver()
+            self.pump()
+
+    # --- inside -----------------------------------------------------------------------------------------------------
+
+    def _is_awaiting_peer(self) -> bool:
+        """Return whether the remote node owes us data or an acknowledgement."""
+        return bool(self._unacked and not self._peer_closed) or (self._highest > self._received and not self._paused)
+
+    def _buffer_segment(self, seq: int, data: bytes) -> None:
+        if not self._received < seq <= self._received + AHEAD_MAX or seq in self._out_of_order:
+            return
+        self._highest = max(self._highest, seq)
+        self._resend_requested.discard(seq)
+        self._window_messages = min(max(self._window // (len(data) + OVERHEAD_BYTES), 1), RESEND_REQUESTS_MAX)
+        self._out_of_order[seq] = data
+        self._out_of_order_bytes += len(data) + OVERHEAD_BYTES
+        while self._out_of_order_bytes > self._window and len(self._out_of_order) > 1:
+            self._out_of_order_bytes -= len(self._out_of_order.pop(max(self._out_of_order))) + OVERHEAD_BYTES
+
+    def _deliver(self, force_ack: bool = False) -> None:
+        """Deliver in-order data to the endpoint. With ``force_ack``, acknowledge even without progress."""
+        before = self._received
+        while not self._paused and not self._closed and self._received + 1 in self._out_of_order:
+            self._received += 1
+            data = self._out_of_order.pop(self._received)
+            self._out_of_order_bytes -= len(data) + OVERHEAD_BYTES
+            if self._end is not None and data:
+                self._end.data(data)
+        if self._closed:
+            return
+        if self._received > before:
+            self.quiet_s = 0
+        if force_ack or self._received > before:
+            self._send(frames.ACK, ack=self._received)
+        if self._peer_closed and self._received >= self._highest:
+            self.reset("", notify_peer=False)
+        elif not self._paused:
+            for seq in range(self._received + 1, min(self._received + self._window_messages, self._highest) + 1):
+                if seq not in self._out_of_order and seq not in self._resend_requested:
+                    self._resend_requested.add(seq)
+                    self._send(frames.RESEND, seq=seq)
+
+    def _retransmit(self, seq: int) -> None:
+        if seq in self._unacked and self._network.has_room(self.node):
+            self._send(frames.DATA, seq=seq, data=self._unacked[seq])
+
+    def _send(self, type_: int, **fields: object) -> None:
+        if self.peer:
+            self._network.send(self.node, frames.json_frame(type_, {"stub_id": self.peer, **fields}))
+
+
+class Streams:
+    """All streams of the local node.
+
+    Attributes:
+        lingering: The number of connections still flushing after their stream closed. They count against the limit.
+    """
+
+    def __init__(self, network: Network, random_bytes: Callable[[int], bytes]) -> None:
+        self.stubs: dict[str, Stub] = {}
+        self.lingering = 0
+        self._network = network
+        self._random_bytes = random_bytes
+        self._opening: dict[tuple[str, int], tuple[Stub, Callable[[Stub], None] | None]] = {}
+        """Stubs that are waiting for the remote stub's ID, with their callbacks, by node and InvokeId."""
+
+    def accept(self, node: str, peer: str, end: StreamEndpoint) -> Stub:
+        """Create the local stub for a stream that ``node`` opened. Raises ``Full`` at the stream limit.
+
+        Any older stream with the same ID is closed. Majula gives all connections of a listener the same ID, and
+        delivers their data to the newest connection.
+        """
+        older = self.find(node, peer)
+        if older is not None:
+            older.reset(f"{node} has given its stub to another connection", notify_peer=False)
+        limit = self._network.options.streams_max
+        if len(self.stubs) + self.lingering >= limit:
+            raise Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
+        id_ = f"relay-{self._random_bytes(12).hex()}"
+        stub = self.stubs[id_] = Stub(self._network, id_, node, peer, end)
+        return stub
+
+    def connect(
+        self,
+        node: str,
+        function: str,
+        params: Mapping[str, str],
+        end: StreamEndpoint,
+        on_open: Callable[[Stub], None] | None = None,
+    ) -> Stub:
+        """Open a stream by calling ``function`` on ``node``. Raises ``Full``.
+
+        The stub is writable at once. ``on_open`` is called when the node has accepted the stream.
+        """
+        stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
+        self._opening[node, invoke_id] = stub, on_open
+        request = Request(function, msgspec.Raw(msgspec.json.encode({**params, "stub_id": stub.id})))
+        if not self._network.send(node, frames.json_frame(frames.REQUEST, request, INIT, invoke_id)):
+            stub.reset(f"there is no route to {node}")
+        return stub
+
+    def find(self, node: str, id_: str) -> Stub | None:
+        """Find the stream with ``node`` whose local or remote stub has this ID."""
+        found = (each for each in self.stubs.values() if each.node == node and id_ in (each.id, each.peer))
+        return next(found, None) if id_ else None
+
+    def receive(self, frame: Frame) -> bool:
+        """Handle a message, or return False if it does not concern a stream. Raises ``BadBody``."""
+        if frame.type in (frames.DATA, frames.ACK, frames.RESEND):
+            piece = frames.decode_data(frame, StreamSegment)
+            stub = self.stubs.get(piece.stub_id)
+            if stub is not None and stub.node == frame.source:
+                stub.handle_segment(frame.type, piece)
+            if frame.type == frames.ACK:
+                self._pump()
+        elif frame.type == frames.CLOSE:
+            stub = self.find(frame.source, frame.data)
+            if stub is not None and frame.data == stub.id:
+                stub.peer_closed()
+            elif stub is not None:
+                stub.peer_closing()
+        elif frame.type == frames.RESPONSE and (frame.source, frame.invoke_id) in self._opening:
+            self._opened(frame)
+        else:
+            return False
+        return True
+
+    def tick(self) -> None:
+        """Run the timers of all stubs. Called every second."""
+        for stub in list(self.stubs.values()):
+            stub.tick()
+
+    def remove(self, stub: Stub) -> None:
+        """Remove a closed stub."""
+        del self.stubs[stub.id]
+        self._opening = {key: each for key, each in self._opening.items() if each[0] is not stub}
+
+    def _opened(self, frame: Frame) -> None:
+        response = frames.decode_data(frame, Response)
+        opened = _Opened() if response.result == NULL else parameters(bytes(response.result), _Opened)
+        stub, on_open = self._opening.pop((frame.source, frame.invoke_id))
+        stub.peer = opened.peer_stub_id
+        if stub.peer:
+            if on_open is not None:
+                on_open(stub)
+            stub.pump()
+        else:
+            stub.reset(f"{stub.node} refuses: {response.error or opened.error!r}")
+
+    def _pump(self) -> None:
+        """Let all stubs send, because a link may have capacity again."""
+        for stub in list(self.stubs.values()):
+            stub.pump()

@@ -1,0 +1,182 @@
+"""The service that runs relay as a node of Majula, a third-party network. See docs/integrations/majula.md.
+
+Majula's *dynamic proxy* forwards the HTTP requests for certain URL paths to servers that are reached through other
+Majula nodes (see ``path_maps``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+from twisted.python.threadpool import ThreadPool
+
+from relay.admin.dispatcher import Caller
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.client.options import ClientOptions, TlsFiles
+from relay.client.tx import TwistedRuntime
+from relay.compat.majula.connections import KCP, PeerDialer, client_tls
+from relay.compat.majula.core_adapter import CoreAdapter
+from relay.compat.majula.learners import Learners
+from relay.compat.majula.outbound_streams import OutboundStreams
+from relay.config import Config, Kcp, Listener
+from relay.dialects.registry import MAJULA
+from relay.errors import ConfigError, RelayError
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
+from relay.node.nat.proxy.service import ProxyService
+from relay.node.nat.tunnels.service import TunnelService
+from relay.node.service import NodeService, NodeServices
+from relay.protocols.listener_context import ListenerContext
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.compat.majula.path_maps import PathMaps
+    from relay.compat.majula.signaled_links import SignaledLinks
+    from relay.nat.proxy.connectors import Connector
+    from relay.nat.tunnels.endpoints import TunnelEndpoint
+
+log = Logger(namespace="relay.majula")
+
+THREADS_MAX: Final = 2
+
+
+class MajulaService(NodeService):
+    """Owns the Majula network, its dialled links and its streams.
+
+    Listeners find the network in ``AdmissionService.common``.
+
+    Attributes:
+        maps: The dynamic proxy, or None until it is first used.
+        signaling: The links through a signaling server, or None if no server is configured.
+    """
+
+    def __init__(self, node: NodeServices) -> None:
+        core, options = node[CoreService], node.config.majula
+        self._node = node
+        self._contexts: list[ListenerContext] = []
+        listener = Listener(name=MAJULA, address=MAJULA, protocols=(MAJULA,), realm=options.realm)
+        self._listener_context = self._context(listener)
+        self._threads = ThreadPool(0, THREADS_MAX, "relay-majula")
+        in_thread = partial(deferToThreadPool, node.reactor, self._threads)
+        self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._tunnel, in_thread)
+        self.network = self._adapter.network
+        self.starts = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
+        self._requester = RouterRequester(core.hub)
+        self._caller = Caller(name="the Majula node", realm=options.realm)
+        self.learners = Learners(self.network, node.reactor, self._pull, _spawn)
+        self.maps: PathMaps | None = None
+        tls = options.tls
+        if any(each.startswith("tls:") for each in options.peers):
+            client_tls(tls, tls.server_name or "localhost")  # Reports unusable files now rather than at each attempt.
+        files = TlsFiles(ca=tls.ca, certificate=tls.certificate, key=tls.key, server_name=tls.server_name)
+        runtime = TwistedRuntime(node.reactor, ClientOptions(tls=files))
+        self._diallers = [
+            PeerDialer(self._listener_context, runtime, each, options.idle_timeout_s) for each in options.peers
+        ]
+        self.signaling: SignaledLinks | None = None
+        if options.signaling is not None:
+            from relay.compat.majula import signaled_links
+
+            listener = Listener(
+                name=f"{MAJULA}-links", address=f"udp:{options.signaling.listen}", protocols=(MAJULA,),
+                realm=options.realm, transport="kcp", kcp=msgspec.convert(dict(KCP), Kcp),
+            )  # fmt: skip
+            self.signaling = signaled_links.SignaledLinks(
+                options.signaling, self.network, self._context(listener), runtime, _spawn
+            )
+
+    def make_maps(self) -> PathMaps:
+        """Return the dynamic proxy, creating it if necessary."""
+        if self.maps is None:
+            from relay.compat.majula import path_maps
+
+            self.maps = path_maps.PathMaps(self.network, self._node.reactor, lambda: self._node[ProxyService].proxy)
+        return self.maps
+
+    def connector(self, node: str, address: str) -> Connector:
+        """Return a connector through which the reverse proxy reaches ``address`` by way of the Majula node ``node``."""
+        from relay.compat.majula.backend import LinkedNodeConnector
+
+        return LinkedNodeConnector(self.network.streams, self._node.reactor, node, address)
+
+    def startService(self) -> None:
+        """Prepare the shared directory, open the forwarded ports and dial the peers."""
+        super().startService()
+        self._threads.start()
+        try:
+            if self._adapter.folder is not None:
+                self._adapter.folder.prepare()
+        except OSError as error:
+            raise ConfigError(f"majula.files.folder: {error.filename}: {error.strerror}") from None
+        for index, forward in enumerate(self.network.options.forwards):
+            try:
+                self.starts.listen(forward)
+            except RelayError as error:
+                raise ConfigError(f"majula.forwards[{index}].listen: {error}") from None
+        for each in self._diallers:
+            each.dial()
+        if self.signaling is not None:
+            self.signaling.start()
+
+    def reconfigure(self, config: Config) -> None:
+        """Apply the node's new limits to future connections."""
+        for context in self._contexts:
+            context.limits, context.timing, context.slow = config.limits, config.timing, config.slow
+
+    def tick(self, now_s: float) -> None:
+        """Run the Majula network's periodic work, such as sending heartbeats and updating routes."""
+        self.network.tick()
+        self.learners.tick()
+        if self.signaling is not None:
+            self.signaling.tick()
+
+    def drain(self) -> None:
+        """Stop opening and accepting connections, and reset the streams.
+
+        The links to other Majula nodes are closed later, together with the node's other connections.
+        """
+        for each in self._diallers:
+            each.stop()
+        self.starts.stop()
+        self.learners.stop()
+        if self.signaling is not None:
+            self.signaling.stop()
+        for stub in list(self.network.streams.stubs.values()):
+            # Do not send a close, which the other node would treat as the end of a complete file.
+            stub.reset("the node is stopping", notify_peer=False)
+
+    def stopService(self) -> Deferred[Any]:
+        """Drain, then wait for pending disk I/O."""
+        super().stopService()
+        self.drain()
+        return DeferredList(list(self._adapter.openings.running)).addCallback(lambda _: self._threads.stop())
+
+    def _context(self, listener: Listener) -> ListenerContext:
+        node = self._node
+        core, clients, config = node[CoreService], node[AdmissionService], node.config
+        context = ListenerContext(
+            listener, clients.gate, core.flusher, core.hub.wheel, node.reactor, config.limits, config.timing,
+            config.slow, clients.gate.addresses, common=clients.common,
+        )  # fmt: skip
+        self._contexts.append(context)
+        return context
+
+    async def _pull(self, message: Message) -> Message:
+        found = self._requester.request(self._caller, self._node[CoreService].router.procedures.pull, message)
+        return found if isinstance(found, Message) else await found
+
+    def _tunnel(self, name: str) -> TunnelEndpoint | None:
+        runtime = self._node[TunnelService].runtime
+        return None if runtime is None else runtime.registry.names.get(name)
+
+
+def _spawn(work: Coroutine[Any, Any, None], description: str) -> None:
+    Deferred.fromCoroutine(work).addErrback(
+        lambda failure: log.failure("majula: {what} failed", failure, what=description)
+    )

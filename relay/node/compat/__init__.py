@@ -1,1 +1,0 @@
-"""Server-side APIs of the systems that relay can replace."""
