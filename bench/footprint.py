@@ -41,15 +41,25 @@ def sessions(relay: Deployment, nats: Deployment, count: int) -> list[Figure]:
     theirs = _kib_per_session(nats, count)
     return [
         Figure(
-            "session-memory", "Memory per idle wss session", [ours], Target(28, at_most=True),
-            baseline=nats.name, baseline_measured=f"{theirs:.1f} KiB", unit="KiB",
+            "session-memory",
+            "Memory per idle wss session",
+            [ours],
+            Target(28, at_most=True),
+            baseline=nats.name,
+            baseline_measured=f"{theirs:.1f} KiB",
+            unit="KiB",
             details={"sessions": count, "nats_kib": theirs},
         ),
         Figure(
-            "gc-pause", f"Longest GC pause as {count:,} sessions open and close", [pauses[0]["ms"] if pauses else 0],
-            Target(50, at_most=True), f"{len(pauses)} collections", unit="ms", details={"longest": pauses[:10]},
+            "gc-pause",
+            f"Longest GC pause as {count:,} sessions open and close",
+            [pauses[0]["ms"] if pauses else 0],
+            Target(50, at_most=True),
+            f"{len(pauses)} collections",
+            unit="ms",
+            details={"longest": pauses[:10]},
         ),
-    ]  # fmt: skip
+    ]
 
 
 def _kib_per_session(deployment: Deployment, count: int) -> float:
@@ -75,10 +85,16 @@ def start_up(revision: str, count: int) -> list[Figure]:
     now, then = (statistics.median(each) for each in zip(*pairs, strict=True))
     return [
         Figure(
-            "start-up", "Relative start-up time", [ours / theirs for ours, theirs in pairs],
-            Target(0.5, at_most=True), f"{now:.2f} s", name, f"{then:.2f} s", details={"seconds": pairs},
+            "start-up",
+            "Relative start-up time",
+            [ours / theirs for ours, theirs in pairs],
+            Target(0.5, at_most=True),
+            f"{now:.2f} s",
+            name,
+            f"{then:.2f} s",
+            details={"seconds": pairs},
         )
-    ]  # fmt: skip
+    ]
 
 
 def _seconds_until_ready(source: Path) -> float:

@@ -86,9 +86,15 @@ def echo(name: str, payload: int, depth: int, cipher: str, seconds: float) -> tu
         port = port_of(name, served)
         before = cpu_s(served.pid)
         command = [
-            str(BINARY), "load", f"-peer=127.0.0.1:{port}", f"-payload={payload}", f"-depth={depth}",
-            f"-cipher={cipher}", f"-key={KEY}", f"-seconds={seconds}",
-        ]  # fmt: skip
+            str(BINARY),
+            "load",
+            f"-peer=127.0.0.1:{port}",
+            f"-payload={payload}",
+            f"-depth={depth}",
+            f"-cipher={cipher}",
+            f"-key={KEY}",
+            f"-seconds={seconds}",
+        ]
         said = subprocess.run(command, capture_output=True, text=True, check=True, preexec_fn=pinned(1))
         rate = json.loads(said.stdout)["per_s"]
         # The load generator warms up for half a second before it starts counting.
@@ -102,8 +108,13 @@ def flood(name: str, cipher: str, seconds: float) -> tuple[float, float]:
         port = port_of(name, served)
         before = cpu_s(served.pid)
         command = [
-            str(BINARY), "flood", f"-peer=127.0.0.1:{port}", f"-cipher={cipher}", f"-key={KEY}", f"-seconds={seconds}",
-        ]  # fmt: skip
+            str(BINARY),
+            "flood",
+            f"-peer=127.0.0.1:{port}",
+            f"-cipher={cipher}",
+            f"-key={KEY}",
+            f"-seconds={seconds}",
+        ]
         said = subprocess.run(command, capture_output=True, text=True, check=True, preexec_fn=pinned(1))
         rate = json.loads(said.stdout)["per_s"]
         return rate, (cpu_s(served.pid) - before) / seconds / max(rate / 1024, 1) * 1e6
@@ -242,8 +253,10 @@ def main() -> None:
     for (what, name), values in found.items():
         rates, costs = [each[0] for each in values], [each[1] for each in values]
         unit, scale = ("MB/s", 1e6) if what.startswith("one way") else ("k/s", 1e3)
-        print(f"{what:40} {name:7} {spread([each / scale for each in rates], '{:.1f}'):26} {unit:5}"
-              f" {spread(costs, '{:.2f}')} us of the server")  # fmt: skip
+        print(
+            f"{what:40} {name:7} {spread([each / scale for each in rates], '{:.1f}'):26} {unit:5}"
+            f" {spread(costs, '{:.2f}')} us of the server"
+        )
     for what, values in own.items():
         sent, taken = ([each[index] for each in values] for index in (0, 1))
         sent_mb, taken_mb = spread(sent, "{:.0f}"), spread(taken, "{:.0f}")

@@ -158,10 +158,16 @@ def centrifugo() -> Iterator[Peer]:
     program = go_program("github.com/centrifugal/centrifugo/v6", CENTRIFUGO)
     port = free_port()
     with temp_directory() as at:
-        (at / "config.json").write_text(json.dumps({
-            "http_server": {"address": "127.0.0.1", "port": port}, "log": {"level": "error"},
-            "client": {"insecure": True, "allowed_origins": ["*"]}, "usage_stats": {"disabled": True},
-        }))  # fmt: skip
+        (at / "config.json").write_text(
+            json.dumps(
+                {
+                    "http_server": {"address": "127.0.0.1", "port": port},
+                    "log": {"level": "error"},
+                    "client": {"insecure": True, "allowed_origins": ["*"]},
+                    "usage_stats": {"disabled": True},
+                }
+            )
+        )
         addresses = {"ws": f"ws://127.0.0.1:{port}/connection/websocket"}
         with Server([str(program), "-c", str(at / "config.json")], addresses, at) as server:
             yield Peer("centrifugo", CENTRIFUGO, server, "centrifuge", "ws")

@@ -28,9 +28,19 @@ from relay.bench.workloads import loads
 from relay.core.fastpath import extension as compiled
 
 EVERYBODY = (
-    "relay", "relay-ws", "relay-wamp", "relay-mqtt", "relay-centrifuge", "relay-epoll", "nats", "mosquitto",
-    "centrifugo", "crossbar", "socketify", "socket.io",
-)  # fmt: skip
+    "relay",
+    "relay-ws",
+    "relay-wamp",
+    "relay-mqtt",
+    "relay-centrifuge",
+    "relay-epoll",
+    "nats",
+    "mosquitto",
+    "centrifugo",
+    "crossbar",
+    "socketify",
+    "socket.io",
+)
 USUAL = ("relay", "relay-ws", "relay-mqtt", "relay-centrifuge", "nats", "jetstream", "mosquitto", "centrifugo", "bare")
 USUAL_ROWS = ("fan-out", "one-to-one", "rpc", "echo", "stored", "idle")
 PAGE_ROWS = ("fan-out", "one-to-one", "rpc", "echo")
@@ -81,19 +91,39 @@ def one_way(peer: Peer) -> Load:
 ROWS = (
     Row("fan-out", "Fan-out to 1,000 subscribers, 20 publications per write", EVERYBODY, "nats", one("fan-out")),
     Row("paced", "Fan-out to 1,000 subscribers, 20 publications a second", EVERYBODY, "nats", one("fan-out-paced")),
-    Row("one-to-one", "One-to-one, 200 pairs, 50 in flight",
-        tuple(each for each in EVERYBODY if "centrifug" not in each), "nats", one("one-to-one")),
-    Row("rpc", "RPC between clients, 64 in flight",
+    Row(
+        "one-to-one",
+        "One-to-one, 200 pairs, 50 in flight",
+        tuple(each for each in EVERYBODY if "centrifug" not in each),
+        "nats",
+        one("one-to-one"),
+    ),
+    Row(
+        "rpc",
+        "RPC between clients, 64 in flight",
         ("relay", "relay-ws", "relay-wamp", "relay-wamp-ws", "relay-epoll", "nats", "crossbar", "crossbar-ws"),
-        "nats", one("rpc")),
-    Row("echo", "Calls to a handler, 100 connections, one in flight each, 581 bytes",
-        ("relay", "relay-ws", "relay-epoll", "bare"), "bare", one("echo")),
+        "nats",
+        one("rpc"),
+    ),
+    Row(
+        "echo",
+        "Calls to a handler, 100 connections, one in flight each, 581 bytes",
+        ("relay", "relay-ws", "relay-epoll", "bare"),
+        "bare",
+        one("echo"),
+    ),
     # JetStream syncs each publication, and responds only after it has synced all that are waiting.
-    Row("stored", "durable publications of 200 bytes, each answered when it is synced; 100 publishers, 1000 in flight",
-        ("relay", "jetstream"), "jetstream", one("durable", window=1000), 3),
+    Row(
+        "stored",
+        "durable publications of 200 bytes, each answered when it is synced; 100 publishers, 1000 in flight",
+        ("relay", "jetstream"),
+        "jetstream",
+        one("durable", window=1000),
+        3,
+    ),
     Row("latency", "one way at 1000 messages a second", ("relay", "relay-epoll", "nats", "bare"), "bare", one_way),
     Row("sessions", "sessions accepted, WebSocket, HS256 JWT", ("relay-jwt", "autobahn"), "autobahn", sessions),
-)  # fmt: skip
+)
 ALL_ROWS = (*(row.name for row in ROWS), "idle", "start", "durable")
 
 

@@ -38,9 +38,14 @@ PAIRS = {"workload": "push", "connections": 200, "window": 50, "users": 400}
 ROOMS = {"workload": "rooms", "connections": 500, "members": 10, "window": 20, "users": 500}
 CALLS = {"workload": "rpc", "connections": 1, "window": 64, "users": 2}
 DURABLE = {
-    "workload": "store", "connections": 100, "window": 1000, "payload": 200, "channel": "durable", "channels": 10,
+    "workload": "store",
+    "connections": 100,
+    "window": 1000,
+    "payload": 200,
+    "channel": "durable",
+    "channels": 10,
     "users": 100,
-}  # fmt: skip
+}
 MQTT_PAIRS = {"workload": "push", "dialect": "mqtt", "connections": 50, "window": 50, "users": 100}
 HANDSHAKES = {"workload": "join", "connections": 10_000, "members": 10, "window": 16, "users": 10_000}
 ACK = {"ack": True}
@@ -125,10 +130,16 @@ class Comparison:
         as_cost = self.target is not None and self.target.at_most
         ratios = [one / other if as_cost else other / one for one, other in zip(cost, base, strict=True)]
         return Figure(
-            self.name, self.title, ratios, self.target,
-            _median_us(cost), baseline, _median_us(base),
-            kind="cost" if as_cost else "ratio", details={"relay": ours, "baseline": theirs},
-        )  # fmt: skip
+            self.name,
+            self.title,
+            ratios,
+            self.target,
+            _median_us(cost),
+            baseline,
+            _median_us(base),
+            kind="cost" if as_cost else "ratio",
+            details={"relay": ours, "baseline": theirs},
+        )
 
     def _cost_us(self, result: Round) -> float:
         return (result.generator_cpu_s if self.client else result.server_cpu_s) / result.count * 1e6
@@ -188,9 +199,12 @@ def _bodies() -> Iterator[Row]:
         for size, (text, options) in SIZES.items():
             for name, workload in (("stream", STREAM), ("calls", CALLS)):
                 yield Comparison(
-                    f"{name}-{size}{suffix}", f"{name.title()}, {text}{note}", workload | options, Target(0.9, 1.2),
+                    f"{name}-{size}{suffix}",
+                    f"{name.title()}, {text}{note}",
+                    workload | options,
+                    Target(0.9, 1.2),
                     transport=transport,
-                )  # fmt: skip
+                )
 
 
 def _cost(name: str, title: str, workload: Options, side: Side, most: float = 2) -> Row:
@@ -229,16 +243,33 @@ GROUPS: dict[str, Sequence[Row]] = {
     "connections": (Comparison("handshake", "New sessions", HANDSHAKES, Target(0.95, 1.2)),),
     "stores": (
         Comparison(
-            "durable-1", "Durable, one node, TCP", DURABLE, Target(0.8, 1.2),
-            baseline=Side("jetstream", label="unsynced JetStream"), transport="tcp", longer=2,
+            "durable-1",
+            "Durable, one node, TCP",
+            DURABLE,
+            Target(0.8, 1.2),
+            baseline=Side("jetstream", label="unsynced JetStream"),
+            transport="tcp",
+            longer=2,
         ),
         Comparison(
-            "durable-3", "Durable, three nodes, TCP", DURABLE, Target(1.0, 2), Side("relay-cluster"),
-            Side("jetstream-synced-cluster", label="synced JetStream"), "tcp", longer=3,
+            "durable-3",
+            "Durable, three nodes, TCP",
+            DURABLE,
+            Target(1.0, 2),
+            Side("relay-cluster"),
+            Side("jetstream-synced-cluster", label="synced JetStream"),
+            "tcp",
+            longer=3,
         ),
         Comparison(
-            "durable-3-unsynced", "Durable, three nodes, TCP", DURABLE, None, Side("relay-cluster"),
-            Side("jetstream-cluster", label="unsynced JetStream"), "tcp", longer=2,
+            "durable-3-unsynced",
+            "Durable, three nodes, TCP",
+            DURABLE,
+            None,
+            Side("relay-cluster"),
+            Side("jetstream-cluster", label="unsynced JetStream"),
+            "tcp",
+            longer=2,
         ),
     ),
     "cluster": (
@@ -269,7 +300,7 @@ GROUPS: dict[str, Sequence[Row]] = {
         Procedure("idle-sessions", (), _sessions),
         Procedure("start-up", (), lambda _, settings: footprint.start_up(settings.baseline, min(settings.rounds, 7))),
     ),
-}  # fmt: skip
+}
 ROWS = {row.name: row for rows in GROUPS.values() for row in rows}
 
 

@@ -119,10 +119,12 @@ def opening() -> dict[str, float]:
             before = cpu_s(pid)
             found = run("early", port, folder, f"-count={COUNT}")
             return {
-                "handshake ms": found["handshake_ms"], "0-RTT first answer ms": found["early_ms"],
-                "fastest handshake ms": found["handshake_min_ms"], "fastest answer ms": found["early_min_ms"],
+                "handshake ms": found["handshake_ms"],
+                "0-RTT first answer ms": found["early_ms"],
+                "fastest handshake ms": found["handshake_min_ms"],
+                "fastest answer ms": found["early_min_ms"],
                 "server ms a connection": (cpu_s(pid) - before) / (2 * COUNT + 1) * 1000,
-            }  # fmt: skip
+            }
 
 
 def main() -> int:

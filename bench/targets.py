@@ -123,15 +123,23 @@ def further(
     paced, latency = figures.get("paced", {}), figures.get("latency", {})
     relay, bare = latency.get("relay", []), latency.get("bare", [])
     at_most = (
-        ("paced fan-out, CPU of a delivery against nats-server's", 0.75, "×",
-         ratios(paced.get("nats", []), paced.get("relay", []), per_core)),
-        ("calls through the router, p99", 5, "ms",
-         [each.latency_us["p99"] / 1000 for each in figures.get("rpc", {}).get("relay", [])]),
+        (
+            "paced fan-out, CPU of a delivery against nats-server's",
+            0.75,
+            "×",
+            ratios(paced.get("nats", []), paced.get("relay", []), per_core),
+        ),
+        (
+            "calls through the router, p99",
+            5,
+            "ms",
+            [each.latency_us["p99"] / 1000 for each in figures.get("rpc", {}).get("relay", [])],
+        ),
         ("one way at 1000/s, p50 against a bare echo", 2.0, "×", ratios(relay, bare, p("p50"))),
         ("one way at 1000/s, p99 against a bare echo", 3.0, "×", ratios(relay, bare, p("p99"))),
         ("memory of an idle Centrifuge client", 6, "KiB", [each / 1024 for each in memory.get("relay-centrifuge", [])]),
         ("start to the first accepted connection", 1.0, "s", start),
-    )  # fmt: skip
+    )
     for what, most, unit, values in at_most:
         if values:
             met = statistics.median(values) <= most
@@ -140,9 +148,15 @@ def further(
         many, one = stored
         kept = many.beside
         yield (
-            "durable publish against SQLite's group commit at the same batch size", "0.6 ×",
+            "durable publish against SQLite's group commit at the same batch size",
+            "0.6 ×",
             f"{middle(kept['ratios'])} ×: {middle(kept['rates'])} and {middle(kept['bare_rates'])} a second in commits "
-            f"of {middle(kept['batches'])}", "met" if many.met else "missed",
-        )  # fmt: skip
-        yield ("durable publish, one publisher, p50 against a bare commit", "1.5 ×",
-               f"{middle(one.beside['ratios'])} ×", "met" if one.met else "missed")  # fmt: skip
+            f"of {middle(kept['batches'])}",
+            "met" if many.met else "missed",
+        )
+        yield (
+            "durable publish, one publisher, p50 against a bare commit",
+            "1.5 ×",
+            f"{middle(one.beside['ratios'])} ×",
+            "met" if one.met else "missed",
+        )

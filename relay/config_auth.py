@@ -3,5 +3,13 @@
 from relay.config.auth import EVERYTHING, Anonymous, Auth, CallOut, DuplicateDevice, Jwt, KeyUser, Permit, StaticUser
 
 __all__ = [
-    "EVERYTHING", "Anonymous", "Auth", "CallOut", "DuplicateDevice", "Jwt", "KeyUser", "Permit", "StaticUser",
+    "EVERYTHING",
+    "Anonymous",
+    "Auth",
+    "CallOut",
+    "DuplicateDevice",
+    "Jwt",
+    "KeyUser",
+    "Permit",
+    "StaticUser",
 ]

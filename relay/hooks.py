@@ -46,9 +46,17 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 HOOKS: Final = (
-    "accept", "before_message", "after_message", "before_subscribe", "before_publish",
-    "session_started", "session_lost", "session_resumed", "session_ended", "tick",
-)  # fmt: skip
+    "accept",
+    "before_message",
+    "after_message",
+    "before_subscribe",
+    "before_publish",
+    "session_started",
+    "session_lost",
+    "session_resumed",
+    "session_ended",
+    "tick",
+)
 AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_publish")
 """The hooks whose result the node waits for. The others run in the background for as long as they need."""
 MESSAGE_HOOKS: Final = ("before_message", "before_publish", "after_message")
@@ -96,9 +104,7 @@ class PluginHook:
             return result
         return Deferred.fromCoroutine(self._wait(result, started_at, args))
 
-    async def _wait(
-        self, result: Any, started_at: float, args: tuple[Any, ...]
-    ) -> Result:
+    async def _wait(self, result: Any, started_at: float, args: tuple[Any, ...]) -> Result:
         operations = self._operations
         operation = None
         if self._awaited:

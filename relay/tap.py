@@ -104,9 +104,13 @@ def makeService(options: Options) -> Node:
     daemon = parent is not None and not parent.get("nodaemon")
     logfile = (parent.get("logfile") if parent is not None else None) or (TWISTD_LOG if daemon else "-")
     node = Node(
-        config, options["config"] or None, bool(options["banner"]), daemon, "" if logfile == "-" else logfile,
+        config,
+        options["config"] or None,
+        bool(options["banner"]),
+        daemon,
+        "" if logfile == "-" else logfile,
         options.ports,
-    )  # fmt: skip
+    )
     if parent is not None:
         node.user, node.group = parent.get("uid"), parent.get("gid")
     return node

@@ -369,10 +369,14 @@ class ApiKeyAuthenticator:
             raise HttpError(HTTPStatus.FORBIDDEN, reason)
         name = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
-            name=name, address=address, realm=identity.realm, permissions=permissions,
+            name=name,
+            address=address,
+            realm=identity.realm,
+            permissions=permissions,
             name_permissions=identity.permissions,
-            token=token, expires_at=identity.expires_at if until is None else until,
-        )  # fmt: skip
+            token=token,
+            expires_at=identity.expires_at if until is None else until,
+        )
 
     def _identify_by_certificate(self, request: Request) -> Caller | None:
         """Identify a caller by its client certificate.
@@ -454,9 +458,13 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
     The session ends when the caller's key is changed or removed, or when its login expires.
     """
     return Identity(
-        user, caller.realm or "default", permissions_for(permit, user), METHOD, expires_at=caller.expires_at,
+        user,
+        caller.realm or "default",
+        permissions_for(permit, user),
+        METHOD,
+        expires_at=caller.expires_at,
         source=source_of(caller) if caller.source else "",
-    )  # fmt: skip
+    )
 
 
 def source_of(caller: Caller) -> str:

@@ -199,11 +199,14 @@ class AdminDispatcher:
             others = due
         log.info(
             "{who} from {address}{way}: {operation} {request}: {outcome}{more}",
-            who=caller.name, address=caller.address or "this machine", operation=operation.name,
+            who=caller.name,
+            address=caller.address or "this machine",
+            operation=operation.name,
             way=", via another node" if caller.forwarded else "",
-            request=msgspec.json.encode(request.redacted()).decode()[:REQUEST_CHARS_MAX], outcome=outcome,
+            request=msgspec.json.encode(request.redacted()).decode()[:REQUEST_CHARS_MAX],
+            outcome=outcome,
             more=f" ({others} more like it)" if others else "",
-        )  # fmt: skip
+        )
 
 
 def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:

@@ -107,9 +107,10 @@ class NodeCollector(Collector):
             "relay_orphan_replies", "Replies that matched no pending call.", value=metrics.orphans
         )
         yield CounterMetricFamily(
-            "relay_unwritten_messages", "Messages that could not be encoded in some recipients' protocol.",
+            "relay_unwritten_messages",
+            "Messages that could not be encoded in some recipients' protocol.",
             value=metrics.unwritten,
-        )  # fmt: skip
+        )
 
     def _sessions(self, metrics: Metrics) -> Iterator[Metric]:
         admission = self._admission
@@ -255,11 +256,13 @@ class NodeCollector(Collector):
             found[0] += queue.waiting
             found[1] += queue.dead
             found[2] += len(queue.consumers or ())
-        for index, (name, text) in enumerate((
-            ("size", "Queued messages, including unacknowledged ones, by queue."),
-            ("dead_size", "Dead letters, by queue."),
-            ("consumers", "Consumers, by queue."),
-        )):  # fmt: skip
+        for index, (name, text) in enumerate(
+            (
+                ("size", "Queued messages, including unacknowledged ones, by queue."),
+                ("dead_size", "Dead letters, by queue."),
+                ("consumers", "Consumers, by queue."),
+            )
+        ):
             family = GaugeMetricFamily(f"relay_queue_{name}", text, labels=["realm", "queue"])
             for label, found in sorted(now.items()):
                 family.add_metric(label, found[index])

@@ -60,6 +60,8 @@ def _caller(ctx: Context, keys: ApiKeySessions) -> Caller:
     session = ctx.session
     caller = keys.caller_of(session.identity) or Caller(name=session.user or "nobody", realm=session.realm.name)
     return attrs.evolve(
-        caller, name=f"{caller.name} (session {session.id})", address=session.peer.address if session.peer else "",
+        caller,
+        name=f"{caller.name} (session {session.id})",
+        address=session.peer.address if session.peer else "",
         trace=continued(None, ctx.message.fields),
-    )  # fmt: skip
+    )

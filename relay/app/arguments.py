@@ -53,8 +53,16 @@ class ArgumentDecoder:
     """
 
     __slots__ = (
-        "_body_parameter", "_default", "_json", "_msgpack", "_positional_only", "_several", "_type", "bare", "context",
-    )  # fmt: skip
+        "_body_parameter",
+        "_default",
+        "_json",
+        "_msgpack",
+        "_positional_only",
+        "_several",
+        "_type",
+        "bare",
+        "context",
+    )
 
     def __init__(self, function: Callable[..., Any], context_type: type, where: str, built_in: bool = False) -> None:
         self.context = ""

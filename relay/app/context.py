@@ -51,9 +51,7 @@ class Context:
         found: dict[str, str] = self.message.get(kinds.METADATA) or {}
         return found
 
-    async def push(
-        self, name: str, value: Any = None, metadata: dict[str, str] | None = None, **extras: Any
-    ) -> None:
+    async def push(self, name: str, value: Any = None, metadata: dict[str, str] | None = None, **extras: Any) -> None:
         """Send a one-way message to the caller.
 
         Args:
@@ -86,9 +84,13 @@ class Context:
     pull = call  # The protocol's name for a call.
 
     async def publish(
-        self, channel: str, value: Any = None, metadata: dict[str, str] | None = None, as_caller: bool = False,
+        self,
+        channel: str,
+        value: Any = None,
+        metadata: dict[str, str] | None = None,
+        as_caller: bool = False,
         **extras: Any,
-    ) -> int:  # fmt: skip
+    ) -> int:
         """Publish ``value`` on a channel, and return the number of sessions it reached.
 
         Args:
@@ -102,9 +104,14 @@ class Context:
         return await reached if isinstance(reached, Awaitable) else reached
 
     async def push_user(
-        self, user: str, name: str, value: Any = None, device: str = "", metadata: dict[str, str] | None = None,
+        self,
+        user: str,
+        name: str,
+        value: Any = None,
+        device: str = "",
+        metadata: dict[str, str] | None = None,
         **extras: Any,
-    ) -> tuple[int, int]:  # fmt: skip
+    ) -> tuple[int, int]:
         """Send a one-way message to all of a user's sessions, or only to ``device``.
 
         Args:

@@ -91,9 +91,7 @@ def routes_of(instance: object, prefix: str, own: bool = False) -> Iterator[Rout
             yield _found(getattr(instance, name), plain.__dict__.get(MARKS, RouteMarks()), base, name, class_, own)
 
 
-def _found(
-    function: Callable[..., Any], marks: RouteMarks, base: str, name: str, class_: type, own: bool
-) -> RouteSpec:
+def _found(function: Callable[..., Any], marks: RouteMarks, base: str, name: str, class_: type, own: bool) -> RouteSpec:
     qualified_name = f"{class_.__module__}.{class_.__qualname__}.{name}"
     stream = inspect.isasyncgenfunction(function)
     if inspect.isgeneratorfunction(function):

@@ -26,9 +26,14 @@ It is shorter than common keep-alive timeouts, so that the server does not close
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 _ERRORS_BY_STATUS: Final[dict[int, type[errors.RelayError]]] = {
-    400: errors.BadBody, 401: errors.Unauthenticated, 403: errors.Denied, 404: errors.NotFound,
-    413: errors.FrameTooLarge, 422: errors.BadBody, 429: errors.RateExceeded,
-}  # fmt: skip
+    400: errors.BadBody,
+    401: errors.Unauthenticated,
+    403: errors.Denied,
+    404: errors.NotFound,
+    413: errors.FrameTooLarge,
+    422: errors.BadBody,
+    429: errors.RateExceeded,
+}
 """The exception for each HTTP status, if the response has no relay error code.
 
 Such responses come from the HTTP layer or from a proxy.

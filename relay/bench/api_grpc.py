@@ -16,9 +16,14 @@ from relay.wire.protobuf import GeneratedClasses
 
 RECEIVED: Final = 65_536
 HEAD: Final = [
-    (":method", "POST"), (":scheme", "http"), (":path", "/relay.v1.Relay/Publish"), (":authority", "127.0.0.1"),
-    ("content-type", "application/grpc"), ("te", "trailers"), ("user-agent", "relay bench"),
-]  # fmt: skip
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":path", "/relay.v1.Relay/Publish"),
+    (":authority", "127.0.0.1"),
+    ("content-type", "application/grpc"),
+    ("te", "trailers"),
+    ("user-agent", "relay bench"),
+]
 
 
 class Link:

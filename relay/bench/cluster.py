@@ -138,10 +138,17 @@ def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Meas
     for round_number in range(rounds):
         for name, servers in sides.items():
             load = Load(
-                "push", servers[0].addresses["tcp"], "nats" if "nats" in name else "relay", 200, 50, payload=PAYLOAD,
-                seconds=seconds, warmup=0.3, user=f"u{round_number}",
+                "push",
+                servers[0].addresses["tcp"],
+                "nats" if "nats" in name else "relay",
+                200,
+                50,
+                payload=PAYLOAD,
+                seconds=seconds,
+                warmup=0.3,
+                user=f"u{round_number}",
                 receivers=servers[len(servers) > 1].addresses["tcp"],
-            )  # fmt: skip
+            )
             costs[name].append(_run([load], servers).cpu_us or 0.0)
             paced = attrs.evolve(load, connections=10, rate=1000.0, user=f"p{round_number}")
             latencies[name].append(_run([paced], servers).latency_us["p50"] / 1000)
@@ -165,12 +172,17 @@ def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Mea
         for servers in (sides["one node"], three):
             loads = [
                 Load(
-                    "store", servers[at % len(servers)].addresses["tcp"], connections=DURABLE_CHANNELS,
-                    window=OUTSTANDING // len(three), payload=PAYLOAD, seconds=seconds, channels=DURABLE_CHANNELS,
+                    "store",
+                    servers[at % len(servers)].addresses["tcp"],
+                    connections=DURABLE_CHANNELS,
+                    window=OUTSTANDING // len(three),
+                    payload=PAYLOAD,
+                    seconds=seconds,
+                    channels=DURABLE_CHANNELS,
                     channel=f"durable.bench{at}",
                 )
                 for at in range(len(three))
-            ]  # fmt: skip
+            ]
             found[len(servers)].append(_run(loads, servers))
     measurements = []
     for count, name, limit in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):

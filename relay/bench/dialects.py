@@ -44,8 +44,11 @@ WAIT_S: Final = 60.0
 READ_BYTES: Final = 65_536
 ECHO: Final = "bench.echo"
 OPTIONS: Final[dict[str, dict[str, object]]] = {
-    "relay": {}, "due": {"due": {"routes": [{"route": 1, "name": ECHO}]}}, "teleport": {}, "cable": {},
-}  # fmt: skip
+    "relay": {},
+    "due": {"due": {"routes": [{"route": 1, "name": ECHO}]}},
+    "teleport": {},
+    "cable": {},
+}
 
 
 @attrs.frozen
@@ -84,14 +87,15 @@ TELEPORT: Final = DialectScript(
     lambda seq, body, _: frames.write(frames.V6, frames.Frame(frames.CALL, b"%d" % seq, "/bench/echo", ord("s"), body)),
 )
 CABLE: Final = DialectScript(
-    "cable", lambda _, body,
-    user: packets.packet(packets.MESSAGE, b"\0" + packets.properties({packets.USER: user}) + body),
+    "cable",
+    lambda _, body, user: packets.packet(packets.MESSAGE, b"\0" + packets.properties({packets.USER: user}) + body),
     _connect,
-)  # fmt: skip
+)
 COMPARED: Final = (
-    ("due request", DUE, CALL, 128, 0.85), ("Teleport call", TELEPORT, CALL, 581, 0.85),
+    ("due request", DUE, CALL, 128, 0.85),
+    ("Teleport call", TELEPORT, CALL, 581, 0.85),
     ("Cable message", CABLE, PUSH, 128, 0.8),
-)  # fmt: skip
+)
 """The comparisons to run.
 
 Each row holds a name, the dialect's ``DialectScript``, the equivalent script for relay's protocol, and the body size.

@@ -85,9 +85,11 @@ class BaselineStore:
         self._body = os.urandom(payload)
         self._connection = sqlite3.connect(directory / "bare.db", isolation_level=None)
         for each in (
-            "PRAGMA journal_mode = WAL", "PRAGMA synchronous = FULL", "PRAGMA cache_size = -32768",
+            "PRAGMA journal_mode = WAL",
+            "PRAGMA synchronous = FULL",
+            "PRAGMA cache_size = -32768",
             "CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)",
-        ):  # fmt: skip
+        ):
             self._connection.execute(each)
 
     def commits(self, size: int, seconds: float) -> BaselineResult:
@@ -163,16 +165,20 @@ def measure(server: Server, transport: str, seconds: float, payload: int, **opti
     waits = [each.p50_ratio for each in rounds]
     rates = [each.many.rate for each in rounds]
     many = {
-        "ratios": ratios, "rates": rates,
+        "ratios": ratios,
+        "rates": rates,
         "bare_rates": [each.bare.rate for each in rounds],
-        "batches": [each.batch for each in rounds], "cpu_us": [each.many.cpu_us for each in rounds],
-        "bare_cpu_us": [each.bare.cpu_us for each in rounds], "errors": sum(each.many.errors for each in rounds),
+        "batches": [each.batch for each in rounds],
+        "cpu_us": [each.many.cpu_us for each in rounds],
+        "bare_cpu_us": [each.bare.cpu_us for each in rounds],
+        "errors": sum(each.many.errors for each in rounds),
         "first_error": next((each.many.first_error for each in rounds if each.many.errors), ""),
-    }  # fmt: skip
+    }
     one = {
-        "ratios": waits, "p50_ms": [each.one.latency_us["p50"] / 1000 for each in rounds],
+        "ratios": waits,
+        "p50_ms": [each.one.latency_us["p50"] / 1000 for each in rounds],
         "bare_p50_ms": [each.bare_one.p50_ms for each in rounds],
-    }  # fmt: skip
+    }
     return [
         Measurement("durable publications acknowledged", _median(rates), "/s"),
         Measurement("messages per commit", _median([each.batch for each in rounds]), ""),

@@ -93,7 +93,7 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
         Measurement("node throughput per core, by CPU time", size / max(spent, 0.01) / 1e6, "MB/s"),
         Measurement(f"data resent per kill ({KILLS} kills, alternating sides)", resent_mib, "MiB", most=RESENT_MAX),
         Measurement("files with a wrong SHA-256 (out of 2)", corrupt + corrupt_after_kills, "", most=0),
-    ]  # fmt: skip
+    ]
 
 
 def _receiver(server: Server, at: Path) -> _Run:

@@ -160,9 +160,11 @@ def compiled_for(address: str) -> bool:
 
 
 def run(
-    load: Load, pid: int | None = None, progress: Callable[[float, float], None] | None = None,
+    load: Load,
+    pid: int | None = None,
+    progress: Callable[[float, float], None] | None = None,
     marked: Callable[[str], None] | None = None,
-) -> Result:  # fmt: skip
+) -> Result:
     """Run one generator against a server. Raises ``LoadFailed``.
 
     Args:
@@ -191,11 +193,14 @@ def run_all(
     own_cores = cores()[1]
     started = [
         subprocess.Popen(
-            [*command, *load.arguments()], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+            [*command, *load.arguments()],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
             preexec_fn=lambda: pin(own_cores),
         )
         for load in loads
-    ]  # fmt: skip
+    ]
     try:
         cpu = [0.0, 0.0]
         resident = None
@@ -229,7 +234,7 @@ def run_all(
 
 def _combine_results(
     loads: list[Load], results: list[dict[str, Any]], cpu: float | None, resident: int | None
-) -> Result:  # fmt: skip
+) -> Result:
     histogram: Counter[int] = Counter()
     for each in results:
         histogram.update({int(ns): count for ns, count in each["histogram_ns"].items()})

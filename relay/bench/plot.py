@@ -59,9 +59,14 @@ def short(value: float) -> str:
 
 
 def chart(
-    title: str, x: str, y: str, lines: Mapping[str, Points], log_x: bool = False, log_y: bool = False,
+    title: str,
+    x: str,
+    y: str,
+    lines: Mapping[str, Points],
+    log_x: bool = False,
+    log_y: bool = False,
     y_range: tuple[float, float] | None = None,
-) -> str:  # fmt: skip
+) -> str:
     """Render ``lines`` (name -> points) as an SVG document, with the axis titles ``x`` and ``y``.
 
     ``y_range`` sets the range of the y axis, which makes charts comparable. Points outside it are drawn at its edge.

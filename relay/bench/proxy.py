@@ -78,9 +78,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
             Measurement(f"{kind}, builtin relative to nginx, by CPU time", ratio, "times", least=RATIO_MIN)
         )
     for driver, (_, cost_s) in large.items():
-        measurements.append(
-            Measurement(f"16 MiB responses, {driver}, by CPU time", LARGE_BYTES / cost_s / 1e9, "GB/s")
-        )
+        measurements.append(Measurement(f"16 MiB responses, {driver}, by CPU time", LARGE_BYTES / cost_s / 1e9, "GB/s"))
     for driver, load in changed.items():
         name = f"failures in {load.requests} requests during {CHANGES} table changes, {driver}"
         measurements.append(Measurement(name, load.failed, "requests", most=None if driver == "nginx" else 0))
@@ -140,9 +138,14 @@ def _node(reactor: str, driver: str, service: int) -> Iterator[ProxyNode]:
         proxy["outside"] = {"listen": f"127.0.0.1:{port}"}
     with temp_directory() as at:
         config = {
-            "data": str(at / "data"), "reactor": reactor, "listeners": listeners, "proxy": proxy,
-            "api": {"this_machine": "admin"}, "timing": {"drain_s": 0, "unready_s": 0}, "log": {"level": "warn"},
-        }  # fmt: skip
+            "data": str(at / "data"),
+            "reactor": reactor,
+            "listeners": listeners,
+            "proxy": proxy,
+            "api": {"this_machine": "admin"},
+            "timing": {"drain_s": 0, "unready_s": 0},
+            "log": {"level": "warn"},
+        }
         (at / "relay.json").write_text(json.dumps(config))
         twistd = str(Path(sys.executable).with_name("twistd"))
         command = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]

@@ -381,21 +381,37 @@ async def _measure(run: Run) -> None:
     latency = {name: percentile_us(run.histogram, part) for name, part in PARTS.items()}
     _emit(
         {
-            "count": counted, "seconds": elapsed_s, "rate": counted / elapsed_s, "sent": run.sent - sent,
+            "count": counted,
+            "seconds": elapsed_s,
+            "rate": counted / elapsed_s,
+            "sent": run.sent - sent,
             "errors": run.errors,
-            "first_error": run.first_error, "cpu_s": used, "latency_us": latency,
+            "first_error": run.first_error,
+            "cpu_s": used,
+            "latency_us": latency,
             "histogram_ns": {str(ns): count for ns, count in run.histogram.items()},
         }
-    )  # fmt: skip
+    )
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, prefix_chars="-")
     for name, kind in (
-        ("workload", str), ("address", str), ("dialect", str), ("connections", int), ("window", int),
-        ("rate", float), ("payload", int), ("seconds", float), ("warmup", float), ("channels", int), ("token", str),
-        ("user", str), ("channel", str), ("procedure", str),
-    ):  # fmt: skip
+        ("workload", str),
+        ("address", str),
+        ("dialect", str),
+        ("connections", int),
+        ("window", int),
+        ("rate", float),
+        ("payload", int),
+        ("seconds", float),
+        ("warmup", float),
+        ("channels", int),
+        ("token", str),
+        ("user", str),
+        ("channel", str),
+        ("procedure", str),
+    ):
         parser.add_argument(f"-{name}", type=kind)
     return parser.parse_args()
 
@@ -403,9 +419,15 @@ def _arguments() -> argparse.Namespace:
 async def _main(load: argparse.Namespace) -> None:
     run = Run(load)
     workloads = {
-        "echo": run.echo, "rpc": run.rpc, "fanout": run.fanout, "push": run.push, "connect": run.connect_storm,
-        "idle": run.idle, "queue": run.queue, "store": run.store,
-    }  # fmt: skip
+        "echo": run.echo,
+        "rpc": run.rpc,
+        "fanout": run.fanout,
+        "push": run.push,
+        "connect": run.connect_storm,
+        "idle": run.idle,
+        "queue": run.queue,
+        "store": run.store,
+    }
     workload = workloads.get(load.workload)
     if workload is None or load.dialect != "relay":
         raise RelayError("the Python generator does not support this workload or protocol: install Go")

@@ -73,9 +73,14 @@ class ExternalLoad(Target):
         """Run the generator against the leader once."""
         connections = min(outstanding, CONNECTIONS_MAX)
         load = Load(
-            self._workload, self._address, connections=connections, window=outstanding, payload=payload,
-            seconds=seconds, warmup=warmup,
-        )  # fmt: skip
+            self._workload,
+            self._address,
+            connections=connections,
+            window=outstanding,
+            payload=payload,
+            seconds=seconds,
+            warmup=warmup,
+        )
         result = run_all([load], self.pids)
         return {
             "rate": result.rate,
@@ -149,12 +154,15 @@ def _sections(at: Path) -> list[dict[str, Any]]:
         {
             "data": str(at / f"n{node}"),
             "cluster": {
-                "name": "bench", "node": node, "listen": f"tcp:{port}:interface=127.0.0.1", "peers": peers,
+                "name": "bench",
+                "node": node,
+                "listen": f"tcp:{port}:interface=127.0.0.1",
+                "peers": peers,
                 "keys": {"writes_max": 2 * max(OUTSTANDING), "session_results_max": 8 * max(OUTSTANDING)},
             },
         }
         for node, port in enumerate(ports, 1)
-    ]  # fmt: skip
+    ]
 
 
 def _check_generator() -> None:
@@ -254,10 +262,17 @@ def etcd_nodes(_: str) -> Iterator[Target]:
             node_directory.mkdir()
             client, peer = f"http://127.0.0.1:{clients[number]}", f"http://127.0.0.1:{peers[number]}"
             argv = [
-                "etcd", f"--name=n{number}", f"--data-dir={node_directory}/data", "--initial-cluster-state=new",
-                f"--initial-cluster={members}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}",
-                f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", "--log-level=error",
-            ]  # fmt: skip
+                "etcd",
+                f"--name=n{number}",
+                f"--data-dir={node_directory}/data",
+                "--initial-cluster-state=new",
+                f"--initial-cluster={members}",
+                f"--listen-client-urls={client}",
+                f"--advertise-client-urls={client}",
+                f"--listen-peer-urls={peer}",
+                f"--initial-advertise-peer-urls={peer}",
+                "--log-level=error",
+            ]
             # Wait for the addresses later, because the first node cannot serve clients alone.
             servers.append(stack.enter_context(Server(argv, {}, node_directory, pinned=False)))
         addresses = [f"127.0.0.1:{port}" for port in clients]
@@ -308,9 +323,12 @@ def measure(
                     cells.setdefault((target.name, each), []).append(found)
     rows = [{"server": name, "outstanding": each, **_median(found)} for (name, each), found in cells.items()]
     return {
-        "payload": payload, "seconds": seconds, "rounds": rounds, "missing": missing,
+        "payload": payload,
+        "seconds": seconds,
+        "rounds": rounds,
+        "missing": missing,
         "rows": sorted(rows, key=lambda row: (row["outstanding"], list(TARGETS).index(row["server"]))),
-    }  # fmt: skip
+    }
 
 
 def _median(found: list[dict[str, Any]]) -> dict[str, Any]:

@@ -72,10 +72,11 @@ async def _measurements(server: Server, transport: str, seconds: float) -> list[
     delays = sorted(game.delays)
     name = f"input latency to other players over {transport}, {len(delays)} samples,"
     return [
-        *measurements, Measurement(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
+        *measurements,
+        Measurement(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
         Measurement(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MAX),
         Measurement("CPU of the players' process (adds latency when near 100)", percent, "% of a core"),
-    ]  # fmt: skip
+    ]
 
 
 class Game:

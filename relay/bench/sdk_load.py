@@ -34,8 +34,13 @@ class SdkConnection:
     It takes the place of the client library's ``TransportAdapter``.
     """
 
-    def __init__(self, framing: Framing, opened: Callable[[SdkConnection], None], received: Callable[[Message], None],
-                 lost: Callable[[str], None]) -> None:  # fmt: skip
+    def __init__(
+        self,
+        framing: Framing,
+        opened: Callable[[SdkConnection], None],
+        received: Callable[[Message], None],
+        lost: Callable[[str], None],
+    ) -> None:
         self._framing = framing
         self._opened = opened
         self._received = received

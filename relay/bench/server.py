@@ -109,9 +109,13 @@ class Server:
         started_at = time.monotonic()
         with (self.directory / "log").open("wb") as log:
             self._process = subprocess.Popen(
-                self.argv, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                self.argv,
+                cwd=self.directory,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
                 preexec_fn=(lambda: pin(own_cores)) if self._pinned else None,
-            )  # fmt: skip
+            )
         for address in self.addresses.values():
             while not is_open(address):
                 if self._process.poll() is not None or time.monotonic() - started_at > START_S:
@@ -167,9 +171,11 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
     if jwt:
         config["auth"] = {"order": ["jwt"], "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}]}
     urls = {
-        "tcp": f"tcp://127.0.0.1:{stream}", "unix": f"unix://{at}/socket", "ws": f"ws://127.0.0.1:{web}/ws",
+        "tcp": f"tcp://127.0.0.1:{stream}",
+        "unix": f"unix://{at}/socket",
+        "ws": f"ws://127.0.0.1:{web}/ws",
         "centrifuge": f"ws://127.0.0.1:{web}/connection/websocket",
-    }  # fmt: skip
+    }
     return config, urls
 
 
@@ -210,10 +216,16 @@ def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: 
 
 @contextlib.contextmanager
 def node(
-    reactor: str = "auto", jwt: bool = False, prepare: Callable[[Path], None] | None = None, transport: str = "tcp",
-    source: Path | None = None, workers: int = 1, more: dict[str, object] | None = None,
-    addresses: dict[str, str] | None = None, pure: bool = False,
-) -> Iterator[Server]:  # fmt: skip
+    reactor: str = "auto",
+    jwt: bool = False,
+    prepare: Callable[[Path], None] | None = None,
+    transport: str = "tcp",
+    source: Path | None = None,
+    workers: int = 1,
+    more: dict[str, object] | None = None,
+    addresses: dict[str, str] | None = None,
+    pure: bool = False,
+) -> Iterator[Server]:
     """Run a relay node for the duration of a ``with`` block.
 
     Args:

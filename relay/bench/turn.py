@@ -110,11 +110,23 @@ def _server(name: str, reactor: str) -> Iterator[tuple[Server, HostPort]]:
             argv = [twistd, "--nodaemon", "--pidfile=", "relay", "--config=relay.json"]
         else:
             argv = [
-                "turnserver", "-n", "--no-cli", "--no-tls", "--no-dtls", f"--listening-ip={HOST}", f"--relay-ip={HOST}",
-                f"--listening-port={port}", "--allow-loopback-peers", "--use-auth-secret", "--realm=relay",
-                f"--static-auth-secret={SECRET}", "--relay-threads=0", "--log-file=stdout", f"--pidfile={at}/pid",
+                "turnserver",
+                "-n",
+                "--no-cli",
+                "--no-tls",
+                "--no-dtls",
+                f"--listening-ip={HOST}",
+                f"--relay-ip={HOST}",
+                f"--listening-port={port}",
+                "--allow-loopback-peers",
+                "--use-auth-secret",
+                "--realm=relay",
+                f"--static-auth-secret={SECRET}",
+                "--relay-threads=0",
+                "--log-file=stdout",
+                f"--pidfile={at}/pid",
                 f"--db={at}/db",
-            ]  # fmt: skip
+            ]
         with Server(argv, {"tcp": f"tcp://{HOST}:{port}"}, at) as server:
             yield server, (HOST, port)
 

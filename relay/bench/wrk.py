@@ -43,9 +43,11 @@ def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess
     """Start wrk on the core for load generators, with 32 connections unless ``arguments`` overrides that."""
     command = ["wrk", "-t", "1", "-c", "32", "-d", str(seconds), "--timeout", "10", *arguments]
     return subprocess.Popen(
-        [*command, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True,
+        [*command, f"http://127.0.0.1:{port}{path}"],
+        stdout=subprocess.PIPE,
+        text=True,
         preexec_fn=lambda: pin(cores()[1]),
-    )  # fmt: skip
+    )
 
 
 def counted(wrk: subprocess.Popen[str]) -> WrkResult:

@@ -110,9 +110,15 @@ class WebhookSender:
         self.error_at = 0.0
         self.delivered_at = 0.0
         self.outbox = DurableOutbox(
-            config, shared.store, shared.wheel, now_ms=lambda: int(shared.unix_time() * 1000), random=shared.random,
-            later=lambda function: shared.clock.callLater(0, function), counts=counts, changed=self._send,
-        )  # fmt: skip
+            config,
+            shared.store,
+            shared.wheel,
+            now_ms=lambda: int(shared.unix_time() * 1000),
+            random=shared.random,
+            later=lambda function: shared.clock.callLater(0, function),
+            counts=counts,
+            changed=self._send,
+        )
 
     def start(self) -> None:
         """Start sending, beginning with events stored by an earlier run."""
@@ -195,9 +201,15 @@ class WebhookSender:
             headers[b"traceparent"] = span.traceparent.encode()
         try:
             answer = await fetch(
-                shared.agent(), shared.clock, b"POST", config.url,
-                headers=headers, body=body, timeout_s=config.timeout_s, bytes_max=ANSWER_BYTES_MAX,
-            )  # fmt: skip
+                shared.agent(),
+                shared.clock,
+                b"POST",
+                config.url,
+                headers=headers,
+                body=body,
+                timeout_s=config.timeout_s,
+                bytes_max=ANSWER_BYTES_MAX,
+            )
         except FetchFailed as error:
             if span is not None:
                 span.finish(0, str(error))
@@ -230,8 +242,11 @@ class WebhookSender:
         if others is not None:
             log.warn(
                 "webhook {name}: {count} events were not accepted: {why} ({others} more since the last report)",
-                name=self.config.name, count=len(group.entries), why=reason, others=others,
-            )  # fmt: skip
+                name=self.config.name,
+                count=len(group.entries),
+                why=reason,
+                others=others,
+            )
         self.outbox.failed(group, refused)
 
     def _pause_for(self, seconds: float) -> None:

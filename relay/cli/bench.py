@@ -96,9 +96,17 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @click.option("--plot", type=click.Path(dir_okay=False), help="Write the latencies as an SVG.")
 def bench(
-    workload: str, url: str | None, transport: str, form: str, reactor: str, as_json: bool, plot: str | None,
-    processes: int, rounds: int, **parameters: Any,
-) -> None:  # fmt: skip
+    workload: str,
+    url: str | None,
+    transport: str,
+    form: str,
+    reactor: str,
+    as_json: bool,
+    plot: str | None,
+    processes: int,
+    rounds: int,
+    **parameters: Any,
+) -> None:
     """Run WORKLOAD against a node, and measure throughput, latency and CPU time.
 
     Without --url, this starts a node, and gives it its own CPU core if the machine has at least two. The transports
@@ -123,9 +131,16 @@ def bench(
 
 
 def _bench(
-    workload: str, url: str | None, transport: str, dialect: str, reactor: str, processes: int, as_json: bool,
-    plot: str | None, parameters: dict[str, Any],
-) -> None:  # fmt: skip
+    workload: str,
+    url: str | None,
+    transport: str,
+    dialect: str,
+    reactor: str,
+    processes: int,
+    as_json: bool,
+    plot: str | None,
+    parameters: dict[str, Any],
+) -> None:
     """Run a workload with the load generator, starting and stopping a node if there is no ``url``."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(node(reactor, transport=transport)) if url is None else None
@@ -181,9 +196,7 @@ def _engine(reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
     )
 
 
-def _run_in_process(
-    workload: str, transport: str, reactor: str, as_json: bool, parameters: dict[str, Any]
-) -> None:  # fmt: skip
+def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
     """Run a workload that has its own module, and print its measurements with their targets."""
     # Imported lazily: the stores and the core take a third of a second to load, and other workloads do not need them.
     from relay.bench import api, files, history, proxy, recovery, rooms, tunnel
@@ -246,9 +259,7 @@ def _targeted_measurements(workload: str, result: Result) -> list[Measurement]:
         return []
     found = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_MIN)]
     if result.cpu_us:
-        found.append(
-            Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_MIN)
-        )
+        found.append(Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_MIN))
     return found
 
 

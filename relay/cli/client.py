@@ -28,36 +28,59 @@ def _options(*options: Callable[[F], F]) -> Callable[[F], F]:
 
 _json = click.option("--json", "as_json", is_flag=True, help="Print results and errors as JSON, one object per line.")
 _url = click.option(
-    "--url", "urls", multiple=True, envvar="RELAY_URL", default=[DEFAULT_URL], show_default=True,
+    "--url",
+    "urls",
+    multiple=True,
+    envvar="RELAY_URL",
+    default=[DEFAULT_URL],
+    show_default=True,
     help="Node address: tcp://, tls://, unix:, udp://, kcp://, quic://, ws://, wss:// or auto://. Add ?form=json for "
-         "the JSON encoding, ?key=SHA256:… or ?key=first-use for the secure channel, or ?cipher=…&profile=… for KCP. "
-         "Repeat it for failover. [RELAY_URL]",
-)  # fmt: skip
+    "the JSON encoding, ?key=SHA256:… or ?key=first-use for the secure channel, or ?cipher=…&profile=… for KCP. "
+    "Repeat it for failover. [RELAY_URL]",
+)
 _token = click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token or API key. [RELAY_TOKEN]")
 _connection = _options(
     _url,
     click.option("--prefer", is_flag=True, help="Treat the URLs as transports to one server, best first."),
-    click.option("--kcp-key", default="", envvar="RELAY_KCP_KEY",
-                 help="Key for kcp://. Safer in the environment, where other users cannot see it. [RELAY_KCP_KEY]"),
+    click.option(
+        "--kcp-key",
+        default="",
+        envvar="RELAY_KCP_KEY",
+        help="Key for kcp://. Safer in the environment, where other users cannot see it. [RELAY_KCP_KEY]",
+    ),
     click.option("--user", default="", envvar="RELAY_USER", help="User name. [RELAY_USER]"),
     _token,
     click.option("--password", default="", envvar="RELAY_PASSWORD", help="Password of --user. [RELAY_PASSWORD]"),
     click.option("--realm", default="", envvar="RELAY_REALM", help="Realm (tenant). [RELAY_REALM]"),
     click.option("--device", default="", help="Device name to connect with."),
     click.option("--ca", default="", envvar="RELAY_CA", help="PEM file of the CA to trust. [RELAY_CA]"),
-    click.option("--key", default="", envvar="RELAY_KEY",
-                 help="PEM file with your key for the secure channel; see `relay key make`. [RELAY_KEY]"),
-    click.option("--timeout", "timeout_s", type=FiniteRange(min=0.001), default=10.0, show_default=True,
-                 help="Timeout in seconds for connecting and for each response."),
+    click.option(
+        "--key",
+        default="",
+        envvar="RELAY_KEY",
+        help="PEM file with your key for the secure channel; see `relay key make`. [RELAY_KEY]",
+    ),
+    click.option(
+        "--timeout",
+        "timeout_s",
+        type=FiniteRange(min=0.001),
+        default=10.0,
+        show_default=True,
+        help="Timeout in seconds for connecting and for each response.",
+    ),
     _json,
-)  # fmt: skip
+)
 connection = _connection
 """A decorator that adds the connection options to a command."""
 _body = _options(
-    click.option("--codec", type=click.Choice(["text", "json", "raw"]), default=None,
-                 help="Format of VALUE; default: text, or raw if it is not UTF-8."),
+    click.option(
+        "--codec",
+        type=click.Choice(["text", "json", "raw"]),
+        default=None,
+        help="Format of VALUE; default: text, or raw if it is not UTF-8.",
+    ),
     click.option("--meta", "metadata", multiple=True, metavar="KEY=VALUE", help="Add metadata; may be repeated."),
-)  # fmt: skip
+)
 _target = _options(
     click.option("--to-device", default="", help="Only this device of the user."),
     click.option("--session", default="", help="Only the session with this id."),
@@ -77,9 +100,13 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
 @click.option("--no-echo", is_flag=True, help="Do not send it back to this session.")
 @click.option("--retain", is_flag=True, help="Retain it as the channel's last value; an empty one deletes it.")
 @click.option(
-    "--idempotency-key", "--once", "once", default="", metavar="KEY",
+    "--idempotency-key",
+    "--once",
+    "once",
+    default="",
+    metavar="KEY",
     help="Publish only once with this KEY; needs a channel with history.",
-)  # fmt: skip
+)
 @click.option("--ttl-ms", type=click.IntRange(min=1), default=None, help="Time to live in milliseconds.")
 @_body
 @_connection
@@ -94,8 +121,13 @@ def publish(**options: Any) -> None:
 @click.command()
 @click.argument("patterns", nargs=-1, metavar="PATTERN...")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many messages.")
-@click.option("--for", "for_s", type=FiniteRange(min=0.001), default=None,
-              help="Stop after this many seconds, and exit with 5 if --count was not reached.")  # fmt: skip
+@click.option(
+    "--for",
+    "for_s",
+    type=FiniteRange(min=0.001),
+    default=None,
+    help="Stop after this many seconds, and exit with 5 if --count was not reached.",
+)
 @click.option(
     "--last", type=click.IntRange(min=1), default=None, help="First print the newest N messages of each channel."
 )
@@ -187,10 +219,13 @@ def call(**options: Any) -> None:
 @click.command()
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--policy", default="single", show_default=True,
-              type=click.Choice(["single", "round_robin", "random", "least_pending", "weighted", "sticky", "first",
-                                 "last"]),
-              help="How several providers of NAME share the calls.")  # fmt: skip
+@click.option(
+    "--policy",
+    default="single",
+    show_default=True,
+    type=click.Choice(["single", "round_robin", "random", "least_pending", "weighted", "sticky", "first", "last"]),
+    help="How several providers of NAME share the calls.",
+)
 @click.option("--parallel", type=click.IntRange(min=1), default=8, show_default=True, help="Concurrent commands.")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many calls.")
 @_connection

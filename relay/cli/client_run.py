@@ -89,18 +89,29 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         metadata[key] = value
     timeout_s = options["timeout_s"]
     settings = ClientOptions(
-        connect_timeout_s=timeout_s, request_timeout_s=timeout_s, tls=TlsFiles(ca=options["ca"]),
-        secure=_secure(options), kcp=KcpSettings(key=options["kcp_key"]),
-        close_timeout_s=min(timeout_s, 5.0), operates=options.get("operates", False),
-        tracing=trace_env.tracing(os.environ), heartbeat_s=options.get("heartbeat_s", 0.0),
+        connect_timeout_s=timeout_s,
+        request_timeout_s=timeout_s,
+        tls=TlsFiles(ca=options["ca"]),
+        secure=_secure(options),
+        kcp=KcpSettings(key=options["kcp_key"]),
+        close_timeout_s=min(timeout_s, 5.0),
+        operates=options.get("operates", False),
+        tracing=trace_env.tracing(os.environ),
+        heartbeat_s=options.get("heartbeat_s", 0.0),
         resume=options.get("resume", True),
-    )  # fmt: skip
+    )
     client = await connect(
-        *options["urls"], prefer=options["prefer"],
-        user=options["user"], token=options["token"], password=options["password"], realm=options["realm"],
-        device=options["device"], options=settings, on_state=_StateReporter(options["as_json"]),
+        *options["urls"],
+        prefer=options["prefer"],
+        user=options["user"],
+        token=options["token"],
+        password=options["password"],
+        realm=options["realm"],
+        device=options["device"],
+        options=settings,
+        on_state=_StateReporter(options["as_json"]),
         on_recovered=_report_recovery,
-    )  # fmt: skip
+    )
     async with client:
         return await command(client, {**options, "metadata": metadata})
 
@@ -181,9 +192,14 @@ def _format_event(event: Event) -> tuple[Any, str]:
 def _print_event(event: Event, as_json: bool) -> None:
     value, line = _format_event(event)
     found = {
-        "kind": event.kind, "name": event.name, "user": event.sender_user, "session": event.sender_session,
-        "codec": event.codec, "value": value, "metadata": event.metadata,
-    }  # fmt: skip
+        "kind": event.kind,
+        "name": event.name,
+        "user": event.sender_user,
+        "session": event.sender_session,
+        "codec": event.codec,
+        "value": value,
+        "metadata": event.metadata,
+    }
     if event.offset is not None:
         found |= {"offset": event.offset, "epoch": event.epoch}
     sender = event.sender_user or event.sender_session[-8:] or "server"
@@ -214,9 +230,10 @@ async def _pub(client: Client, options: Options) -> int:
         if done.repeated:
             position["repeated"], outcome = True, EARLIER
         show_result(
-            as_json, {"channel": channel, "reached": done.reached, **position},
+            as_json,
+            {"channel": channel, "reached": done.reached, **position},
             f"published to {channel}{outcome}",
-        )  # fmt: skip
+        )
 
     if not options["lines"]:
         await publish(*_value(options))
@@ -254,7 +271,11 @@ async def _sub(client: Client, options: Options) -> int:
     recover = _recover(options)
     subscriptions = [
         client.subscribe(
-            pattern, show, presence=options["presence"], retained=options["retained"], on_end=end,
+            pattern,
+            show,
+            presence=options["presence"],
+            retained=options["retained"],
+            on_end=end,
             **({} if is_pattern(pattern) else recover),
         )
         for pattern in options["patterns"]
@@ -294,18 +315,29 @@ async def _history(client: Client, options: Options) -> int:
     last, as_json = options["last"], options["as_json"]
     backwards = options["backwards"] or bool(last)
     found = await client.history(
-        options["channel"], after=options["after"], before=options["before"], limit=last or options["limit"],
+        options["channel"],
+        after=options["after"],
+        before=options["before"],
+        limit=last or options["limit"],
         backwards=backwards,
-    )  # fmt: skip
+    )
     for event in reversed(found.events) if last else found.events:
         value, line = _format_event(event)
         at_ms = event.fields.get("accepted_at", 0)
         show_result(
             as_json,
-            {"offset": event.offset, "epoch": event.epoch, "accepted_at": at_ms, "user": event.sender_user,
-             "session": event.sender_session, "codec": event.codec, "value": value, "metadata": event.metadata},
+            {
+                "offset": event.offset,
+                "epoch": event.epoch,
+                "accepted_at": at_ms,
+                "user": event.sender_user,
+                "session": event.sender_session,
+                "codec": event.codec,
+                "value": value,
+                "metadata": event.metadata,
+            },
             f"{event.offset}  {utc(at_ms)}  <{_sender(event)}>  {line}",
-        )  # fmt: skip
+        )
     if found.next and not last and not as_json:
         print(f"relay: more with --{'before' if backwards else 'after'} {found.next}", file=sys.stderr)
     return 0
@@ -319,10 +351,17 @@ async def _last(client: Client, options: Options) -> int:
         at_ms = event.fields.get("accepted_at", 0)
         show_result(
             as_json,
-            {"channel": event.name, "accepted_at": at_ms, "user": event.sender_user, "session": event.sender_session,
-             "codec": event.codec, "value": value, "metadata": event.metadata},
+            {
+                "channel": event.name,
+                "accepted_at": at_ms,
+                "user": event.sender_user,
+                "session": event.sender_session,
+                "codec": event.codec,
+                "value": value,
+                "metadata": event.metadata,
+            },
             f"{event.name}  {utc(at_ms)}  <{_sender(event)}>  {line}",
-        )  # fmt: skip
+        )
     if len(found) == limit and not as_json:
         print(f"relay: there may be more: --after {found[-1].name}", file=sys.stderr)
     return 0
@@ -335,9 +374,13 @@ def _sender(event: Event) -> str:
 async def _push(client: Client, options: Options) -> int:
     value, codec = _value(options)
     targets: dict[str, Any] = {
-        "user": options["to"], "device": options["to_device"], "session": options["session"],
-        "procedure": options["procedure"], "all": options["everybody"], "metadata": options["metadata"],
-    }  # fmt: skip
+        "user": options["to"],
+        "device": options["to_device"],
+        "session": options["session"],
+        "procedure": options["procedure"],
+        "all": options["everybody"],
+        "metadata": options["metadata"],
+    }
     done = await client.push(
         options["name"], value, codec=codec, **{key: value for key, value in targets.items() if value}
     )
@@ -346,18 +389,22 @@ async def _push(client: Client, options: Options) -> int:
         show_result(options["as_json"], {"user": options["to"], "offset": done.offset}, where)
         return 0
     show_result(
-        options["as_json"], {"addressed": done.addressed, "reached": done.reached},
+        options["as_json"],
+        {"addressed": done.addressed, "reached": done.reached},
         f"{done.reached} of {_count(done.addressed, 'session')} reached",
-    )  # fmt: skip
+    )
     return 0 if done.reached else FAILED
 
 
 async def _call(client: Client, options: Options) -> int:
     value, codec = _value(options)
     targets: dict[str, Any] = {
-        "user": options["to"], "device": options["to_device"], "session": options["session"],
-        "provider": options["provider"], "metadata": options["metadata"],
-    }  # fmt: skip
+        "user": options["to"],
+        "device": options["to_device"],
+        "session": options["session"],
+        "provider": options["provider"],
+        "metadata": options["metadata"],
+    }
     targets = {key: value for key, value in targets.items() if value}
     name, as_json = options["name"], options["as_json"]
 
@@ -420,15 +467,22 @@ async def _serve(client: Client, options: Options) -> int:
 async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer | RelayError]:
     """Run ``command`` for one call or queue message, and return its exit status with the reply or the error."""
     environment = {
-        **trace_env.environment(os.environ, pull), "RELAY_PROCEDURE": pull.name, "RELAY_FROM_USER": pull.sender_user,
-        "RELAY_FROM_SESSION": pull.sender_session, "RELAY_FROM_METADATA": json.dumps(pull.metadata),
-    }  # fmt: skip
+        **trace_env.environment(os.environ, pull),
+        "RELAY_PROCEDURE": pull.name,
+        "RELAY_FROM_USER": pull.sender_user,
+        "RELAY_FROM_SESSION": pull.sender_session,
+        "RELAY_FROM_METADATA": json.dumps(pull.metadata),
+    }
     argv = ("/bin/sh", "-c", command[0]) if len(command) == 1 else command
     try:
         process = await asyncio.create_subprocess_exec(
-            *argv, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            env=environment, start_new_session=True,
-        )  # fmt: skip
+            *argv,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            env=environment,
+            start_new_session=True,
+        )
     except OSError as error:
         text = f"{argv[0]}: {error.strerror}"
         return 127, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
@@ -479,10 +533,15 @@ async def _presence(client: Client, options: Options) -> int:
         if not found.online:
             line = f"last seen {local(found.last_seen)}" if found.last_seen else "never seen"
         show_result(
-            as_json, {
-                "user": options["of"], "online": found.online, "sessions": found.sessions, "last_seen": found.last_seen,
-            }, line,
-        )  # fmt: skip
+            as_json,
+            {
+                "user": options["of"],
+                "online": found.online,
+                "sessions": found.sessions,
+                "last_seen": found.last_seen,
+            },
+            line,
+        )
         return 0
     members = await client.presence(channel, count_only=options["count_only"])
     if options["count_only"]:
@@ -500,6 +559,12 @@ async def _presence(client: Client, options: Options) -> int:
 
 
 _COMMANDS: Final[dict[str, Command]] = {
-    "pub": _pub, "sub": _sub, "history": _history, "last": _last, "push": _push, "call": _call, "serve": _serve,
+    "pub": _pub,
+    "sub": _sub,
+    "history": _history,
+    "last": _last,
+    "push": _push,
+    "call": _call,
+    "serve": _serve,
     "presence": _presence,
-}  # fmt: skip
+}

@@ -18,8 +18,14 @@ from relay.errors import ConfigError
 
 HTTP_PORT: Final = 8080
 SCHEMES: Final = {
-    "ws": "http", "http": "http", "tcp": "http", "auto": "http", "wss": "https", "https": "https", "tls": "https",
-}  # fmt: skip
+    "ws": "http",
+    "http": "http",
+    "tcp": "http",
+    "auto": "http",
+    "wss": "https",
+    "https": "https",
+    "tls": "https",
+}
 BYTES_MAX: Final = 4_194_304  # The limit on an HTTP response.
 _SAMPLE: Final = re.compile(r"(?P<name>[a-zA-Z_:][\w:]*)(?:\{(?P<labels>[^}]*)\})? (?P<value>\S+)")
 _SHOWN: Final = (

@@ -18,8 +18,14 @@ UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @click.command()
-@click.option("--wait", "wait_s", type=FiniteRange(0, SECONDS_MAX), default=0.0, metavar="SECONDS",
-              help="Wait up to this long for the cluster to become healthy.")  # fmt: skip
+@click.option(
+    "--wait",
+    "wait_s",
+    type=FiniteRange(0, SECONDS_MAX),
+    default=0.0,
+    metavar="SECONDS",
+    help="Wait up to this long for the cluster to become healthy.",
+)
 @connection
 def status(wait_s: float, **options: Any) -> None:
     """Show the nodes, links and Raft groups as every node sees them. Exit with 1 unless the cluster is healthy."""
@@ -36,10 +42,22 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> i
 
 
 @click.command()
-@click.option("--config", "file", type=click.Path(), default="relay.yaml", show_default=True,
-              help="A node configuration that contains the cluster's secret.")  # fmt: skip
-@click.option("--expires", "lifetime_s", required=True, callback=_seconds, metavar="TIME",
-              help="Time until members that use this token must leave, such as 12h or 30d.")  # fmt: skip
+@click.option(
+    "--config",
+    "file",
+    type=click.Path(),
+    default="relay.yaml",
+    show_default=True,
+    help="A node configuration that contains the cluster's secret.",
+)
+@click.option(
+    "--expires",
+    "lifetime_s",
+    required=True,
+    callback=_seconds,
+    metavar="TIME",
+    help="Time until members that use this token must leave, such as 12h or 30d.",
+)
 def token(file: str, lifetime_s: int) -> None:
     """Print a join token, which lets a node join as a non-voting member without knowing the cluster's secret."""
     from relay.cluster.membership.join_tokens import ID_BYTES, make_token

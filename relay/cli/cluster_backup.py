@@ -12,8 +12,13 @@ from relay.cli.client import connection
 @click.command()
 @click.argument("target", metavar="TARGET", type=click.Path())
 @click.option("--stale", is_flag=True, help="Back up what the node has, even if it cannot reach a majority.")
-@click.option("--log-bytes-max", type=click.IntRange(min=1), default=4 << 30, show_default=True,
-              help="Give up if the node's SQLite logs grow beyond this during the backup.")  # fmt: skip
+@click.option(
+    "--log-bytes-max",
+    type=click.IntRange(min=1),
+    default=4 << 30,
+    show_default=True,
+    help="Give up if the node's SQLite logs grow beyond this during the backup.",
+)
 @connection
 def backup(**options: Any) -> None:
     """Download all replicated data from one node of a running cluster to TARGET, and verify it.

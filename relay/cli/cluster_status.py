@@ -63,15 +63,17 @@ def _nodes(views: dict[str, ClusterShown], silent: list[str]) -> list[dict[str, 
         seen = [each for view in views.values() for each in view.nodes if each.node == node]
         node_view = views.get(node, ClusterShown(by="alone"))
         others = [each for each in node_view.nodes if each.up and not each.here]
-        rows.append({
-            "node": node,
-            "answers": node in views,
-            "role": next((each.member for each in seen if each.member), ""),
-            "address": next((each.address for each in seen if each.address), ""),
-            "reaches": f"{len(others)} of {len(views) + len(silent) - 1}" if node in views else "",
-            "through others": sum(bool(each.via) for each in others),
-            "leads": [str(each.group) for each in node_view.groups if each.leader == node],
-        })  # fmt: skip
+        rows.append(
+            {
+                "node": node,
+                "answers": node in views,
+                "role": next((each.member for each in seen if each.member), ""),
+                "address": next((each.address for each in seen if each.address), ""),
+                "reaches": f"{len(others)} of {len(views) + len(silent) - 1}" if node in views else "",
+                "through others": sum(bool(each.via) for each in others),
+                "leads": [str(each.group) for each in node_view.groups if each.leader == node],
+            }
+        )
     return rows
 
 
@@ -115,14 +117,16 @@ def _groups(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
         copies = {node: each for node, view in views.items() for each in view.groups if each.group == number}
         newest = max(copies.values(), key=lambda each: (each.term, each.committed))
         lag = {node: newest.committed - each.applied for node, each in copies.items()}
-        rows.append({
-            "group": number,
-            "holds": f"{newest.slots} slots" if newest.slots else "keys",
-            "leader": newest.leader or "none",
-            "term": newest.term,
-            "entries": newest.committed,
-            "voters": list(newest.voters),
-            "learners": len(newest.learners),
-            "lagging": [f"node {node}: {count}" for node, count in lag.items() if count > 0],
-        })  # fmt: skip
+        rows.append(
+            {
+                "group": number,
+                "holds": f"{newest.slots} slots" if newest.slots else "keys",
+                "leader": newest.leader or "none",
+                "term": newest.term,
+                "entries": newest.committed,
+                "voters": list(newest.voters),
+                "learners": len(newest.learners),
+                "lagging": [f"node {node}: {count}" for node, count in lag.items() if count > 0],
+            }
+        )
     return rows

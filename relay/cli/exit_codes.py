@@ -46,9 +46,12 @@ def show_error(error: RelayError, as_json: bool) -> None:
     text = " ".join(str(error).split())
     if as_json:
         fields = {
-            "error": error.label, "code": number_of(error), "message": text, "temporary": error.temporary,
+            "error": error.label,
+            "code": number_of(error),
+            "message": text,
+            "temporary": error.temporary,
             "outcome": error.outcome,
-        }  # fmt: skip
+        }
         print(json.dumps(fields, ensure_ascii=False), file=sys.stderr)
     else:
         if isinstance(error, CannotConnect):

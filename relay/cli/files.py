@@ -15,8 +15,9 @@ _through = click.option("--through-node", is_flag=True, help="Relay through the 
 
 
 @click.command()
-@click.argument("paths", nargs=-1, required=True, metavar="FILE...",
-                type=click.Path(exists=True, dir_okay=False, path_type=Path))  # fmt: skip
+@click.argument(
+    "paths", nargs=-1, required=True, metavar="FILE...", type=click.Path(exists=True, dir_okay=False, path_type=Path)
+)
 @click.option("--to", required=True, metavar="USER", help="The recipient.")
 @click.option("--to-device", default="", help="Only this device of the user.")
 @click.option("--name", default="", help="Send it under this name.")
@@ -24,8 +25,14 @@ _through = click.option("--through-node", is_flag=True, help="Relay through the 
 @click.option("--always-store", is_flag=True, help="Store it on the node even if the user is online.")
 @click.option("--keep", "keep_s", type=FiniteRange(min=1), help="Seconds to store it for. Default: the node's limit.")
 @click.option("--wait", is_flag=True, help="If the user is offline, wait for up to --patience seconds.")
-@click.option("--patience", "patience_s", type=FiniteRange(min=0), default=60.0, show_default=True,
-              help="Give up after this many seconds without progress.")  # fmt: skip
+@click.option(
+    "--patience",
+    "patience_s",
+    type=FiniteRange(min=0),
+    default=60.0,
+    show_default=True,
+    help="Give up after this many seconds without progress.",
+)
 @_through
 @connection
 def send(**options: Any) -> None:
@@ -46,8 +53,14 @@ def send(**options: Any) -> None:
 @click.option("--yes", "-y", is_flag=True, help="Accept from anyone without prompting.")
 @click.option("--size-max", type=click.IntRange(min=0), help="Decline files larger than this many bytes.")
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many files.")
-@click.option("--window", "window_bytes", type=click.IntRange(min=16_384), default=786_432, show_default=True,
-              help="Bytes in flight through the node; at most 3/4 of its slow.queue_bytes_max.")  # fmt: skip
+@click.option(
+    "--window",
+    "window_bytes",
+    type=click.IntRange(min=16_384),
+    default=786_432,
+    show_default=True,
+    help="Bytes in flight through the node; at most 3/4 of its slow.queue_bytes_max.",
+)
 @_through
 @connection
 def receive(**options: Any) -> None:

@@ -48,11 +48,18 @@ async def _send(client: Client, options: Options) -> int:
         name = options["name"] or path.name
         try:
             stored = await send(
-                client, path, to, name=name, device=options["to_device"],
-                store="always" if options["always_store"] else store, keep_s=options["keep_s"] or 0.0,
-                direct=not options["through_node"], wait=options["wait"], patience_s=options["patience_s"],
+                client,
+                path,
+                to,
+                name=name,
+                device=options["to_device"],
+                store="always" if options["always_store"] else store,
+                keep_s=options["keep_s"] or 0.0,
+                direct=not options["through_node"],
+                wait=options["wait"],
+                patience_s=options["patience_s"],
                 on_progress=bar.show,
-            )  # fmt: skip
+            )
         finally:
             bar.clear()
         if stored is None:
@@ -67,9 +74,14 @@ async def _send(client: Client, options: Options) -> int:
 async def _receive(client: Client, options: Options) -> int:
     inbox, as_json = _Inbox(options), options["as_json"]
     receiver = Receiver(
-        client, options["folder"], inbox.accept, inbox.received, inbox.bar.show, not options["through_node"],
+        client,
+        options["folder"],
+        inbox.accept,
+        inbox.received,
+        inbox.bar.show,
+        not options["through_node"],
         options["window_bytes"],
-    )  # fmt: skip
+    )
     async with receiver:
         if as_json:
             show_result(True, {"event": "ready"}, "")

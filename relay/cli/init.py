@@ -74,9 +74,12 @@ def init(file: str) -> None:
         raise ConfigError(f"{file}: the file name must end in .yaml or .yml")
     backend_key, operator_key = (PREFIX + secrets.token_urlsafe(KEY_BYTES) for _ in range(2))
     text = TEXT.format(
-        name=path.name, data="./relay-data", secret=secrets.token_urlsafe(SECRET_BYTES),
-        backend_hash=hash_of(backend_key), operator_hash=hash_of(operator_key),
-    )  # fmt: skip
+        name=path.name,
+        data="./relay-data",
+        secret=secrets.token_urlsafe(SECRET_BYTES),
+        backend_hash=hash_of(backend_key),
+        operator_hash=hash_of(operator_key),
+    )
     try:
         # Anyone who can read the file can create tokens.
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

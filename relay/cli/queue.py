@@ -14,14 +14,19 @@ YEAR_S: Final = 366 * 86_400
 """The longest duration that relay accepts."""
 
 _numbers = _options(
-    click.option("--offset", "offsets", multiple=True, type=click.IntRange(min=1),
-                 help="Only the message with this offset; may be repeated."),
+    click.option(
+        "--offset",
+        "offsets",
+        multiple=True,
+        type=click.IntRange(min=1),
+        help="Only the message with this offset; may be repeated.",
+    ),
     click.option("--all", "everything", is_flag=True, help="All dead letters."),
-)  # fmt: skip
+)
 _page = _options(
     click.option("--after", type=click.IntRange(min=0), default=0, help="Only messages with higher offsets."),
     click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="At most this many."),
-)  # fmt: skip
+)
 
 
 def _run(name: str, options: dict[str, Any]) -> NoReturn:
@@ -70,8 +75,13 @@ def enqueue(**options: Any) -> None:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many messages.")
 @click.option("--credits", type=click.IntRange(min=1), default=8, show_default=True, help="Prefetch count.")
-@click.option("--lease", "lease_s", type=FiniteRange(0.001, YEAR_S), default=None,
-              help="Ack timeout in seconds, after which a message is redelivered; default: the queue's.")  # fmt: skip
+@click.option(
+    "--lease",
+    "lease_s",
+    type=FiniteRange(0.001, YEAR_S),
+    default=None,
+    help="Ack timeout in seconds, after which a message is redelivered; default: the queue's.",
+)
 @connection
 def consume(**options: Any) -> None:
     """Print and acknowledge the messages of QUEUE, or run COMMAND for each.

@@ -28,10 +28,13 @@ def run(name: str, options: Options) -> int:
 async def _put(client: Client, options: Options) -> int:
     queue, as_json = options["queue"], options["as_json"]
     extras: dict[str, Any] = {
-        "metadata": options["metadata"], "ttl_ms": options["ttl_ms"], "priority": options["priority"],
-        "ordering_key": options["ordering_key"] or None, "idempotency_key": options["idempotency_key"] or None,
+        "metadata": options["metadata"],
+        "ttl_ms": options["ttl_ms"],
+        "priority": options["priority"],
+        "ordering_key": options["ordering_key"] or None,
+        "idempotency_key": options["idempotency_key"] or None,
         "delay_s": options["delay_s"] or None,
-    }  # fmt: skip
+    }
 
     async def put(value: Any, codec: str | None) -> None:
         if options["to"]:
@@ -107,9 +110,15 @@ def _describe_delivery(delivery: Delivery) -> tuple[dict[str, Any], str]:
     value, line = _format_event(delivery)
     sender = delivery.sender_user or delivery.sender_session[-8:] or "server"
     found = {
-        "queue": delivery.queue, "offset": delivery.offset, "deliveries": delivery.deliveries, "name": delivery.name,
-        "user": delivery.sender_user, "codec": delivery.codec, "value": value, "metadata": delivery.metadata,
-    }  # fmt: skip
+        "queue": delivery.queue,
+        "offset": delivery.offset,
+        "deliveries": delivery.deliveries,
+        "name": delivery.name,
+        "user": delivery.sender_user,
+        "codec": delivery.codec,
+        "value": value,
+        "metadata": delivery.metadata,
+    }
     redelivery = f" ({_count(delivery.deliveries, 'delivery').replace('ys', 'ies')})" if delivery.deliveries > 1 else ""
     return found, f"{delivery.offset}{redelivery}  {delivery.name}  <{sender}>  {line}"
 
@@ -151,5 +160,7 @@ def _show_stored(found: dict[str, Any], as_json: bool) -> None:
 
 _OPS: Final = ("info", "peek", "dead", "pause", "resume", "purge", "requeue", "remove")
 COMMANDS: Final[dict[str, Callable[[Client, Options], Awaitable[int]]]] = {
-    "put": _put, "consume": _consume, **dict.fromkeys(_OPS, _command),
-}  # fmt: skip
+    "put": _put,
+    "consume": _consume,
+    **dict.fromkeys(_OPS, _command),
+}

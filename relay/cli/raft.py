@@ -41,12 +41,28 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
 @click.option(
     "--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes; an odd number."
 )
-@click.option("--host", "hosts", multiple=True, default=["127.0.0.1"], show_default=True,
-              help="Host of the nodes: one for all, or one for each node.")  # fmt: skip
-@click.option("--port", type=click.IntRange(1, 65_000), default=8000, show_default=True,
-              help="Port for clients; on one machine, node N uses this + N. The web port is 80 higher.")  # fmt: skip
-@click.option("--cluster-port", type=click.IntRange(1, 65_000), default=7400, show_default=True,
-              help="Port for the other nodes; on one machine, node N uses this + N.")  # fmt: skip
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    default=["127.0.0.1"],
+    show_default=True,
+    help="Host of the nodes: one for all, or one for each node.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65_000),
+    default=8000,
+    show_default=True,
+    help="Port for clients; on one machine, node N uses this + N. The web port is 80 higher.",
+)
+@click.option(
+    "--cluster-port",
+    type=click.IntRange(1, 65_000),
+    default=7400,
+    show_default=True,
+    help="Port for the other nodes; on one machine, node N uses this + N.",
+)
 @click.option("--name", default="relay", show_default=True, help="The cluster's name.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the files' names as JSON.")

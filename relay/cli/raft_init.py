@@ -39,9 +39,15 @@ cluster:
 
 
 def write_files(
-    directory: str, nodes: int, hosts: tuple[str, ...], port: int, cluster_port: int, name: str, force: bool,
+    directory: str,
+    nodes: int,
+    hosts: tuple[str, ...],
+    port: int,
+    cluster_port: int,
+    name: str,
+    force: bool,
     as_json: bool,
-) -> int:  # fmt: skip
+) -> int:
     """Write the files and return the exit status."""
     if len(hosts) not in (1, nodes):
         raise click.UsageError(f"give --host once or {nodes} times")
@@ -67,11 +73,17 @@ def write_files(
     for node, (file, (host, link)) in enumerate(zip(files, addresses, strict=True), 1):
         offset = node if one_machine else 0
         content = _FILE.format(
-            node=node, nodes=nodes, file=file, name=_text(name), peers=peers,
-            data=f"./relay-data/n{node}", web=port + WEB_PORT + offset, stream=port + offset,
+            node=node,
+            nodes=nodes,
+            file=file,
+            name=_text(name),
+            peers=peers,
+            data=f"./relay-data/n{node}",
+            web=port + WEB_PORT + offset,
+            stream=port + offset,
             listen=_text(f"tcp:{link}:interface={_escaped(host)}"),
             secret="" if local else f"  secret: {{file: {_text(str(root / SECRET_FILE))}}}\n",
-        )  # fmt: skip
+        )
         file.write_text(content, "utf-8")
     if as_json:
         click.echo(json.dumps({"files": [str(each) for each in files]}))

@@ -76,9 +76,16 @@ async def _put(client: Client, options: Options) -> int:
     except UnicodeDecodeError:
         data = base64.b64encode(value).decode()
     answer = await call_raft(
-        client, "put", key=options["name"], value=text, data=data, lease=options["lease"],
-        absent=options["absent"] or None, revision=options["revision"], equals=options["equals"],
-    )  # fmt: skip
+        client,
+        "put",
+        key=options["name"],
+        value=text,
+        data=data,
+        lease=options["lease"],
+        absent=options["absent"] or None,
+        revision=options["revision"],
+        equals=options["equals"],
+    )
     _print(options, answer, f"{options['name']} is set at revision {answer['revision']}")
     return 0
 

@@ -65,8 +65,13 @@ def check(file: str, as_json: bool) -> int:
 @store.command()
 @click.argument("file", metavar="FILE", type=click.Path())
 @click.argument("target", metavar="TARGET", type=click.Path())
-@click.option("--log-bytes-max", type=click.IntRange(min=1), default=4 << 30, show_default=True,
-              help="Give up if the node's write-ahead log grows beyond this while copying.")  # fmt: skip
+@click.option(
+    "--log-bytes-max",
+    type=click.IntRange(min=1),
+    default=4 << 30,
+    show_default=True,
+    help="Give up if the node's write-ahead log grows beyond this while copying.",
+)
 @click.option("--local-only", is_flag=True, help="On a cluster node, back up only the data that is not replicated.")
 def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
     """Back up the store in FILE to TARGET, and verify the copy.

@@ -106,9 +106,7 @@ create.params += _permission_options()
 @_issuer
 @_realm
 @_json
-def make(
-    user: str, file: str, issuer: str, may: tuple[str, ...], lifetime_s: float, realm: str, as_json: bool
-) -> None:
+def make(user: str, file: str, issuer: str, may: tuple[str, ...], lifetime_s: float, realm: str, as_json: bool) -> None:
     """Print a token for USER. This is an older form of "relay token create"."""
     granted: dict[str, list[str]] = {}
     for each in may:

@@ -10,9 +10,13 @@ from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
 
 _drain = click.option(
-    "--drain", "drain_s", type=FiniteRange(min=0), default=30.0, show_default=True,
+    "--drain",
+    "drain_s",
+    type=FiniteRange(min=0),
+    default=30.0,
+    show_default=True,
     help="After Ctrl-C or SIGTERM, wait this many seconds for open connections. A second signal closes them.",
-)  # fmt: skip
+)
 _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and no line for each request.")
 
 
@@ -25,8 +29,11 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @click.option("--host-header", default="", metavar="HOST", help="http: send this Host to the service, as in localhost.")
 @click.option("--path", default="", help="http: only this path and all below it.")
 @click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
-@click.option("--balance", type=click.Choice(["round_robin", "weighted", "sticky"]),
-              help="Share the name with your other clients that use this option; do not take it over.")  # fmt: skip
+@click.option(
+    "--balance",
+    type=click.Choice(["round_robin", "weighted", "sticky"]),
+    help="Share the name with your other clients that use this option; do not take it over.",
+)
 @click.option("--weight", type=click.IntRange(1, 256), help="This client's share, for weighted and sticky.")
 @click.option("--from", "allow", multiple=True, metavar="NETWORK", help="Allow only this network (CIDR).")
 @click.option("--not-from", "deny", multiple=True, metavar="NETWORK", help="Deny this network (CIDR).")
@@ -34,8 +41,13 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @click.option("--proxy-protocol", type=click.IntRange(1, 2), help="Send a PROXY protocol header of this version.")
 @click.option("--health", "health_s", type=FiniteRange(min=0.01), help="Health check interval in seconds.")
 @click.option("--health-path", default="", help="Check health with a GET of this path, instead of only connecting.")
-@click.option("--allow", "targets", multiple=True, metavar="TARGET",
-              help="Let the node's operators open tunnels to TARGET (relay tunnel open).")  # fmt: skip
+@click.option(
+    "--allow",
+    "targets",
+    multiple=True,
+    metavar="TARGET",
+    help="Let the node's operators open tunnels to TARGET (relay tunnel open).",
+)
 @click.option("--config", "file", type=click.Path(dir_okay=False), help="Tunnels and forwards from a file.")
 @_drain
 @_quiet

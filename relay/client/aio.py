@@ -1,7 +1,7 @@
 """The relay client for asyncio. It does not import Twisted.
 
-    async with await connect("tcp://127.0.0.1:8000", user="ann") as client:
-        await client.publish("room.1", {"text": "hello"})
+async with await connect("tcp://127.0.0.1:8000", user="ann") as client:
+    await client.publish("room.1", {"text": "hello"})
 """
 
 from __future__ import annotations

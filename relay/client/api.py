@@ -183,9 +183,19 @@ class Client(QueueCalls):
             check_pattern(pattern)
         subscription = Subscription(self._driver, pattern, self._core.options.traced(callback), on_end)
         options = handshake.SubscribeOptions(
-            presence, role, info, None if since is None else handshake.Position(*since), last, since_ms, retained,
-            tags or None, max_rate, latest, skip_own, token if isinstance(token, str) else "",
-        )  # fmt: skip
+            presence,
+            role,
+            info,
+            None if since is None else handshake.Position(*since),
+            last,
+            since_ms,
+            retained,
+            tags or None,
+            max_rate,
+            latest,
+            skip_own,
+            token if isinstance(token, str) else "",
+        )
         if not isinstance(token, str):
             subscription.join_with_tokens(options, token)
             return subscription
@@ -330,16 +340,31 @@ class Client(QueueCalls):
 
     @overload
     async def push(
-        self, name: str, value: Any = b"", *, codec: str | int | None = None, flags: Iterable[str] = (),
-        filters: Iterable[str] = (), ack: Literal[True] = True, timeout_s: float | None = None,
+        self,
+        name: str,
+        value: Any = b"",
+        *,
+        codec: str | int | None = None,
+        flags: Iterable[str] = (),
+        filters: Iterable[str] = (),
+        ack: Literal[True] = True,
+        timeout_s: float | None = None,
         **targets: Unpack[Targets],
-    ) -> Pushed: ...  # fmt: skip
+    ) -> Pushed: ...
 
     @overload
     async def push(
-        self, name: str, value: Any = b"", *, codec: str | int | None = None, flags: Iterable[str] = (),
-        filters: Iterable[str] = (), ack: bool, timeout_s: float | None = None, **targets: Unpack[Targets],
-    ) -> Pushed | None: ...  # fmt: skip
+        self,
+        name: str,
+        value: Any = b"",
+        *,
+        codec: str | int | None = None,
+        flags: Iterable[str] = (),
+        filters: Iterable[str] = (),
+        ack: bool,
+        timeout_s: float | None = None,
+        **targets: Unpack[Targets],
+    ) -> Pushed | None: ...
 
     async def push(
         self,
@@ -737,9 +762,14 @@ async def open_client(
     """
     source = None if isinstance(token, str) else token
     identity = Identity(
-        realm=realm, user=user, device=device, password=password, info=info,
-        token=token if isinstance(token, str) else "", token_wanted=source is not None,
-    )  # fmt: skip
+        realm=realm,
+        user=user,
+        device=device,
+        password=password,
+        info=info,
+        token=token if isinstance(token, str) else "",
+        token_wanted=source is not None,
+    )
     addresses = [parse(url) for url in urls]
     options = options or ClientOptions()
     if keep_trying:

@@ -1,7 +1,7 @@
 """Queue consumers and the messages that they receive.
 
-    client ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or nack if it raises
-                                     └─▶ buffer ──▶ async for
+client ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or nack if it raises
+                                 └─▶ buffer ──▶ async for
 """
 
 from __future__ import annotations
@@ -80,9 +80,14 @@ class Delivery(Event):
         await self._settle(Message(kinds.ACK, self.queue, fields={kinds.OFFSET: self.offset}), wait)
 
     async def nack(
-        self, delay_s: float | None = None, *, dead: bool = False, counts: bool = True, reason: str = "",
+        self,
+        delay_s: float | None = None,
+        *,
+        dead: bool = False,
+        counts: bool = True,
+        reason: str = "",
         wait: bool = True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Return the message to the queue for redelivery. Raises the same errors as :meth:`ack`.
 
         Args:
@@ -157,9 +162,13 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     """
 
     def __init__(
-        self, driver: Driver, queue: str, handler: Worker | None, explicit: bool,
+        self,
+        driver: Driver,
+        queue: str,
+        handler: Worker | None,
+        explicit: bool,
         on_end: Callable[[RelayError | None], Any] | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         MessageIterator.__init__(self, driver)
         Confirmable.__init__(self, driver)
         self.queue = queue

@@ -195,7 +195,16 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
         for name in ("connect_timeout_s", "fallback_delay_s", "backoff_s_min", "backoff_s_max", "request_timeout_s"):
             if not getattr(self, name) > 0:
                 raise ConfigError(f"{name} must be more than 0, it is {getattr(self, name)!r}")
-        for name in ("unacked_bytes_max", "queue_frames_max", "queue_bytes_max", "pending_max", "calls_max",
-                     "events_max", "positions_max", "frame_bytes_max", "addresses_max"):  # fmt: skip
+        for name in (
+            "unacked_bytes_max",
+            "queue_frames_max",
+            "queue_bytes_max",
+            "pending_max",
+            "calls_max",
+            "events_max",
+            "positions_max",
+            "frame_bytes_max",
+            "addresses_max",
+        ):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be at least 1, it is {getattr(self, name)!r}")

@@ -1,10 +1,10 @@
 """The client's work queue API: enqueue, consume and manage.
 
-    async with await client.consume("jobs", handler):        # acknowledged when the handler returns
+async with await client.consume("jobs", handler):        # acknowledged when the handler returns
+    ...
+async for delivery in client.consume("jobs", ack="explicit"):
+    async with delivery:                                  # acknowledged when the block ends
         ...
-    async for delivery in client.consume("jobs", ack="explicit"):
-        async with delivery:                                  # acknowledged when the block ends
-            ...
 """
 
 from __future__ import annotations
@@ -86,8 +86,11 @@ class QueueCalls:
         check_name(queue)
         check_name(name or queue)
         fields: dict[str, Any] = {
-            **extras, "queue": queue, "deliver_at": deliver_at, "delay_s": delay_s,
-        }  # fmt: skip
+            **extras,
+            "queue": queue,
+            "deliver_at": deliver_at,
+            "delay_s": delay_s,
+        }
         set_due(fields)
         resend = bool(extras.get("idempotency_key"))
         if resend:

@@ -83,9 +83,15 @@ class Rooms:
         return await self._join(JoinCriteria(room, create=True, properties=properties or {}), more)
 
     async def join(
-        self, room: str, properties: Properties | None = None, *, code: str = "", spectator: bool = False,
-        key: str = "", **more: Unpack[JoinOptions],
-    ) -> JoinedRoom:  # fmt: skip
+        self,
+        room: str,
+        properties: Properties | None = None,
+        *,
+        code: str = "",
+        spectator: bool = False,
+        key: str = "",
+        **more: Unpack[JoinOptions],
+    ) -> JoinedRoom:
         """Join an existing room.
 
         Args:

@@ -30,9 +30,13 @@ class TokenRenewer:
     """
 
     def __init__(
-        self, driver: Driver, subscription: Subscription, options: SubscribeOptions, source: TokenSource,
+        self,
+        driver: Driver,
+        subscription: Subscription,
+        options: SubscribeOptions,
+        source: TokenSource,
         fail: Callable[[RelayError], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._driver = driver
         self._subscription = subscription
         self._options = options

@@ -43,8 +43,9 @@ class Tracing:
         _PROPAGATOR.inject(carrier)
         if carrier:
             message.fields = {
-                **(message.fields or {}), **{kinds.FIELD_NUMBERS[name]: value for name, value in carrier.items()},
-            }  # fmt: skip
+                **(message.fields or {}),
+                **{kinds.FIELD_NUMBERS[name]: value for name, value in carrier.items()},
+            }
 
     @contextmanager
     def span(self, event: Event) -> Iterator[None]:

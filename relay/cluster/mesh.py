@@ -55,9 +55,18 @@ class Mesh:
     ) -> None:
         self.node = node
         self.links = DialBackTransport(
-            node, reactor, secret, self._hello, self._check, lambda hello: None, lambda node, error: None, random,
-            random_bytes, options, MESSAGES,
-        )  # fmt: skip
+            node,
+            reactor,
+            secret,
+            self._hello,
+            self._check,
+            lambda hello: None,
+            lambda node, error: None,
+            random,
+            random_bytes,
+            options,
+            MESSAGES,
+        )
         self._name = name
         self._registries = registries
         self._random_bytes = random_bytes

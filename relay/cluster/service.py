@@ -292,8 +292,10 @@ class ClusterService(Service):
         self.dynamic_members.begin(groups)
         log.info(
             "node {node} of cluster {name} takes part in {count} groups",
-            node=identity.node, name=self.config.name, count=len(self._machines),
-        )  # fmt: skip
+            node=identity.node,
+            name=self.config.name,
+            count=len(self._machines),
+        )
         if self._on_started is not None:
             self._on_started(groups)
 

@@ -53,8 +53,7 @@ class Route(Section, frozen=True, kw_only=True):
     name: Annotated[
         Word,
         Meta(
-            description="name under which positions and pending messages are stored; unique among all sources and "
-            "sinks"
+            description="name under which positions and pending messages are stored; unique among all sources and sinks"
         ),
     ]
     realm: Annotated[Name, Meta(description="realm on relay's side")] = "default"

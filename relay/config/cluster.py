@@ -30,9 +30,9 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
     delete_keys_max: Annotated[Positive, Meta(description="keys that one delete by prefix removes")] = (
         _LIMITS.delete_keys_max
     )
-    result_bytes_max: Annotated[
-        Positive, Meta(description="total size of the values that one transaction reads")
-    ] = _LIMITS.result_bytes_max
+    result_bytes_max: Annotated[Positive, Meta(description="total size of the values that one transaction reads")] = (
+        _LIMITS.result_bytes_max
+    )
     leases_max: Annotated[Positive, Meta(description="number of leases")] = _LIMITS.leases_max
     lease_ttl_ms_min: Annotated[Positive, Meta(description="shortest lease")] = _LIMITS.lease_ttl_ms_min
     lease_ttl_ms_max: Annotated[Positive, Meta(description="longest lease")] = _LIMITS.lease_ttl_ms_max
@@ -54,9 +54,9 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
     history_events_max: Annotated[
         Positive, Meta(description="past changes kept so that a watch can start from them")
     ] = _LIMITS.history_events_max
-    history_bytes_max: Annotated[
-        Positive, Meta(description="total size of the past changes kept for watches")
-    ] = _LIMITS.history_bytes_max
+    history_bytes_max: Annotated[Positive, Meta(description="total size of the past changes kept for watches")] = (
+        _LIMITS.history_bytes_max
+    )
     writes_max: Annotated[Positive, Meta(description="concurrent writes on this node")] = 512
     write_timeout_s: Annotated[
         PositiveSeconds,
@@ -176,9 +176,9 @@ class Cluster(Section, frozen=True, kw_only=True):
             "advertise themselves in the same places"
         ),
     ] = ()
-    group: Annotated[
-        Text, Meta(description="address and port of the multicast group for discovery")
-    ] = "239.255.74.0:7400"
+    group: Annotated[Text, Meta(description="address and port of the multicast group for discovery")] = (
+        "239.255.74.0:7400"
+    )
     interface: Annotated[
         str, Meta(description="address of the network interface for multicast; empty: the system's choice")
     ] = ""
@@ -198,9 +198,7 @@ class Cluster(Section, frozen=True, kw_only=True):
     ] = ""
     profile: Annotated[
         Literal["lan", "wan"],
-        Meta(
-            description="timing: `lan` heartbeats 50 ms, elections after 300 to 600 ms; `wan` 300 ms, 2.5 to 5 s"
-        ),
+        Meta(description="timing: `lan` heartbeats 50 ms, elections after 300 to 600 ms; `wan` 300 ms, 2.5 to 5 s"),
     ] = "lan"
     api: Annotated[
         Literal["local", "permitted"],

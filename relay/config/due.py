@@ -38,9 +38,9 @@ class DueEncryptor(Section, frozen=True, kw_only=True):
     public_key: Annotated[
         Secret, Meta(description="PEM key that encrypts payloads for clients; empty: the public half of `private_key`")
     ] = ""
-    padding: Annotated[
-        Literal["pkcs1", "oaep"], Meta(description="RSA: the padding; due calls `pkcs1` NORMAL")
-    ] = "pkcs1"
+    padding: Annotated[Literal["pkcs1", "oaep"], Meta(description="RSA: the padding; due calls `pkcs1` NORMAL")] = (
+        "pkcs1"
+    )
     hash: Annotated[
         Literal["sha1", "sha224", "sha256", "sha384", "sha512"], Meta(description="RSA with OAEP: the hash")
     ] = "sha256"
@@ -58,9 +58,9 @@ class Due(Section, frozen=True, kw_only=True):
     Nothing is negotiated, so clients must use the same settings as the listener. See docs/integrations/due.md.
     """
 
-    byte_order: Annotated[
-        Literal["big", "little"], Meta(description="byte order of a frame's size, route and seq")
-    ] = "big"
+    byte_order: Annotated[Literal["big", "little"], Meta(description="byte order of a frame's size, route and seq")] = (
+        "big"
+    )
     route_bytes: Annotated[Literal[1, 2, 4], Meta(description="size of a frame's route")] = 2
     seq_bytes: Annotated[Literal[0, 1, 2, 4], Meta(description="size of a frame's seq")] = 2
     heartbeat: Annotated[
@@ -137,6 +137,6 @@ class DueCluster(Section, frozen=True, kw_only=True):
     ] = 10.0
     connect_s: Annotated[PositiveSeconds, Meta(description="time limit for connecting and the handshake")] = 3.0
     links_max: Annotated[Positive, Meta(description="incoming links; each due peer opens 5")] = 1024
-    waiting_bytes_max: Annotated[
-        Positive, Meta(description="send buffer for one link; further frames are refused")
-    ] = 16_777_216
+    waiting_bytes_max: Annotated[Positive, Meta(description="send buffer for one link; further frames are refused")] = (
+        16_777_216
+    )

@@ -61,9 +61,9 @@ class Janus(Packs, frozen=True, kw_only=True):
     clock_skew_s_max: Annotated[
         PositiveSeconds, Meta(description="how far the time in a handshake may be from the node's")
     ] = 5.0
-    codec: Annotated[
-        Codec, Meta(description="payload encoding, as reported to handlers and other clients")
-    ] = "protobuf"
+    codec: Annotated[Codec, Meta(description="payload encoding, as reported to handlers and other clients")] = (
+        "protobuf"
+    )
     modules: Annotated[tuple[FabricaModule, ...], Meta(description="the objects of all others are a `player`")] = (
         FabricaModule(mod=6, type="room"),
     )

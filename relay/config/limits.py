@@ -65,9 +65,9 @@ class Limits(Section, frozen=True, kw_only=True):
     patterns_max: Annotated[
         Positive, Meta(description="pattern subscriptions, and separately pattern registrations")
     ] = 1024
-    pending_pulls_max: Annotated[
-        Positive, Meta(description="calls (pulls) awaiting a reply, in each direction")
-    ] = 10_000
+    pending_pulls_max: Annotated[Positive, Meta(description="calls (pulls) awaiting a reply, in each direction")] = (
+        10_000
+    )
     pending_bytes_max: Annotated[
         Positive,
         Meta(
@@ -84,9 +84,9 @@ class Limits(Section, frozen=True, kw_only=True):
     held_frames_max: Annotated[
         Positive, Meta(description="frames buffered while the session waits for a hook or a store")
     ] = 5000
-    channels_max: Annotated[
-        Positive, Meta(description="channels and patterns with subscribers, on the node")
-    ] = 1_000_000
+    channels_max: Annotated[Positive, Meta(description="channels and patterns with subscribers, on the node")] = (
+        1_000_000
+    )
     channel_members_max: Annotated[Positive, Meta(description="subscribers of one channel")] = 1_000_000
     memberships_max: Annotated[
         Positive, Meta(description="user subscriptions created by plugins or operators, on the node")

@@ -22,9 +22,23 @@ from relay.config.udp import Udp
 from relay.config.wamp import Wamp
 
 PROTOCOLS: Final = (
-    "admin", "cable", "centrifuge", "due", "fabrica", "grpc", "http", "janus", "majula", "majula-signaling", "mqtt",
-    "proxy", "relay", "teleport", "wamp", "websocket",
-)  # fmt: skip
+    "admin",
+    "cable",
+    "centrifuge",
+    "due",
+    "fabrica",
+    "grpc",
+    "http",
+    "janus",
+    "majula",
+    "majula-signaling",
+    "mqtt",
+    "proxy",
+    "relay",
+    "teleport",
+    "wamp",
+    "websocket",
+)
 """The names of the built-in protocols, for the JSON Schema. A test compares them with ``relay.dialects.registry``."""
 EXTERNAL: Final = "external"
 """The address of a listener whose port is opened by the application that embeds the node."""
@@ -93,7 +107,7 @@ class Http(Section, frozen=True, kw_only=True):
     api: Annotated[bool, Meta(description="serve the HTTP API at /api/v1; the `api` section controls access")] = True
     events: Annotated[
         bool,
-        Meta(description="serve channels to clients without a library at /events (docs/guides/server-sent-events.md)")
+        Meta(description="serve channels to clients without a library at /events (docs/guides/server-sent-events.md)"),
     ] = True
     event_channels_max: Annotated[Positive, Meta(description="channels and patterns in one request for /events")] = 50
     poll_s_max: Annotated[

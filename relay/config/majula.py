@@ -36,9 +36,9 @@ class MajulaFiles(Section, frozen=True, kw_only=True):
 
     folder: Annotated[Text, Meta(description="path of the directory; subdirectories are not accessible")]
     write: Annotated[bool, Meta(description="also allow linked nodes to upload new files")] = False
-    bytes_max: Annotated[
-        Positive, Meta(description="total size of the files, beyond which uploads fail")
-    ] = 1_073_741_824
+    bytes_max: Annotated[Positive, Meta(description="total size of the files, beyond which uploads fail")] = (
+        1_073_741_824
+    )
 
 
 class MajulaTls(Section, frozen=True, kw_only=True):
@@ -60,9 +60,9 @@ class MajulaSignalingClient(Section, frozen=True, kw_only=True):
         int, Meta(ge=1, le=65_535, description="the server's UDP port, which reports public addresses")
     ] = 8081
     api_key: Annotated[Secret | None, Meta(description="an `operate` key, if the server is a remote relay")] = None
-    listen: Annotated[
-        Text, Meta(description="`HOST:PORT` of the UDP port that accepts these links; port 0: any")
-    ] = "0.0.0.0:0"
+    listen: Annotated[Text, Meta(description="`HOST:PORT` of the UDP port that accepts these links; port 0: any")] = (
+        "0.0.0.0:0"
+    )
     peers: Annotated[tuple[NodeId, ...], Meta(description="nodes that relay links to through the server")] = ()
     heartbeat_s: Annotated[
         Annotated[float, Meta(ge=2, le=3600)], Meta(description="time between two heartbeats to the server")
@@ -84,9 +84,9 @@ class Majula(Section, frozen=True, kw_only=True):
         tuple[Text, ...], Meta(description="nodes that relay dials: `HOST:PORT` after `tcp://`, `tls://` or `kcp://`")
     ] = ()
     tls: MajulaTls = MajulaTls()
-    signaling: Annotated[
-        MajulaSignalingClient | None, Meta(description="set up links through a signaling server")
-    ] = None
+    signaling: Annotated[MajulaSignalingClient | None, Meta(description="set up links through a signaling server")] = (
+        None
+    )
     realm: Annotated[Name, Meta(description="realm that linked nodes share with relay's clients")] = "default"
     permissions: Annotated[Permit, Meta(description="what linked nodes may do in relay")] = Permit(
         publish=ALL, subscribe=ALL, push=ALL, call=ALL, register=ALL
@@ -132,9 +132,9 @@ class Majula(Section, frozen=True, kw_only=True):
     ] = 6.0
     nodes_max: Annotated[Positive, Meta(description="nodes that relay tracks")] = 256
     links_max: Annotated[Positive, Meta(description="links that relay tracks; also limits its own links")] = 2048
-    topics_max: Annotated[
-        Positive, Meta(description="topics per node, including relay; also limits its functions")
-    ] = 1000
+    topics_max: Annotated[Positive, Meta(description="topics per node, including relay; also limits its functions")] = (
+        1000
+    )
     seen_max: Annotated[
         Positive, Meta(description="messages and register messages remembered for duplicate detection")
     ] = 100_000

@@ -51,7 +51,7 @@ class Mesh(Section, frozen=True, kw_only=True):
     direct_max: Annotated[
         int, Meta(gt=0, le=1024, description="a node that finds this many others, including a hub, links only to hubs")
     ] = 32
-    forget_s: Annotated[
-        PositiveSeconds, Meta(description="a lost node is removed from the mesh after this time")
-    ] = 30.0
+    forget_s: Annotated[PositiveSeconds, Meta(description="a lost node is removed from the mesh after this time")] = (
+        30.0
+    )
     messages: ClusterMessages = ClusterMessages()

@@ -29,8 +29,7 @@ class Mqtt(Section, frozen=True, kw_only=True):
     receive_max: Annotated[
         Annotated[int, Meta(gt=0, le=U16)],
         Meta(
-            description="Receive Maximum sent to MQTT 5 clients: unacknowledged QoS 1 and 2 messages that they may "
-            "send"
+            description="Receive Maximum sent to MQTT 5 clients: unacknowledged QoS 1 and 2 messages that they may send"
         ),
     ] = 1000
     in_flight_max: Annotated[

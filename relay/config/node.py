@@ -127,7 +127,8 @@ class Config(Section, frozen=True, kw_only=True):
     ] = ()
     listeners: Annotated[tuple[Listener, ...], Meta(description="ports and sockets on which the node listens")] = (
         Listener(
-            name="web", address="tcp:8080:interface=127.0.0.1",
+            name="web",
+            address="tcp:8080:interface=127.0.0.1",
             protocols=("http", "websocket", "wamp", "mqtt", "centrifuge", *_GRPC),
         ),
         Listener(name="stream", address="tcp:8000:interface=127.0.0.1", protocols=("relay", "wamp", "mqtt", *_GRPC)),

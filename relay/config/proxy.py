@@ -69,8 +69,9 @@ class Pool(Section, frozen=True, kw_only=True):
     backends: Annotated[
         tuple[Backend, ...], Meta(description="the pool's servers; an empty pool responds with 503")
     ] = ()
-    policy: Annotated[Policy,
-    Meta(description="how a backend is chosen; docs/integrations/reverse-proxy.md")] = "round_robin"
+    policy: Annotated[Policy, Meta(description="how a backend is chosen; docs/integrations/reverse-proxy.md")] = (
+        "round_robin"
+    )
     hash_by: Annotated[
         str,
         Meta(
@@ -78,9 +79,9 @@ class Pool(Section, frozen=True, kw_only=True):
             description="for `hash`: the client's `address`, the `path`, or `header:NAME`",
         ),
     ] = "address"
-    cookie: Annotated[
-        str, Meta(pattern=r"^[A-Za-z0-9_-]+\Z", description="for `cookie`: the cookie's name")
-    ] = "relay_backend"
+    cookie: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]+\Z", description="for `cookie`: the cookie's name")] = (
+        "relay_backend"
+    )
     health: Annotated[Health | None, Meta(description="active checks; without them only failed requests count")] = None
     fails_max: Annotated[
         Count, Meta(description="consecutive failed requests after which a backend is suspended; 0: never")
@@ -91,9 +92,9 @@ class Pool(Section, frozen=True, kw_only=True):
     slow_start_s: Annotated[
         Seconds, Meta(description="time over which a new or recovered backend ramps up to its full share")
     ] = 0.0
-    requests_max: Annotated[
-        Positive, Meta(description="concurrent requests per backend, including WebSockets")
-    ] = 10_000
+    requests_max: Annotated[Positive, Meta(description="concurrent requests per backend, including WebSockets")] = (
+        10_000
+    )
     body_bytes_max: Annotated[Positive, Meta(description="largest body of a request")] = 1_073_741_824
     answer_s: Annotated[
         PositiveSeconds, Meta(description="time limit from the end of a request to the response headers")
@@ -128,9 +129,9 @@ class Acme(Section, frozen=True, kw_only=True):
 class Outside(Section, frozen=True, kw_only=True):
     """The external HAProxy or nginx process that relay starts and controls."""
 
-    listen: Annotated[
-        str, Meta(description="`HOST:PORT` on which the external proxy accepts requests")
-    ] = "127.0.0.1:8088"
+    listen: Annotated[str, Meta(description="`HOST:PORT` on which the external proxy accepts requests")] = (
+        "127.0.0.1:8088"
+    )
     program: Annotated[str, Meta(description="path of the executable; empty: `haproxy` or `nginx` from the PATH")] = ""
     directives: Annotated[
         tuple[Text, ...],
@@ -164,9 +165,9 @@ class Proxy(Table, frozen=True, kw_only=True):
     tries_max: Annotated[Positive, Meta(description="backends that are tried for one request")] = 3
     idle_connections_max: Annotated[Count, Meta(description="unused connections kept for each backend")] = 256
     idle_s: Annotated[PositiveSeconds, Meta(description="how long an unused connection is kept")] = 4.0
-    answer_head_bytes_max: Annotated[
-        Positive, Meta(description="largest status line and headers of a response")
-    ] = 65_536
+    answer_head_bytes_max: Annotated[Positive, Meta(description="largest status line and headers of a response")] = (
+        65_536
+    )
     procedure_bytes_max: Annotated[Positive, Meta(description="largest body of a request to a procedure")] = 524_288
     routes_max: Annotated[Positive, Meta(description="routes in the table, and separately routes for tunnels")] = 10_000
     backends_max: Annotated[Positive, Meta(description="backends in the table, and separately pools")] = 10_000

@@ -14,11 +14,15 @@ _TERM: Final = re.compile(r"(\d{1,20}(?:_\d{3}){0,6}(?:\.\d{1,20})?(?:[eE][+-]?\
 _SECONDS: Final = {
     name: Fraction(seconds)
     for seconds, names in (
-        ("1/1000", "ms"), (1, "s sec secs second seconds"), (60, "m min mins minute minutes"),
-        (3600, "h hr hrs hour hours"), (86_400, "d day days"), (604_800, "w week weeks"),
+        ("1/1000", "ms"),
+        (1, "s sec secs second seconds"),
+        (60, "m min mins minute minutes"),
+        (3600, "h hr hrs hour hours"),
+        (86_400, "d day days"),
+        (604_800, "w week weeks"),
     )
     for name in names.split()
-}  # fmt: skip
+}
 _MILLISECONDS: Final = {name: seconds * 1000 for name, seconds in _SECONDS.items()}
 _BYTES: Final = {"b": Fraction(1)} | {
     letter + end: Fraction(1024**power) for power, letter in enumerate("kmgt", 1) for end in ("", "b", "i", "ib")

@@ -100,9 +100,9 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             "many acknowledgements are waiting"
         ),
     ] = 20_000
-    pending_bytes_max: Annotated[
-        Positive, Meta(description="size of the new messages waiting to be stored")
-    ] = 67_108_864
+    pending_bytes_max: Annotated[Positive, Meta(description="size of the new messages waiting to be stored")] = (
+        67_108_864
+    )
     memory_bytes_max: Annotated[
         Positive,
         Meta(

@@ -9,10 +9,13 @@ from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret,
 REGISTRY: Final = "registry"
 """The value in ``mesh.find`` or ``cluster.find`` that makes a node discover its peers through the registry."""
 SERVERS: Final = {
-    "etcd": "http://127.0.0.1:2379", "consul": "http://127.0.0.1:8500", "zookeeper": "127.0.0.1:2181",
-    "kubernetes": "https://kubernetes.default.svc", "nacos": "http://127.0.0.1:8848/nacos",
+    "etcd": "http://127.0.0.1:2379",
+    "consul": "http://127.0.0.1:8500",
+    "zookeeper": "127.0.0.1:2181",
+    "kubernetes": "https://kubernetes.default.svc",
+    "nacos": "http://127.0.0.1:8848/nacos",
     "servicecomb": "http://127.0.0.1:30100",
-}  # fmt: skip
+}
 ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 """The directory in which Kubernetes gives a pod its token, its namespace and the API server's certificate."""
 SERVICE_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,252}\Z"

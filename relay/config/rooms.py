@@ -21,9 +21,9 @@ class Rooms(Section, frozen=True, kw_only=True):
     joins_waiting_max: Annotated[Positive, Meta(description="join requests queued on this node")] = 1000
     listed_max: Annotated[Positive, Meta(description="rooms in one list")] = 100
     input_bytes_max: Annotated[Positive, Meta(description="largest input of a player")] = 1024
-    request_bytes_max: Annotated[
-        Positive, Meta(description="largest join request or room request from a client")
-    ] = 8192
+    request_bytes_max: Annotated[Positive, Meta(description="largest join request or room request from a client")] = (
+        8192
+    )
     move_bytes_max: Annotated[
         Positive, Meta(description="largest serialized room, including its members, that can migrate to another node")
     ] = 524_288

@@ -37,9 +37,9 @@ class Timing(Section, frozen=True, kw_only=True):
             "session has not left"
         ),
     ] = 0.0
-    close_timeout_s: Annotated[
-        PositiveSeconds, Meta(description="time limit for closing a connection gracefully")
-    ] = 5.0
+    close_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for closing a connection gracefully")] = (
+        5.0
+    )
     drain_s: Annotated[
         Seconds | None,
         Meta(

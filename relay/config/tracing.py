@@ -27,10 +27,10 @@ class Tracing(Section, frozen=True, kw_only=True):
     traced_per_s_max: Annotated[
         Positive, Meta(description="messages per second that get spans; others keep their `traceparent`")
     ] = 200
-    spans_max: Annotated[
-        Positive, Meta(description="spans buffered for the collector; further ones are dropped")
-    ] = 4096
+    spans_max: Annotated[Positive, Meta(description="spans buffered for the collector; further ones are dropped")] = (
+        4096
+    )
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a request to the collector")] = 5.0
-    pause_s: Annotated[
-        PositiveSeconds, Meta(description="how long to stop recording spans after a failed export")
-    ] = 10.0
+    pause_s: Annotated[PositiveSeconds, Meta(description="how long to stop recording spans after a failed export")] = (
+        10.0
+    )

@@ -121,7 +121,8 @@ class FrameSequencer:
         backlog = self.backlogs[session]
         if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
             self._hub.refuse(
-                session, message,
+                session,
+                message,
                 errors.RateExceeded("too many frames are waiting for a store (limits.held_frames_max)"),
             )
             return

@@ -62,15 +62,32 @@ SPREAD_MIN: Final = 3
 
 FORWARDED: Final = frozenset(
     (
-        kinds.CHANNEL, kinds.ROLE, kinds.TTL_MS, kinds.DEADLINE_MS, kinds.ORDERING_KEY, kinds.CONFLATION_KEY,
-        kinds.PRIORITY, kinds.TRACEPARENT, kinds.TRACESTATE, kinds.METADATA, kinds.FILTERS, kinds.TAGS,
-        kinds.MESSAGE_ID, kinds.LABEL, kinds.AUDIENCE, kinds.FOLLOWED, kinds.ORIGINAL,
+        kinds.CHANNEL,
+        kinds.ROLE,
+        kinds.TTL_MS,
+        kinds.DEADLINE_MS,
+        kinds.ORDERING_KEY,
+        kinds.CONFLATION_KEY,
+        kinds.PRIORITY,
+        kinds.TRACEPARENT,
+        kinds.TRACESTATE,
+        kinds.METADATA,
+        kinds.FILTERS,
+        kinds.TAGS,
+        kinds.MESSAGE_ID,
+        kinds.LABEL,
+        kinds.AUDIENCE,
+        kinds.FOLLOWED,
+        kinds.ORIGINAL,
     )
-)  # fmt: skip
+)
 FORWARDED_IN_EVENTS: Final = FORWARDED | {kinds.LEVEL}
 FORWARDED_IN_REPLIES: Final = FORWARDED - {kinds.AUDIENCE, kinds.FOLLOWED} | {
-    kinds.ERROR_CODE, kinds.ERROR_NAME, kinds.TEMPORARY, kinds.OUTCOME,
-}  # fmt: skip
+    kinds.ERROR_CODE,
+    kinds.ERROR_NAME,
+    kinds.TEMPORARY,
+    kinds.OUTCOME,
+}
 OUT_OF_BAND: Final = kinds.UNRELIABLE | kinds.INDEPENDENT
 """Flags that allow a transport to send a message out of band, outside the session's ordered stream."""
 FORWARDED_FLAGS: Final = kinds.UNORDERED | kinds.UNRELIABLE | kinds.LATEST | kinds.INDEPENDENT
@@ -94,17 +111,58 @@ class Hub:
     # This class uses slots for speed. Every message reads some of these attributes, and there are too many of them for
     # the optimized instance dictionaries of CPython.
     __slots__ = (
-        "__weakref__", "_collaborators", "_rules", "authorizer", "calls", "clock", "clock_watch", "config", "directory",
-        "features", "flusher", "grouped", "guards", "has_out_of_band", "hooks", "is_observed", "local", "local_unknown",
-        "metrics", "migrations", "observers", "observing", "on_accepted", "on_delivered", "on_lifecycle_event",
-        "on_refused", "on_sent", "on_stored", "operators", "push_handlers", "realms", "rechecks", "remote_nodes",
-        "rooms", "sample_gap", "sessions", "shared", "topics", "wall", "watch", "wheel",
-    )  # fmt: skip
+        "__weakref__",
+        "_collaborators",
+        "_rules",
+        "authorizer",
+        "calls",
+        "clock",
+        "clock_watch",
+        "config",
+        "directory",
+        "features",
+        "flusher",
+        "grouped",
+        "guards",
+        "has_out_of_band",
+        "hooks",
+        "is_observed",
+        "local",
+        "local_unknown",
+        "metrics",
+        "migrations",
+        "observers",
+        "observing",
+        "on_accepted",
+        "on_delivered",
+        "on_lifecycle_event",
+        "on_refused",
+        "on_sent",
+        "on_stored",
+        "operators",
+        "push_handlers",
+        "realms",
+        "rechecks",
+        "remote_nodes",
+        "rooms",
+        "sample_gap",
+        "sessions",
+        "shared",
+        "topics",
+        "wall",
+        "watch",
+        "wheel",
+    )
 
     def __init__(
-        self, config: Config, clock: IReactorTime, flusher: Flusher, hooks: Hooks, wall: Callable[[], float],
+        self,
+        config: Config,
+        clock: IReactorTime,
+        flusher: Flusher,
+        hooks: Hooks,
+        wall: Callable[[], float],
         collaborators: Callable[[], HubCollaborators] = HubCollaborators,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.config = config
         self.clock = clock
         self.wheel = TimerWheel(clock)
@@ -312,9 +370,15 @@ class Hub:
         return reached if unable is None else self._deliver_rest(session, message, left, skip, policy, reached, unable)
 
     def _deliver_rest(
-        self, unable: Session, message: Message, left: Iterable[Session], skip: Session | None, policy: str | None,
-        reached: int, error: errors.RelayError,
-    ) -> int:  # fmt: skip
+        self,
+        unable: Session,
+        message: Message,
+        left: Iterable[Session],
+        skip: Session | None,
+        policy: str | None,
+        reached: int,
+        error: errors.RelayError,
+    ) -> int:
         """Finish a delivery after the message could not be encoded for the session ``unable``.
 
         ``left`` contains the remaining receivers. Those that use the same wire format as ``unable`` are skipped.

@@ -27,16 +27,43 @@ class DeliveryCounts:
 
 
 class Metrics:
-    """The counters of one node, which are never reset. ``hook_seconds`` and ``hook_errors`` are shared with ``Hooks``.
-    """
+    """The counters of one node, which are never reset. ``hook_seconds`` and ``hook_errors`` are shared with ``Hooks``."""
 
     __slots__ = (
-        "accepted", "bytes_in", "bytes_out", "closes", "deadlines", "delivered", "drops", "errors", "frames_in",
-        "frames_out", "goodbyes", "handler_calls", "handler_seconds", "held", "hook_errors", "hook_seconds", "lag_s",
-        "lag_s_max", "orphans", "publications", "queue_acked", "queue_dead", "queue_delivered", "queue_expired",
-        "queue_put", "queue_returned", "recovered", "refused", "resumed", "sessions_ended", "sessions_started",
-        "unwritten", "webhooks",
-    )  # fmt: skip
+        "accepted",
+        "bytes_in",
+        "bytes_out",
+        "closes",
+        "deadlines",
+        "delivered",
+        "drops",
+        "errors",
+        "frames_in",
+        "frames_out",
+        "goodbyes",
+        "handler_calls",
+        "handler_seconds",
+        "held",
+        "hook_errors",
+        "hook_seconds",
+        "lag_s",
+        "lag_s_max",
+        "orphans",
+        "publications",
+        "queue_acked",
+        "queue_dead",
+        "queue_delivered",
+        "queue_expired",
+        "queue_put",
+        "queue_returned",
+        "recovered",
+        "refused",
+        "resumed",
+        "sessions_ended",
+        "sessions_started",
+        "unwritten",
+        "webhooks",
+    )
 
     def __init__(
         self, hook_seconds: defaultdict[str, float] | None = None, hook_errors: defaultdict[str, int] | None = None

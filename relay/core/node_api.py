@@ -144,9 +144,15 @@ class NodeApi:
         return reached if isinstance(reached, Deferred) else succeed(reached)
 
     def history(
-        self, channel: str, after: int = 0, before: int = 0, since_time: int = 0, limit: int = 100,
-        backwards: bool = False, realm: str = REALM,
-    ) -> Deferred[History]:  # fmt: skip
+        self,
+        channel: str,
+        after: int = 0,
+        before: int = 0,
+        since_time: int = 0,
+        limit: int = 100,
+        backwards: bool = False,
+        realm: str = REALM,
+    ) -> Deferred[History]:
         """Read a channel's history."""
         return Deferred.fromCoroutine(self._read_history(channel, after, before, since_time, limit, backwards, realm))
 

@@ -34,9 +34,19 @@ from relay.errors import Denied
 from relay.wire.names import NAME_BYTES_MAX, to_segment
 
 Action = Literal[
-    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct",
+    "publish",
+    "subscribe",
+    "push",
+    "call",
+    "register",
+    "broadcast",
+    "presence",
+    "bind",
+    "consume",
+    "manage",
+    "direct",
     "expose",
-]  # fmt: skip
+]
 ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
 
 # Results cached per action. A session rarely uses more names than this; if it does, the cache is cleared.

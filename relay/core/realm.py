@@ -126,9 +126,14 @@ class Registration:
     __slots__ = ("current", "keys", "labels", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
 
     def __init__(
-        self, procedure: Procedure, session: Session, weight: int, since_ms: int, concurrency: int = 0,
+        self,
+        procedure: Procedure,
+        session: Session,
+        weight: int,
+        since_ms: int,
+        concurrency: int = 0,
         labels: tuple[str, ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.keys: dict[str, int] = {}
         self.labels = labels
         self.procedure = procedure
@@ -197,9 +202,17 @@ class Realm:
     """
 
     __slots__ = (
-        "channels", "devices", "directory", "name", "patterns", "procedure_patterns", "procedures", "selective",
-        "sessions", "users",
-    )  # fmt: skip
+        "channels",
+        "devices",
+        "directory",
+        "name",
+        "patterns",
+        "procedure_patterns",
+        "procedures",
+        "selective",
+        "sessions",
+        "users",
+    )
 
     def __init__(self, name: str, directory: IDirectory) -> None:
         self.name = name

@@ -109,7 +109,8 @@ class Router:
         # Fast path: no frames are waiting and no hook inspects every message. This is inlined because each extra call
         # costs 60 ns.
         if not approved and (
-            self.held or hooks.before_message is not None
+            self.held
+            or hooks.before_message is not None
             or (hub.on_accepted is not None and (hub.is_observed is None or hub.is_observed(message)))
             or (self._storing and self.behind.waits(session, message))
         ):
@@ -140,7 +141,8 @@ class Router:
         if waiting is not None:
             if len(waiting) >= self._hub.config.limits.held_frames_max:
                 self._hub.refuse(
-                    session, message,
+                    session,
+                    message,
                     errors.RateExceeded("too many frames are waiting for a hook (limits.held_frames_max)"),
                 )
                 return
@@ -327,10 +329,15 @@ class Router:
         ):
             return
         outgoing = Message(
-            kinds.PUSH, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0,
+            kinds.PUSH,
+            message.name,
+            message.body,
+            message.codec,
+            message.flags & FORWARDED_FLAGS,
+            0,
             None if fields is None or FORWARDED.isdisjoint(fields) else hub.forwarded(fields, by=session),
             session.sender,
-        )  # fmt: skip
+        )
         skip = session if message.flags & kinds.NO_ECHO else None
         if fields is not None and (kinds.USER in fields or kinds.SESSION in fields):
             # Inlined because most pushes take this path and each extra call costs 60 ns.

@@ -29,11 +29,16 @@ NAME: Final = "$SYS"
 EVERY_S: Final = 10.0
 WINDOWS_S: Final = {"1min": 60.0, "5min": 300.0, "15min": 900.0}
 LOADS: Final = {
-    "connections": "connections/total", "sockets": "connections/total", "messages/received": "messages/received",
-    "messages/sent": "messages/sent", "publish/received": "publish/messages/received",
-    "publish/sent": "publish/messages/sent", "publish/dropped": "publish/messages/dropped",
-    "bytes/received": "bytes/received", "bytes/sent": "bytes/sent",
-}  # fmt: skip
+    "connections": "connections/total",
+    "sockets": "connections/total",
+    "messages/received": "messages/received",
+    "messages/sent": "messages/sent",
+    "publish/received": "publish/messages/received",
+    "publish/sent": "publish/messages/sent",
+    "publish/dropped": "publish/messages/dropped",
+    "bytes/received": "bytes/received",
+    "bytes/sent": "bytes/sent",
+}
 """Maps each per-minute load average to the counter it is computed from."""
 HIDDEN: Final = "connections/total"
 
@@ -103,13 +108,18 @@ class SystemTopics:
         waiting = [each for each in sessions if each.peer is None and each.unacked is not None]
         messages = sum(len(each.unacked or ()) for each in waiting)
         return {
-            "clients/connected": connected, "clients/active": connected, "clients/disconnected": disconnected,
-            "clients/inactive": disconnected, "clients/total": len(sessions), "clients/maximum": self._clients_max,
+            "clients/connected": connected,
+            "clients/active": connected,
+            "clients/disconnected": disconnected,
+            "clients/inactive": disconnected,
+            "clients/total": len(sessions),
+            "clients/maximum": self._clients_max,
             "subscriptions/count": sum(len(each.subscriptions) for each in sessions),
-            "messages/stored": messages, "store/messages/count": messages,
+            "messages/stored": messages,
+            "store/messages/count": messages,
             "store/messages/bytes": sum(each.unacked_bytes for each in waiting),
             **{name: gauge() for name, gauge in self._others.items()},
-        }  # fmt: skip
+        }
 
     def values(self) -> Iterator[tuple[str, str]]:
         """Yield each topic, relative to ``$SYS/broker/``, with its value as text."""

@@ -59,7 +59,7 @@ class InflightWindow(Generic[T]):
         "under_way_max",
         "waiting_bytes_max",
         "waiting_max",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -197,9 +197,10 @@ class InflightWindow(Generic[T]):
             return 0, True
         # Fast path: the window has space, and no frame is queued.
         if (
-            len(self._in_flight) < self.under_way_max and self._in_flight_bytes < self.in_flight_bytes_max
+            len(self._in_flight) < self.under_way_max
+            and self._in_flight_bytes < self.in_flight_bytes_max
             and not self._waiting
-        ):  # fmt: skip
+        ):
             return self._numbered(position, size)
         expected = len(self._waiting) < self._expected
         paced = paced and not expected
@@ -224,9 +225,10 @@ class InflightWindow(Generic[T]):
     def released(self) -> Iterator[tuple[int, bool, T]]:
         """Yield ``(number, sent_before, frame)`` for each queued frame that may be written now."""
         while (
-            self._waiting and len(self._in_flight) < self.under_way_max
+            self._waiting
+            and len(self._in_flight) < self.under_way_max
             and self._in_flight_bytes < self.in_flight_bytes_max
-        ):  # fmt: skip
+        ):
             position, frame, size, counted, paced = self._waiting.popleft()
             self.backlog_bytes -= size + ENTRY_BYTES
             self._bytes -= counted

@@ -136,9 +136,12 @@ def _wamp_rows() -> Iterator[DialectSpec]:
     for number, serializer in enumerate(("json", "msgpack", "cbor"), 1):
         for name in (f"{serializer}", f"{serializer}.batched"):
             yield DialectSpec(
-                name=f"wamp.{name}", protocol=WAMP, subprotocols=(f"wamp.2.{name}",), text=serializer == "json",
+                name=f"wamp.{name}",
+                protocol=WAMP,
+                subprotocols=(f"wamp.2.{name}",),
+                text=serializer == "json",
                 messages=_wamp(f"wamp.{name}"),
-            )  # fmt: skip
+            )
         others.remove(number)
         name = f"wamp.raw.{serializer}"
         yield DialectSpec(name=name, protocol=WAMP, first=_raw_socket(number), stream=_wamp(name))
@@ -219,47 +222,83 @@ ROWS: Final[dict[str, DialectSpec]] = {
     row.name: row
     for row in (
         DialectSpec(
-            name="relay.binary", protocol=RELAY, first=(kinds.PREFACE,), stream=_binary_stream,
-            subprotocols=(kinds.SUBPROTOCOL_BINARY,), messages=_binary_messages,
+            name="relay.binary",
+            protocol=RELAY,
+            first=(kinds.PREFACE,),
+            stream=_binary_stream,
+            subprotocols=(kinds.SUBPROTOCOL_BINARY,),
+            messages=_binary_messages,
         ),
         DialectSpec(
-            name="relay.json", protocol=RELAY, first=(b"{",), stream=_json_lines,
-            subprotocols=(kinds.SUBPROTOCOL_JSON,), messages=_json_messages, text=True,
+            name="relay.json",
+            protocol=RELAY,
+            first=(b"{",),
+            stream=_json_lines,
+            subprotocols=(kinds.SUBPROTOCOL_JSON,),
+            messages=_json_messages,
+            text=True,
         ),
         *_wamp_rows(),
         DialectSpec(
-            name="mqtt", protocol=MQTT, first=(b"\x10",), stream=_mqtt,
-            path="/mqtt", subprotocols=("mqtt", "mqttv3.1"), any_path=True, messages=_mqtt,
+            name="mqtt",
+            protocol=MQTT,
+            first=(b"\x10",),
+            stream=_mqtt,
+            path="/mqtt",
+            subprotocols=("mqtt", "mqttv3.1"),
+            any_path=True,
+            messages=_mqtt,
             restored=_mqtt_session,
         ),
         DialectSpec(
-            name="centrifuge.json", protocol=CENTRIFUGE, path="/connection/websocket",
-            subprotocols=("centrifuge-json",), messages=_centrifuge_json, text=True,
+            name="centrifuge.json",
+            protocol=CENTRIFUGE,
+            path="/connection/websocket",
+            subprotocols=("centrifuge-json",),
+            messages=_centrifuge_json,
+            text=True,
         ),
         DialectSpec(
-            name="centrifuge.protobuf", protocol=CENTRIFUGE, path="/connection/websocket",
-            subprotocols=("centrifuge-protobuf",), messages=_centrifuge_protobuf,
+            name="centrifuge.protobuf",
+            protocol=CENTRIFUGE,
+            path="/connection/websocket",
+            subprotocols=("centrifuge-protobuf",),
+            messages=_centrifuge_protobuf,
             queries=("format=protobuf", "cf_protocol=protobuf"),
         ),
         DialectSpec(
-            name="centrifuge.uni_websocket", protocol=CENTRIFUGE, path="/connection/uni_websocket",
-            messages=_centrifuge_one_way, text=True,
+            name="centrifuge.uni_websocket",
+            protocol=CENTRIFUGE,
+            path="/connection/uni_websocket",
+            messages=_centrifuge_one_way,
+            text=True,
         ),
         DialectSpec(name="due", protocol="due", first=ANY, quiet=True, stream=_due, path="/", bare=True, messages=_due),
         DialectSpec(name=SIGNALING, protocol=SIGNALING),
         DialectSpec(name="teleport", protocol="teleport", first=ANY, quiet=True, stream=_teleport),
         DialectSpec(
-            name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,), messages=_cable,
+            name=CABLE,
+            protocol=CABLE,
+            first=ANY,
+            stream=_cable,
+            path="/",
+            subprotocols=(CABLE,),
+            messages=_cable,
             library_origin="http://localhostt",
         ),
         DialectSpec(
-            name="fabrica", protocol="fabrica", first=ANY, stream=_fabrica, bare=True, star_origin=True,
+            name="fabrica",
+            protocol="fabrica",
+            first=ANY,
+            stream=_fabrica,
+            bare=True,
+            star_origin=True,
             messages=_fabrica,
         ),
         DialectSpec(name=JANUS, protocol=JANUS, first=ANY, stream=_janus, bare=True, star_origin=True, messages=_janus),
         DialectSpec(name=MAJULA, protocol=MAJULA, first=ANY, quiet=True, stream=_majula),
     )
-}  # fmt: skip
+}
 """The registered protocols by name. ``relay.config.loader.protocol_plugins`` adds those of plugins."""
 
 

@@ -39,9 +39,17 @@ class RequestBody:
     """
 
     __slots__ = (
-        "_connection", "_framing", "_pieces", "_total", "_waiting", "bytes_max", "expected", "failure", "held",
+        "_connection",
+        "_framing",
+        "_pieces",
+        "_total",
+        "_waiting",
+        "bytes_max",
+        "expected",
+        "failure",
+        "held",
         "whole",
-    )  # fmt: skip
+    )
 
     def __init__(self, length: int, bytes_max: int, expected: bool, connection: BodySource) -> None:
         self._framing: Framing = ChunkedFraming() if length == CHUNKED else ContentLengthFraming(length)

@@ -34,11 +34,23 @@ from relay.util.addresses import NetworkFilter, is_loopback
 Headers = Sequence[tuple[bytes, bytes]]
 """A request's headers in order, as pairs of a lower-case name and a value."""
 
-PROXY_HEADERS: Final = frozenset((
-    b"via", b"forwarded", b"x-real-ip", b"x-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for",
-    b"x-original-host", b"x-envoy-external-address", b"x-proxyuser-ip", b"true-client-ip", b"cf-connecting-ip",
-    b"fastly-client-ip", b"cdn-loop",
-))  # fmt: skip
+PROXY_HEADERS: Final = frozenset(
+    (
+        b"via",
+        b"forwarded",
+        b"x-real-ip",
+        b"x-client-ip",
+        b"x-cluster-client-ip",
+        b"x-original-forwarded-for",
+        b"x-original-host",
+        b"x-envoy-external-address",
+        b"x-proxyuser-ip",
+        b"true-client-ip",
+        b"cf-connecting-ip",
+        b"fastly-client-ip",
+        b"cdn-loop",
+    )
+)
 """Headers that only proxies add, in addition to those that start with ``X_FORWARDED``."""
 X_FORWARDED: Final = b"x-forwarded"
 

@@ -155,7 +155,7 @@ class HttpConnection(TimerEntry):
         "outlet",
         "reading",
         "write",
-    )  # fmt: skip
+    )
 
     def __init__(self, factory: HttpFactory, client: HttpPeer, lost: Callable[[], None]) -> None:
         super().__init__()

@@ -95,6 +95,7 @@ class Site:
 
 def refusing(status: int, reason: str) -> Route:
     """Build a route that rejects every request."""
+
     async def refuse(request: Request) -> Response:
         raise HttpError(status, reason)
 

@@ -28,6 +28,7 @@ Browsers require the exact type for these files, and the system's MIME table may
 
 def routes(directory: str) -> list[Route]:
     """Return a catch-all route for the directory, and a route for ``/`` if it has an index page."""
+
     async def serve(request: Request) -> Response:
         return _answer(Path(directory), request)
 

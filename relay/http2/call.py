@@ -51,10 +51,26 @@ class GrpcCall(TimerEntry):
     """The transport of one gRPC call. Its timer enforces the client's deadline and the receiver's read timeout."""
 
     __slots__ = (
-        "_connection", "_held", "_paused", "_producer", "_producer_paused", "_started_at", "bufferSize", "closed",
-        "ended", "ending", "headers_sent", "long_lived", "moved", "number", "receiver", "request", "timeout_s",
-        "unread", "waiting",
-    )  # fmt: skip
+        "_connection",
+        "_held",
+        "_paused",
+        "_producer",
+        "_producer_paused",
+        "_started_at",
+        "bufferSize",
+        "closed",
+        "ended",
+        "ending",
+        "headers_sent",
+        "long_lived",
+        "moved",
+        "number",
+        "receiver",
+        "request",
+        "timeout_s",
+        "unread",
+        "waiting",
+    )
 
     def __init__(self, connection: Http2Connection, number: int, request: Request) -> None:
         super().__init__()

@@ -68,9 +68,25 @@ class Http2Connection(TimerEntry):
     """
 
     __slots__ = (
-        "_bodies", "_busy", "_calls", "_client", "_closing", "_flow", "_freed", "_h2", "_idle_checks", "_known",
-        "_leaving", "_lengths", "_lost", "_options", "_receiver_factory", "_transport", "_unread", "wheel",
-    )  # fmt: skip
+        "_bodies",
+        "_busy",
+        "_calls",
+        "_client",
+        "_closing",
+        "_flow",
+        "_freed",
+        "_h2",
+        "_idle_checks",
+        "_known",
+        "_leaving",
+        "_lengths",
+        "_lost",
+        "_options",
+        "_receiver_factory",
+        "_transport",
+        "_unread",
+        "wheel",
+    )
 
     def __init__(
         self,
@@ -284,10 +300,13 @@ class Http2Connection(TimerEntry):
             call.complete()
 
     _HANDLERS: Final[dict[type, Callable[[Any, Any], None]]] = {
-        events.RequestReceived: _start_call, events.DataReceived: _data, events.StreamEnded: _complete,
-        events.WindowUpdated: _opened, events.RemoteSettingsChanged: _opened,
+        events.RequestReceived: _start_call,
+        events.DataReceived: _data,
+        events.StreamEnded: _complete,
+        events.WindowUpdated: _opened,
+        events.RemoteSettingsChanged: _opened,
         events.PingAckReceived: _report_alive,
-    }  # fmt: skip
+    }
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Interfaces between a node's core and the other nodes. ``relay.interfaces`` re-exports them.
 
-    core ── IRemoteNodes ─▶ links or another message transport ── ILocalNode ─▶ core of another node
+core ── IRemoteNodes ─▶ links or another message transport ── ILocalNode ─▶ core of another node
 """
 
 from __future__ import annotations
@@ -126,7 +126,11 @@ class IRemoteNodes(Interface):
         """
 
     def pull(
-        node: int, realm: str, target: Target, message: Message, sender: Any,
+        node: int,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
         on_reply: Callable[[Message | None], object],
     ) -> Callable[..., None]:
         """Forward a call to ``node``. ``on_reply`` receives each reply, or None if the node is lost.
@@ -175,9 +179,7 @@ class IRemoteNodes(Interface):
     def crowded(node: int) -> bool:
         """Return whether the link to ``node`` is congested, so that non-urgent traffic should wait."""
 
-    def ask(
-        question: PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]
-    ) -> int:
+    def ask(question: PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
         """Send a presence query to the other nodes.
 
         ``done`` receives two arguments. The first is a function that returns the responses received so far. The second

@@ -67,9 +67,14 @@ class INode(Interface):
         """
 
     def history(
-        channel: str, after: int = 0, before: int = 0, since_time: int = 0, limit: int = 100, backwards: bool = False,
+        channel: str,
+        after: int = 0,
+        before: int = 0,
+        since_time: int = 0,
+        limit: int = 100,
+        backwards: bool = False,
         realm: str = "default",
-    ) -> Deferred[History]:  # fmt: skip
+    ) -> Deferred[History]:
         """Read a page of a channel's history, as a client would.
 
         Returns:

@@ -7,8 +7,16 @@ from typing import Final, Literal, get_args
 import msgspec
 
 ProblemKind = Literal[
-    "catching-up", "clock", "damage", "disk", "divergence", "import", "majority", "redis", "removed",
-]  # fmt: skip
+    "catching-up",
+    "clock",
+    "damage",
+    "disk",
+    "divergence",
+    "import",
+    "majority",
+    "redis",
+    "removed",
+]
 """The kinds of problem. They are used as metric labels and in alert rules, so they must not be renamed."""
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 

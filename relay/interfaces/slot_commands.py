@@ -342,33 +342,54 @@ _retention: Final = lru_cache(maxsize=256)(Retention)
 
 def appends_of(batch: Iterable[HistoryAppend]) -> Appends:
     """Build the command that stores a batch of publications."""
-    return Appends([
-        AppendRow(
-            each.realm, each.channel, each.frame, each.at_ms,
-            (each.retention.messages_max, each.retention.bytes_max, each.retention.age_ms_max),
-            each.expires_ms, each.key, each.digest, each.retained, each.more,
-        )
-        for each in batch
-    ])  # fmt: skip
+    return Appends(
+        [
+            AppendRow(
+                each.realm,
+                each.channel,
+                each.frame,
+                each.at_ms,
+                (each.retention.messages_max, each.retention.bytes_max, each.retention.age_ms_max),
+                each.expires_ms,
+                each.key,
+                each.digest,
+                each.retained,
+                each.more,
+            )
+            for each in batch
+        ]
+    )
 
 
 def puts_of(batch: Iterable[QueuePut]) -> Puts:
     """Build the command that enqueues a batch of messages."""
-    return Puts([
-        PutRow(
-            each.realm, each.queue, each.frame, each.at_ms, each.due_ms, each.expires_ms, each.priority,
-            each.ordering_key, each.key, each.digest,
-        )
-        for each in batch
-    ])  # fmt: skip
+    return Puts(
+        [
+            PutRow(
+                each.realm,
+                each.queue,
+                each.frame,
+                each.at_ms,
+                each.due_ms,
+                each.expires_ms,
+                each.priority,
+                each.ordering_key,
+                each.key,
+                each.digest,
+            )
+            for each in batch
+        ]
+    )
 
 
 def settles_of(batch: Iterable[QueueSettlement]) -> Settles:
     """Build the command that applies a batch of settlements."""
-    return Settles([
-        SettleRow(each.realm, each.queue, each.number, each.action, each.deliveries, each.due_ms, each.reason)
-        for each in batch
-    ])  # fmt: skip
+    return Settles(
+        [
+            SettleRow(each.realm, each.queue, each.number, each.action, each.deliveries, each.due_ms, each.reason)
+            for each in batch
+        ]
+    )
 
 
 def values_of(values: SetLastValues) -> list[LastValue]:
@@ -381,11 +402,19 @@ def batch_of(operation: Operation) -> list[Any]:
     if type(operation) is Puts:
         return [
             QueuePut(
-                each.realm, each.queue, each.frame, each.at_ms, each.due_ms, each.expires_ms, each.priority,
-                each.ordering_key, each.key, digest=each.digest,
+                each.realm,
+                each.queue,
+                each.frame,
+                each.at_ms,
+                each.due_ms,
+                each.expires_ms,
+                each.priority,
+                each.ordering_key,
+                each.key,
+                digest=each.digest,
             )
             for each in operation.rows
-        ]  # fmt: skip
+        ]
     if type(operation) is Settles:
         return [
             QueueSettlement(each.realm, each.queue, each.number, each.action, each.deliveries, each.due_ms, each.reason)
@@ -395,8 +424,17 @@ def batch_of(operation: Operation) -> list[Any]:
         return []
     return [
         HistoryAppend(
-            each.realm, each.channel, each.frame, each.at_ms, _retention(*each.retention), each.expires_ms, each.key,
-            0, each.retained, digest=each.digest, more=each.more,
+            each.realm,
+            each.channel,
+            each.frame,
+            each.at_ms,
+            _retention(*each.retention),
+            each.expires_ms,
+            each.key,
+            0,
+            each.retained,
+            digest=each.digest,
+            more=each.more,
         )
         for each in operation.rows
-    ]  # fmt: skip
+    ]

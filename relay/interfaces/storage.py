@@ -1,10 +1,10 @@
 """Interfaces between the core and the stores.
 
-    IHistory        publications of channels
-    IQueueStore     messages that are waiting to be acknowledged
-    ILastValues     last values (retained messages) of channels
-    ISessionStore   persistent sessions of disconnected clients
-    IPresence       when each user was last seen
+IHistory        publications of channels
+IQueueStore     messages that are waiting to be acknowledged
+ILastValues     last values (retained messages) of channels
+ISessionStore   persistent sessions of disconnected clients
+IPresence       when each user was last seen
 """
 
 from __future__ import annotations

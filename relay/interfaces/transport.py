@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from zope.interface import Attribute, Interface
 
 if TYPE_CHECKING:
-
     from relay.dialects.base import DialectProtocol
     from relay.errors import RelayError
     from relay.wire.contracts import Frame

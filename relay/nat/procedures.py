@@ -42,9 +42,14 @@ class DirectProcedures:
 
     @app.pull
     async def call(
-        self, ctx: app.Context, user: Name = "", session: Name = "", device: Name = "", ways: Ways = (),
+        self,
+        ctx: app.Context,
+        user: Name = "",
+        session: Name = "",
+        device: Name = "",
+        ways: Ways = (),
         info: Any = None,
-    ) -> CallInvite:  # fmt: skip
+    ) -> CallInvite:
         """Invite a user's clients, or one session, to a call. The reply describes the session that accepted."""
         return await self._calls.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
 

@@ -343,9 +343,12 @@ def _eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session
     found = [
         each
         for each in reversed(list(candidates))
-        if each is not None and each.realm is local_realm and each.peer is not None and each.id != caller.session
+        if each is not None
+        and each.realm is local_realm
+        and each.peer is not None
+        and each.id != caller.session
         and target.device in ("", each.device)
-    ]  # fmt: skip
+    ]
     if target.session and found:
         Delegation("direct", target.may, caller.user).require_session(target.session, found[0])
     if not found:

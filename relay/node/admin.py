@@ -63,9 +63,13 @@ class AdminService(NodeService):
         workers = node.worker is not None
         first = 0 if node.worker is None else node.worker.node or 1
         self._fanout = FanoutCoordinator(
-            hub, config.api, lambda: () if member is None else member.members(), first,
-            lambda: 0 if member is None else member.leader(), config.cluster is not None,
-        )  # fmt: skip
+            hub,
+            config.api,
+            lambda: () if member is None else member.members(),
+            first,
+            lambda: 0 if member is None else member.leader(),
+            config.cluster is not None,
+        )
         dispatcher.join(self._fanout)
         self._remote_requests = RemoteRequestHandler(dispatcher, workers)
         MessageOperations(dispatcher, hub, core.router, requester)
@@ -91,10 +95,14 @@ class AdminService(NodeService):
         hub.on_refused, gate.on_closed, gate.on_rejected = refusals.request, refusals.connection, refusals.arrival
         listeners = core.listener_contexts
         operations = NodeOperations(
-            dispatcher, gate, core.node_id,
+            dispatcher,
+            gate,
+            core.node_id,
             lambda: {name: (each.listener, each.open) for name, each in listeners.items()},
-            lambda: node.draining or gate.draining.on, refusals, self.log_buffer,
-        )  # fmt: skip
+            lambda: node.draining or gate.draining.on,
+            refusals,
+            self.log_buffer,
+        )
         self._time_series = operations.time_series
         add_procedures(core.application, dispatcher, authenticators.api_keys)
         hub.provide(core.application.providers())

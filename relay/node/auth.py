@@ -130,10 +130,18 @@ class AuthService(NodeService):
         )
         uses_http = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
         return AuthenticatorChain(
-            config.auth, self._node.reactor, core.http_client() if uses_http else None, self._threads, plugins,
-            core.hub.clock_watch.check, self.revocations.check, not external_credential_setting(config),
-            ProcedureCaller(core.hub, core.router), config.listeners, self._passwords,
-        )  # fmt: skip
+            config.auth,
+            self._node.reactor,
+            core.http_client() if uses_http else None,
+            self._threads,
+            plugins,
+            core.hub.clock_watch.check,
+            self.revocations.check,
+            not external_credential_setting(config),
+            ProcedureCaller(core.hub, core.router),
+            config.listeners,
+            self._passwords,
+        )
 
 
 def users_in_redis(node: NodeServices) -> RedisUserDirectory | None:

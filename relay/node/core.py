@@ -1,8 +1,8 @@
 """The service that creates the core's objects and wires them together, in this order:
 
-    reactor ─▶ flusher ─▶ hub ─▶ router ─▶ sessions ─▶ access ─▶ application
-                           ▲                                        ▲
-                         hooks ◀──────────── plugins ───────────────┘
+reactor ─▶ flusher ─▶ hub ─▶ router ─▶ sessions ─▶ access ─▶ application
+                       ▲                                        ▲
+                     hooks ◀──────────── plugins ───────────────┘
 """
 
 from __future__ import annotations
@@ -109,8 +109,9 @@ class CoreService(NodeService):
         statistics = {
             "retained messages/count": lambda: self.router.last_values.count,
             "shared_subscriptions/count": lambda: len(self.router.channels.groups),
-            "heap/current": _memory_bytes, "heap/maximum": _memory_bytes_most,
-        }  # fmt: skip
+            "heap/current": _memory_bytes,
+            "heap/maximum": _memory_bytes_most,
+        }
         hub.topics[SYSTEM] = SystemTopics(hub, release, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
 

@@ -186,9 +186,15 @@ class RelayService(MultiService):
         if self.parts is None:
             worker = self._worker_identity()
             parts = NodeServices(
-                self.config, self.reactor, service_classes(self.config, worker), self, worker, self._levels,
-                self._plugin_failed, self._has_defaults_only(),
-            )  # fmt: skip
+                self.config,
+                self.reactor,
+                service_classes(self.config, worker),
+                self,
+                worker,
+                self._levels,
+                self._plugin_failed,
+                self._has_defaults_only(),
+            )
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
             while self._early_log:
@@ -239,8 +245,7 @@ class RelayService(MultiService):
         return differences(parts.config, config)
 
     def reload(self) -> tuple[list[str], list[str]]:
-        """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes.
-        """
+        """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes."""
         if self._stopping is not None:
             raise ConfigError("the service has been stopped, so there is nothing to reload")
         parts = self._build()

@@ -43,8 +43,9 @@ One of those clients may be the operator, who is still waiting for the response 
 
 OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
     "the HTTP API and the console": lambda each: bool({"http", "admin"} & set(each.protocols)) and each.http.api,
-    "relay's protocol": lambda each: each.transport != "stun" and (
-        "relay" in each.protocols or ("websocket" in each.protocols and each.websocket.native)
+    "relay's protocol": lambda each: (
+        each.transport != "stun"
+        and ("relay" in each.protocols or ("websocket" in each.protocols and each.websocket.native))
     ),
 }
 """The ways in which an operator can reach the node, each with a test of whether a listener provides it.
@@ -222,11 +223,16 @@ class ListenerControl:
             elif service is None:
                 state = "stopping"
         return ListenerState(
-            listener=label, address=listener.address, port=0 if service is None else service.port(),
-            transport=listener.transport, protocols=listener.protocols, state=state, connections=count,
+            listener=label,
+            address=listener.address,
+            port=0 if service is None else service.port(),
+            transport=listener.transport,
+            protocols=listener.protocols,
+            state=state,
+            connections=count,
             started_by="operator" if label in self.overrides.started else "configuration",
             error=self._listeners.failed.get(label, ""),
-        )  # fmt: skip
+        )
 
 
 def _standby(config: Config) -> dict[str, Listener]:

@@ -178,10 +178,21 @@ class ListenersService(NodeService, MultiService):
             root = self._site(listener, api)
         direct = self._node[DirectPathService]
         service = ListenerService(
-            listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
-            config.limits, config.timing, config.slow, root, gate.addresses, self._shared_socket, self._grpc,
-            demuxes=direct.demuxes, turn=lambda: direct.turn,
-        )  # fmt: skip
+            listener,
+            self._node.reactor,
+            gate,
+            core.flusher,
+            core.hub.wheel,
+            config.limits,
+            config.timing,
+            config.slow,
+            root,
+            gate.addresses,
+            self._shared_socket,
+            self._grpc,
+            demuxes=direct.demuxes,
+            turn=lambda: direct.turn,
+        )
         if self._majula is not None:
             self._majula.serve_maps(service.listener_context)
         if ADMIN in listener.protocols:

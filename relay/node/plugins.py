@@ -116,8 +116,7 @@ def _check(plugin: Any) -> None:
     tick_s = getattr(plugin, "tick_s", TICK_S_MIN)
     if not isinstance(tick_s, int | float) or not TICK_S_MIN <= tick_s <= TICK_S_MAX:
         raise ConfigError(
-            f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, "
-            f"not {tick_s!r}"
+            f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, not {tick_s!r}"
         )
     _check_message_names(name, getattr(plugin, "message_names", None))
     for attribute in dir(plugin):

@@ -29,9 +29,13 @@ class RoomService(NodeService):
         classes = RoomTypes(attribute_of(each, "rooms.classes") for each in node.config.rooms.classes)
         self._standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
         self._rooms = RoomManager(
-            core.hub, core.access, core.router.channels, classes,
-            lambda: node.draining or (gate.draining.on and not self._standalone), os.urandom,
-        )  # fmt: skip
+            core.hub,
+            core.access,
+            core.router.channels,
+            classes,
+            lambda: node.draining or (gate.draining.on and not self._standalone),
+            os.urandom,
+        )
         self.collectors = (RoomCollector(self._rooms.host, classes),)
         core.provide(self._rooms.procedures)
 

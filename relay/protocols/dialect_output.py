@@ -38,9 +38,17 @@ class StreamOutput:
     """Writes a protocol adapter's bytes to a stream without additional framing. ``machine`` is the adapter."""
 
     __slots__ = (
-        "_paced", "_pending_challenge", "_ready", "_write_direct", "address", "gate", "machine", "outbox", "session",
+        "_paced",
+        "_pending_challenge",
+        "_ready",
+        "_write_direct",
+        "address",
+        "gate",
+        "machine",
+        "outbox",
+        "session",
         "told",
-    )  # fmt: skip
+    )
 
     def __init__(self, adapter: DialectProtocol, outbox: Outbox) -> None:
         self.machine = adapter
@@ -98,8 +106,11 @@ class StreamOutput:
                 frame = shared.frames[number] = self.framed(shared.frame(number))
                 self.outbox.send(frame, key, flags | LOSSY)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
-            log.failure("the dialect {dialect} cannot write {message}",
-                        dialect=self.machine.name, message=shared.message.describe())  # fmt: skip
+            log.failure(
+                "the dialect {dialect} cannot write {message}",
+                dialect=self.machine.name,
+                message=shared.message.describe(),
+            )
             self.disconnect(INTERNAL, "the server could not write a message")
         self._paced = 0
 

@@ -164,9 +164,8 @@ class GrpcServer:
 
         listener_context, client = self._listener_context, request.client
         host = request.caller.address
-        if (
-            listener_context.open >= listener_context.limits.connections_max
-            or listener_context.is_at_address_limit(host)
+        if listener_context.open >= listener_context.limits.connections_max or listener_context.is_at_address_limit(
+            host
         ):
             text = "too many connections (limits.connections_max, limits.connections_per_address_max)"
             raise status.GrpcError(status.RESOURCE_EXHAUSTED, text)

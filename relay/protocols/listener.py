@@ -193,9 +193,18 @@ class ListenerService(Service):
         self._port: IListeningPort | None = None
         self._listening: Deferred[None] | None = None
         self.listener_context = ListenerContext(
-            listener, gate, flusher, wheel, reactor, limits, timing, slow, addresses or AddressCounter(),
-            demuxes=demuxes or DatagramDemuxRegistry(), turn=turn,
-        )  # fmt: skip
+            listener,
+            gate,
+            flusher,
+            wheel,
+            reactor,
+            limits,
+            timing,
+            slow,
+            addresses or AddressCounter(),
+            demuxes=demuxes or DatagramDemuxRegistry(),
+            turn=turn,
+        )
         self.factory = ProtocolDetectorFactory(self.listener_context)
         # An application may open its port before the node has started.
         self.factory.accepting = listener.address != EXTERNAL
@@ -362,9 +371,14 @@ class ListenerService(Service):
 
             assert self.contexts is not None
             return QuicEndpoint(
-                self._reactor, listener.quic, self.contexts, listener.address, listener.reuse_port,
-                inherited and inherited.dup(), listener.protocols,
-            )  # fmt: skip
+                self._reactor,
+                listener.quic,
+                self.contexts,
+                listener.address,
+                listener.reuse_port,
+                inherited and inherited.dup(),
+                listener.protocols,
+            )
         if inherited is not None:
             adopted = AdoptedStreamServerEndpoint(self._reactor, inherited.fileno(), inherited.family)
             return SystemdEndpoint(self._reactor, adopted)

@@ -96,9 +96,7 @@ class GrpcAcceptor(Protocol):
     def stop(self) -> None:
         """Reject new calls, and close each connection when its current calls have finished."""
 
-    def serve_connection(
-        self, arrival: PendingConnection, transport: Any, data: bytes
-    ) -> None:
+    def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection that starts with ``data``, and call ``ListenerContext.leave`` when it ends."""
 
 
@@ -244,8 +242,11 @@ class ListenerContext:
         if others is not None:
             log.warn(
                 "refused a connection from {host} on {listener}: {sentence}{others}",
-                host=host or "local", listener=self.name, sentence=text, others=and_others(others),
-            )  # fmt: skip
+                host=host or "local",
+                listener=self.name,
+                sentence=text,
+                others=and_others(others),
+            )
 
     def warn(self, cause: str, sentence: str) -> None:
         """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""

@@ -69,10 +69,16 @@ if extension.prepare_mqtt is not None:
         {
             each.__name__: each
             for each in (
-                StreamOutput, MqttProtocol, InboundPublishes, OutboundPublishes, MqttSessionState, InflightWindow,
-                Subscriptions, DeliveryOptions,
+                StreamOutput,
+                MqttProtocol,
+                InboundPublishes,
+                OutboundPublishes,
+                MqttSessionState,
+                InflightWindow,
+                Subscriptions,
+                DeliveryOptions,
             )
         },
         CHANNELS_BY_TOPIC,
         encoded_topic,
-    )  # fmt: skip
+    )

@@ -58,9 +58,26 @@ class Peer(BufferedPeer):
     """
 
     __slots__ = (
-        "_deadline", "_discarded_bytes", "_io", "_listener_context", "_orderly", "_output", "_pauses", "address",
-        "apart", "certificate", "dialect", "fits", "fresh", "key", "listener", "local", "loose", "machine", "transport",
-    )  # fmt: skip
+        "_deadline",
+        "_discarded_bytes",
+        "_io",
+        "_listener_context",
+        "_orderly",
+        "_output",
+        "_pauses",
+        "address",
+        "apart",
+        "certificate",
+        "dialect",
+        "fits",
+        "fresh",
+        "key",
+        "listener",
+        "local",
+        "loose",
+        "machine",
+        "transport",
+    )
 
     encoding_offset = 0
     """A number that is added to a protocol adapter's encoding ID. It differs for each kind of transport.
@@ -148,8 +165,7 @@ class Peer(BufferedPeer):
         return self.outbox.unsent() if self.machine is None else 0
 
     def hung_up(self) -> bool:
-        """Return whether the client is known to have closed the connection, even if some of its data is still unread.
-        """
+        """Return whether the client is known to have closed the connection, even if some of its data is still unread."""
         return has_hung_up(self._io)
 
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:

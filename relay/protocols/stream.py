@@ -63,8 +63,7 @@ class StreamProtocol:
         self.lane: FastPath | None = None
 
     def fail(self, error: RelayError) -> None:
-        """Handle a protocol violation: let the core send the close reason, then make sure that the connection closes.
-        """
+        """Handle a protocol violation: let the core send the close reason, then make sure that the connection closes."""
         if self.peer.ended:
             return
         if self.connection is not None:

@@ -65,8 +65,7 @@ class WebSocketPeer(Peer):
     encoding_offset = 0x10000
 
     def build_output(self, adapter: DialectProtocol, whole: bool) -> StreamOutput:
-        """Create an output object that sends each write of ``adapter`` as one WebSocket message.
-        """
+        """Create an output object that sends each write of ``adapter`` as one WebSocket message."""
         return WebSocketOutput(adapter, self.outbox, websocket.TEXT if adapter.text else websocket.BINARY, whole)
 
     def last_frame(self, reason: int, text: str) -> bytes:

@@ -1,10 +1,10 @@
 """A Twisted reactor built on uvloop's native transports.
 
-    uv                    the reactor and ``install``
-    iteration             callbacks that run at the end of a reactor iteration (a "turn")
-    stream, tcp, unix     stream transports
-    writer, sending       write coalescing and its C fast path
-    port, connector       listening ports and outgoing connections
-    datagram              UDP ports
-    tls, signals, handle  ``startTLS``, SIGCHLD handling and socket helpers
+uv                    the reactor and ``install``
+iteration             callbacks that run at the end of a reactor iteration (a "turn")
+stream, tcp, unix     stream transports
+writer, sending       write coalescing and its C fast path
+port, connector       listening ports and outgoing connections
+datagram              UDP ports
+tls, signals, handle  ``startTLS``, SIGCHLD handling and socket helpers
 """

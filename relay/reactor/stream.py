@@ -74,9 +74,18 @@ class Stream(CoalescedOutput):
     """
 
     __slots__ = (
-        "__weakref__", "_eof", "_held", "_reason", "_write_ending", "disconnected", "disconnecting", "owner",
-        "protocol", "reading", "sessionno",
-    )  # fmt: skip
+        "__weakref__",
+        "_eof",
+        "_held",
+        "_reason",
+        "_write_ending",
+        "disconnected",
+        "disconnecting",
+        "owner",
+        "protocol",
+        "reading",
+        "sessionno",
+    )
 
     def __init__(self, turn: LoopIteration, uv: asyncio.Transport, owner: Any) -> None:
         super().__init__(turn, uv)

@@ -92,9 +92,7 @@ class UvReactor(AsyncioSelectorReactor):
     # IReactorTCP, IReactorSSL, IReactorUNIX, IReactorUDP, IReactorMulticast and IReactorSocket
     # A backlog is passed to the operating system unchanged.
 
-    def listenTCP(
-        self, port: Any, factory: IProtocolFactory, backlog: int = 50, interface: str = ""
-    ) -> TcpPort:
+    def listenTCP(self, port: Any, factory: IProtocolFactory, backlog: int = 50, interface: str = "") -> TcpPort:
         """Listen on a TCP port.  Raises ``CannotListenError``."""
         listening = TcpPort(port, factory, backlog, interface, self)
         listening.startListening()

@@ -76,9 +76,13 @@ class RelayServer:
         self.tcp_url = f"tcp://127.0.0.1:{tcp_port}"
         self.http_url = f"http://127.0.0.1:{self._port}"
         self.backend = Backend(
-            self.http_url, api_key=self.api_key, secret=self.secret, audience=issuer.get("audience", ""),
-            issuer=issuer.get("issuer", ""), timeout_s=30.0,
-        )  # fmt: skip
+            self.http_url,
+            api_key=self.api_key,
+            secret=self.secret,
+            audience=issuer.get("audience", ""),
+            issuer=issuer.get("issuer", ""),
+            timeout_s=30.0,
+        )
         self._user_claim: str = issuer.get("user_claim", "sub")
         # The node can import whatever the test can, such as a plugin in the application's source tree.
         self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
@@ -164,14 +168,19 @@ class RelayServer:
             self._owner = os.getpid()
             self._watchdog = subprocess.Popen(
                 [sys.executable, "-I", "-S", watchdog.__file__, str(self._owner), self.directory],
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0,
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                process_group=0,
+            )
         with (self.directory / "log").open("ab") as log:
             self._node = subprocess.Popen(
                 [sys.executable, "-P", "-m", "relay", "run", "--no-banner", "--config", self._config],
-                env=self._environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
                 process_group=self._watchdog.pid,
-            )  # fmt: skip
+            )
 
     def _wait_until_ready(self) -> None:
         assert self._node is not None

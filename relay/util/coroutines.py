@@ -25,9 +25,7 @@ caught, because it must propagate when a coroutine is closed.
 """
 
 
-def run(
-    coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = ""
-) -> T | Deferred[T]:
+def run(coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = "") -> T | Deferred[T]:
     """Run a coroutine until it first suspends. Return its result if it finished, or else a Deferred for the result.
 
     An exception that is raised before the first suspension propagates to the caller. The time that the coroutine spends

@@ -295,9 +295,16 @@ def encode_frame(message: Message) -> bytes:
     fields, sender = message.fields, message.sender
     if compiled_frame is not None:
         frame = compiled_frame(
-            message.kind, message.codec, message.flags, message.seq, message.name, message.body,
-            None if sender is None else sender.binary, fields, ALONE,
-        )  # fmt: skip
+            message.kind,
+            message.codec,
+            message.flags,
+            message.seq,
+            message.name,
+            message.body,
+            None if sender is None else sender.binary,
+            fields,
+            ALONE,
+        )
         if frame is not None:
             return frame
     try:
@@ -314,9 +321,16 @@ def encode_websocket(message: Message) -> bytes:
     if compiled_frame is not None:
         sender = message.sender
         frame = compiled_frame(
-            message.kind, message.codec, message.flags, message.seq, message.name, message.body,
-            None if sender is None else sender.binary, message.fields, IN_WEBSOCKET,
-        )  # fmt: skip
+            message.kind,
+            message.codec,
+            message.flags,
+            message.seq,
+            message.name,
+            message.body,
+            None if sender is None else sender.binary,
+            message.fields,
+            IN_WEBSOCKET,
+        )
         if frame is not None:
             return frame
     return server_frame(BINARY, encode_frame(message))
@@ -332,9 +346,16 @@ def encode_stream(message: Message) -> bytes:
     sender, fields = message.sender, message.fields
     if compiled_frame is not None:
         frame = compiled_frame(
-            message.kind, message.codec, message.flags, message.seq, message.name, message.body,
-            None if sender is None else sender.binary, fields, ON_STREAM,
-        )  # fmt: skip
+            message.kind,
+            message.codec,
+            message.flags,
+            message.seq,
+            message.name,
+            message.body,
+            None if sender is None else sender.binary,
+            fields,
+            ON_STREAM,
+        )
         if frame is not None:
             return frame
     plain = fields is None and sender is None

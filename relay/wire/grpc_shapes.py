@@ -16,10 +16,14 @@ FLAG_BASE: Final = 16
 FIELD_BASE: Final = 100
 
 _TYPES: Final = {
-    "uint": ("uint64", "optional"), "text": ("string", "optional"), "bytes": ("bytes", "optional"),
-    "present": ("bool", ""), "outcome": ("string", "optional"), "map": ("string", "map"),
+    "uint": ("uint64", "optional"),
+    "text": ("string", "optional"),
+    "bytes": ("bytes", "optional"),
+    "present": ("bool", ""),
+    "outcome": ("string", "optional"),
+    "map": ("string", "map"),
     "filters": ("uint32", "repeated"),
-}  # fmt: skip
+}
 
 
 def _fields() -> Iterator[Field]:

@@ -54,15 +54,40 @@ LINK_KIND_MIN: Final = 96
 LINK_KIND_MAX: Final = 111
 
 KINDS: Final[dict[int, str]] = {
-    HELLO: "hello", WELCOME: "welcome", PING: "ping", PONG: "pong", GOODBYE: "goodbye",
-    PUSH: "push", PULL: "pull", REPLY: "reply", ERROR: "error", CANCEL: "cancel",
-    PUBLISH: "publish", EVENT: "event", SUBSCRIBE: "subscribe", UNSUBSCRIBE: "unsubscribe",
-    HISTORY: "history", PRESENCE: "presence", JOINED: "joined", LEFT: "left",
-    OCCUPIED: "occupied", VACATED: "vacated", LAST_VALUES: "last_values", WILL: "will",
-    REGISTER: "register", UNREGISTER: "unregister", BIND: "bind", REFRESH: "refresh",
-    ACK: "ack", NACK: "nack", CREDIT: "credit", CONSUME: "consume", UNCONSUME: "unconsume", QUEUE_KIND: "queue",
+    HELLO: "hello",
+    WELCOME: "welcome",
+    PING: "ping",
+    PONG: "pong",
+    GOODBYE: "goodbye",
+    PUSH: "push",
+    PULL: "pull",
+    REPLY: "reply",
+    ERROR: "error",
+    CANCEL: "cancel",
+    PUBLISH: "publish",
+    EVENT: "event",
+    SUBSCRIBE: "subscribe",
+    UNSUBSCRIBE: "unsubscribe",
+    HISTORY: "history",
+    PRESENCE: "presence",
+    JOINED: "joined",
+    LEFT: "left",
+    OCCUPIED: "occupied",
+    VACATED: "vacated",
+    LAST_VALUES: "last_values",
+    WILL: "will",
+    REGISTER: "register",
+    UNREGISTER: "unregister",
+    BIND: "bind",
+    REFRESH: "refresh",
+    ACK: "ack",
+    NACK: "nack",
+    CREDIT: "credit",
+    CONSUME: "consume",
+    UNCONSUME: "unconsume",
+    QUEUE_KIND: "queue",
     RENEW: "renew",
-}  # fmt: skip
+}
 KIND_NUMBERS: Final[dict[str, int]] = {name: number for number, name in KINDS.items()}
 
 # --- flags: a receiver ignores unknown bits 0-7, and rejects a frame with unknown bits 8-15 ------------------------
@@ -75,9 +100,14 @@ NO_ECHO: Final = 0x0020
 RETAINED: Final = 0x0040
 
 FLAGS: Final[dict[int, str]] = {
-    MORE: "more", UNORDERED: "unordered", UNRELIABLE: "unreliable", LATEST: "latest",
-    INDEPENDENT: "independent", NO_ECHO: "no_echo", RETAINED: "retained",
-}  # fmt: skip
+    MORE: "more",
+    UNORDERED: "unordered",
+    UNRELIABLE: "unreliable",
+    LATEST: "latest",
+    INDEPENDENT: "independent",
+    NO_ECHO: "no_echo",
+    RETAINED: "retained",
+}
 FLAG_NUMBERS: Final[dict[str, int]] = {name: number for number, name in FLAGS.items()}
 CRITICAL_FLAGS: Final = 0xFF00
 
@@ -235,9 +265,15 @@ CBOR: Final = 6
 WAMP: Final = 7
 
 CODECS: Final[dict[int, str]] = {
-    RAW: "raw", TEXT: "text", JSON: "json", MSGPACK: "msgpack", PROTOBUF: "protobuf",
-    FORM: "form", CBOR: "cbor", WAMP: "wamp",
-}  # fmt: skip
+    RAW: "raw",
+    TEXT: "text",
+    JSON: "json",
+    MSGPACK: "msgpack",
+    PROTOBUF: "protobuf",
+    FORM: "form",
+    CBOR: "cbor",
+    WAMP: "wamp",
+}
 CODEC_NUMBERS: Final[dict[str, int]] = {name: number for number, name in CODECS.items()}
 
 # --- transfer filters; 64-127 belong to applications ---------------------------------------------------------------

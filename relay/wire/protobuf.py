@@ -203,9 +203,12 @@ def descriptor(file: File) -> Any:
             name=method.name,
             input_type=f".{file.package}.{method.request}",
             output_type=f".{file.package}.{method.reply}",
-            **{name: True for name, enabled in (("client_streaming", method.asks), ("server_streaming", method.answers))
-               if enabled},
-        )  # fmt: skip
+            **{
+                name: True
+                for name, enabled in (("client_streaming", method.asks), ("server_streaming", method.answers))
+                if enabled
+            },
+        )
     return proto
 
 

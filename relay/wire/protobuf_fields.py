@@ -94,11 +94,12 @@ def sized(data: bytes) -> bytes:
 def flat(*fields: tuple[int, int | bytes]) -> bytes:
     """Encode (number, value) pairs as a message, omitting zero and empty values."""
     return b"".join(
-        varint(field << 3) + varint(value & ALL_BITS) if isinstance(value, int)
+        varint(field << 3) + varint(value & ALL_BITS)
+        if isinstance(value, int)
         else varint(field << 3 | LENGTH) + sized(value)
         for field, value in fields
         if value
-    )  # fmt: skip
+    )
 
 
 # Former names, kept for compatibility.

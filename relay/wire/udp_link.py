@@ -198,11 +198,32 @@ class UdpLink:
     """
 
     __slots__ = (
-        "_ack_due_at", "_acks_owed", "_earlier", "_halved_at", "_highest_acked", "_last_position", "_late_at",
-        "_latest_sent", "_number", "_prepared", "_unreliable_queue", "_urgent", "content_bytes_max", "ended",
-        "heard_at", "in_flight", "lost_packets", "proved", "received", "round_trip", "sent_again", "waiting",
-        "waiting_bytes", "window", "window_max",
-    )  # fmt: skip
+        "_ack_due_at",
+        "_acks_owed",
+        "_earlier",
+        "_halved_at",
+        "_highest_acked",
+        "_last_position",
+        "_late_at",
+        "_latest_sent",
+        "_number",
+        "_prepared",
+        "_unreliable_queue",
+        "_urgent",
+        "content_bytes_max",
+        "ended",
+        "heard_at",
+        "in_flight",
+        "lost_packets",
+        "proved",
+        "received",
+        "round_trip",
+        "sent_again",
+        "waiting",
+        "waiting_bytes",
+        "window",
+        "window_max",
+    )
 
     def __init__(self, content_bytes_max: int, window_max: int = WINDOW_MAX) -> None:
         self.content_bytes_max = content_bytes_max

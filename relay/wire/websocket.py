@@ -132,9 +132,18 @@ class WebSocketMachine:
     """
 
     __slots__ = (
-        "_fin", "_held", "_left", "_mask", "_message", "_server", "_tail", "_type",
-        "close_code", "failed", "message_bytes_max",
-    )  # fmt: skip
+        "_fin",
+        "_held",
+        "_left",
+        "_mask",
+        "_message",
+        "_server",
+        "_tail",
+        "_type",
+        "close_code",
+        "failed",
+        "message_bytes_max",
+    )
 
     def __init__(self, server: bool, message_bytes_max: int) -> None:
         self.message_bytes_max = message_bytes_max

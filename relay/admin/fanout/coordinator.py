@@ -111,9 +111,7 @@ class FanoutCoordinator:
                 operation.pages, request, answers, pending.send_each, lambda: deferLater(self._hub.clock, 0)
             )
         if isinstance(reply, FromNodes):
-            missing = tuple(
-                Missing(node=str(node), why=why) for node, why in _missing(answers).items()
-            )  # fmt: skip
+            missing = tuple(Missing(node=str(node), why=why) for node, why in _missing(answers).items())
             reply = structs.replace(reply, answered=len(set(map(node_of, answers))) - len(missing), missing=missing)
         finalized: ReplyT = reply.finalized()
         return finalized
@@ -161,9 +159,10 @@ class FanoutCoordinator:
             raise errors.BadBody(f"node: {operation.name} applies to one node at a time")
         if requested_node not in ("", ALL):
             known = {
-                node: each for node, each in known.items()
+                node: each
+                for node, each in known.items()
                 if str(node_of(node)) == requested_node and (fans_out or not worker_of(node))
-            }  # fmt: skip
+            }
             if not known:
                 raise errors.NotFound(f"there is no node {requested_node}; cluster.show lists them")
         return local_node, known

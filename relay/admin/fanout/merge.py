@@ -133,6 +133,10 @@ def same_rows(kind: type[Reply], name: str) -> bool:
 
 
 _RULES: Final[dict[str, Rule]] = {
-    "first": _first, "sum": _series(sum), "least": _min_nonzero, "most": _series(max), "all": _concatenate,
+    "first": _first,
+    "sum": _series(sum),
+    "least": _min_nonzero,
+    "most": _series(max),
+    "all": _concatenate,
     "rows": _rows,
-}  # fmt: skip
+}

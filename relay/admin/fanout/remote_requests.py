@@ -165,9 +165,11 @@ def follow(
 def error_in(answer: Message) -> errors.RelayError:
     """Decode an error frame into an exception."""
     return errors.from_wire(
-        answer.get(kinds.ERROR_CODE, 0), answer.body.decode("utf-8", "replace"),
-        temporary=answer.get(kinds.TEMPORARY, False), outcome=answer.get(kinds.OUTCOME, "unknown"),
-    )  # fmt: skip
+        answer.get(kinds.ERROR_CODE, 0),
+        answer.body.decode("utf-8", "replace"),
+        temporary=answer.get(kinds.TEMPORARY, False),
+        outcome=answer.get(kinds.OUTCOME, "unknown"),
+    )
 
 
 @implementer(IRemoteAdmin)
@@ -192,18 +194,19 @@ class RemoteRequestHandler:
         except msgspec.MsgspecError as error:
             raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
         caller = Caller(
-            name=forwarded.who, address=forwarded.address, realm=forwarded.realm, forwarded=True,
+            name=forwarded.who,
+            address=forwarded.address,
+            realm=forwarded.realm,
+            forwarded=True,
             only_rows=forwarded.only,
             name_permissions=permissions_for(
                 Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user
             ),
-        )  # fmt: skip
+        )
         work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
         return work.cancel if operation.reads else _ignore_cancel
 
-    async def _execute(
-        self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: OnReply
-    ) -> None:
+    async def _execute(self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: OnReply) -> None:
         try:
             if operation.follows:
                 # Stream replies until the requesting node cancels.

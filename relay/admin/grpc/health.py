@@ -33,11 +33,14 @@ FILE: Final = File(
             ),
         ),
     ),
-    Service("Health", (
-        Method("Check", "HealthCheckRequest", "HealthCheckResponse"),
-        Method("Watch", "HealthCheckRequest", "HealthCheckResponse", answers=True),
-    )),
-)  # fmt: skip
+    Service(
+        "Health",
+        (
+            Method("Check", "HealthCheckRequest", "HealthCheckResponse"),
+            Method("Watch", "HealthCheckRequest", "HealthCheckResponse", answers=True),
+        ),
+    ),
+)
 
 
 class Health:

@@ -22,25 +22,35 @@ METHOD: Final = "ServerReflectionInfo"
 
 _REQUEST, _RESPONSE = "ServerReflectionRequest", "ServerReflectionResponse"
 _SHAPES: Final = (
-    MessageDefinition(_REQUEST, (
-        Field(1, "host", "string"), Field(3, "file_by_filename", "string", "optional"),
-        Field(4, "file_containing_symbol", "string", "optional"),
-        Field(5, "file_containing_extension", "ExtensionRequest"),
-        Field(6, "all_extension_numbers_of_type", "string", "optional"),
-        Field(7, "list_services", "string", "optional"),
-    )),
-    MessageDefinition("ExtensionRequest",
-    (Field(1, "containing_type", "string"), Field(2, "extension_number", "int32"))),
-    MessageDefinition(_RESPONSE, (
-        Field(1, "valid_host", "string"), Field(2, "original_request", _REQUEST),
-        Field(4, "file_descriptor_response", "FileDescriptorResponse"),
-        Field(6, "list_services_response", "ListServiceResponse"), Field(7, "error_response", "ErrorResponse"),
-    )),
+    MessageDefinition(
+        _REQUEST,
+        (
+            Field(1, "host", "string"),
+            Field(3, "file_by_filename", "string", "optional"),
+            Field(4, "file_containing_symbol", "string", "optional"),
+            Field(5, "file_containing_extension", "ExtensionRequest"),
+            Field(6, "all_extension_numbers_of_type", "string", "optional"),
+            Field(7, "list_services", "string", "optional"),
+        ),
+    ),
+    MessageDefinition(
+        "ExtensionRequest", (Field(1, "containing_type", "string"), Field(2, "extension_number", "int32"))
+    ),
+    MessageDefinition(
+        _RESPONSE,
+        (
+            Field(1, "valid_host", "string"),
+            Field(2, "original_request", _REQUEST),
+            Field(4, "file_descriptor_response", "FileDescriptorResponse"),
+            Field(6, "list_services_response", "ListServiceResponse"),
+            Field(7, "error_response", "ErrorResponse"),
+        ),
+    ),
     MessageDefinition("FileDescriptorResponse", (Field(1, "file_descriptor_proto", "bytes", "repeated"),)),
     MessageDefinition("ListServiceResponse", (Field(1, "service", "ServiceResponse", "repeated"),)),
     MessageDefinition("ServiceResponse", (Field(1, "name", "string"),)),
     MessageDefinition("ErrorResponse", (Field(1, "error_code", "int32"), Field(2, "error_message", "string"))),
-)  # fmt: skip
+)
 
 
 def file(version: str) -> File:

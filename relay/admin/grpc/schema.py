@@ -151,11 +151,14 @@ def file() -> File:
     """Build the definition of the whole ``.proto`` file."""
     methods = [
         Method(
-            method_name(each), each.request.__name__, each.reply.__name__,
-            f"{each.about} Role: {each.permission}.", answers=each.follows,
+            method_name(each),
+            each.request.__name__,
+            each.reply.__name__,
+            f"{each.about} Role: {each.permission}.",
+            answers=each.follows,
         )
         for each in OPERATIONS.values()
-    ]  # fmt: skip
+    ]
     proto_messages = [
         MessageDefinition(each.__name__, tuple(field for _, field in fields_of(each)), (each.__doc__ or "").strip())
         for each in structs()

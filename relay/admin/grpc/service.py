@@ -56,10 +56,14 @@ class GrpcAdminService:
     """
 
     def __init__(
-        self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, bytes_max: int, ready: Callable[[], bool],
+        self,
+        dispatcher: AdminDispatcher,
+        keys: ApiKeyAuthenticator,
+        bytes_max: int,
+        ready: Callable[[], bool],
         wheel: TimerWheel,
         more: Mapping[str, Callable[[Request, bytes], Coroutine[object, object, bytes]]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._dispatcher = dispatcher
         self._keys = keys
         file = schema.file()
@@ -78,9 +82,7 @@ class GrpcAdminService:
         for operation in OPERATIONS.values():
             read, write = values.reader(operation.request), values.writer(operation.reply)
             function = partial(self._follow if operation.follows else self._handle_unary, operation, read, write)
-            kind: Any = (
-                ServerStreamingMethod if operation.follows else UnaryMethod
-            )
+            kind: Any = ServerStreamingMethod if operation.follows else UnaryMethod
             self.methods[file.path(schema.method_name(operation))] = partial(kind, function, **guarded)
         self.methods |= {path: partial(UnaryMethod, each, **guarded) for path, each in more.items()}
         bytes_max = min(bytes_max, ANONYMOUS_BYTES_MAX)  # The remaining methods need no key.

@@ -109,12 +109,15 @@ class ChannelOperations:
         stored = await self._stored.counts(realm, found) if request.stored else {}
         rows = tuple(
             ChannelShown(
-                channel=each, members=members(each), stored=stored.get(each, 0), per_minute=per_minute(each),
+                channel=each,
+                members=members(each),
+                stored=stored.get(each, 0),
+                per_minute=per_minute(each),
                 rates=activity.rates(realm, each, request.samples),
             )
             for each in found
             if request.stored or each in known
-        )  # fmt: skip
+        )
         return ChannelPage(channels=rows, next=after)
 
     async def _idle_channels(
@@ -164,9 +167,13 @@ class ChannelOperations:
         answer = self._requester.request(caller, self._router.table[kinds.HISTORY], frame, parts)
         end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
         return HistoryPage(
-            messages=tuple(map(self._describe_message, parts)), epoch=end.epoch, first=end.first, last=end.last,
-            next=end.next, stale=end.stale,
-        )  # fmt: skip
+            messages=tuple(map(self._describe_message, parts)),
+            epoch=end.epoch,
+            first=end.first,
+            last=end.last,
+            next=end.next,
+            stale=end.stale,
+        )
 
     async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
         name = request.channel
@@ -192,9 +199,14 @@ class ChannelOperations:
         plain = self._hub.plain(message) if get(kinds.FILTERS) else message
         value: dict[str, Any] = value_of(plain.body, plain.codec)
         return MessageShown(
-            offset=get(kinds.OFFSET, 0), at_ms=get(kinds.ACCEPTED_AT, 0), user=get(kinds.FROM_USER, ""),
-            session=get(kinds.FROM_SESSION, ""), metadata=get(kinds.METADATA, {}), tags=get(kinds.TAGS, {}), **value,
-        )  # fmt: skip
+            offset=get(kinds.OFFSET, 0),
+            at_ms=get(kinds.ACCEPTED_AT, 0),
+            user=get(kinds.FROM_USER, ""),
+            session=get(kinds.FROM_SESSION, ""),
+            metadata=get(kinds.METADATA, {}),
+            tags=get(kinds.TAGS, {}),
+            **value,
+        )
 
     def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
@@ -217,6 +229,6 @@ class ChannelOperations:
         found = [] if realm is None else list(realm.users.get(request.user, ()))
         why = Denied("unsubscribed by the server")
         revoke = self._router.channels.revoke
-        return Removed(sessions=sum(
-            revoke(each, request.channel, why) for each in found if request.session in ("", each.id)
-        ))  # fmt: skip
+        return Removed(
+            sessions=sum(revoke(each, request.channel, why) for each in found if request.session in ("", each.id))
+        )

@@ -60,7 +60,10 @@ class DrainOperations:
             return DrainShown(state="open")
         left = drain.left
         return DrainShown(
-            state="draining" if left else "drained", total=drain.total, left=left,
-            started_at_ms=int(drain.began_at * 1000), until_at_ms=int(drain.ends_at * 1000),
+            state="draining" if left else "drained",
+            total=drain.total,
+            left=left,
+            started_at_ms=int(drain.began_at * 1000),
+            until_at_ms=int(drain.ends_at * 1000),
             waiting=self._sessions.detached,
-        )  # fmt: skip
+        )

@@ -89,9 +89,10 @@ class LoggerOperations:
             until_s = None if changed is None else changed.until_s
             rows.append(
                 LoggerShown(
-                    logger=name, level=configured[name] if changed is None else changed.level,
+                    logger=name,
+                    level=configured[name] if changed is None else changed.level,
                     configured=configured.get(name, ""),
                     until_at_ms=0 if until_s is None else int((now + until_s - now_s) * 1000),
                 )
-            )  # fmt: skip
+            )
         return LoggersShown(loggers=tuple(rows), names=tuple(levels.names()))

@@ -61,17 +61,25 @@ def _table(*rows: tuple[str, int]) -> Table:
     Each of ``rows`` pairs an attribute's name with a field number. The fields common to all messages are added.
     """
     all_rows = (
-        ("metadata", kinds.METADATA), ("ttl_ms", kinds.TTL_MS), ("idempotency_key", kinds.IDEMPOTENCY_KEY), *rows,
-    )  # fmt: skip
+        ("metadata", kinds.METADATA),
+        ("ttl_ms", kinds.TTL_MS),
+        ("idempotency_key", kinds.IDEMPOTENCY_KEY),
+        *rows,
+    )
     return tuple(number for _, number in all_rows), attrgetter(*(name for name, _ in all_rows))
 
 
 _COMMON: Final = _table()
 _PUBLISH: Final = _table(("tags", kinds.TAGS), ("conflation_key", kinds.CONFLATION_KEY))
 _PUSH: Final = _table(
-    ("user", kinds.USER), ("device", kinds.DEVICE), ("session", kinds.SESSION), ("everybody", kinds.ALL),
-    ("queue", kinds.QUEUE), ("deliver_at", kinds.DELIVER_AT), ("ordering_key", kinds.ORDERING_KEY),
-)  # fmt: skip
+    ("user", kinds.USER),
+    ("device", kinds.DEVICE),
+    ("session", kinds.SESSION),
+    ("everybody", kinds.ALL),
+    ("queue", kinds.QUEUE),
+    ("deliver_at", kinds.DELIVER_AT),
+    ("ordering_key", kinds.ORDERING_KEY),
+)
 _CALL: Final = _table(("user", kinds.USER), ("session", kinds.SESSION), ("deadline_ms", kinds.DEADLINE_MS))
 
 
@@ -199,17 +207,21 @@ def _check_target(request: Push) -> None:
 def _publish_result(answer: Message) -> Published:
     get = answer.get
     return Published(
-        reached=get(kinds.REACHED, 0), offset=get(kinds.OFFSET, 0), epoch=get(kinds.EPOCH, ""),
+        reached=get(kinds.REACHED, 0),
+        offset=get(kinds.OFFSET, 0),
+        epoch=get(kinds.EPOCH, ""),
         repeated=get(kinds.REPEATED, False),
-    )  # fmt: skip
+    )
 
 
 def _push_result(answer: Message) -> Pushed:
     get = answer.get
     return Pushed(
-        addressed=get(kinds.ADDRESSED, 0), reached=get(kinds.REACHED, 0), offset=get(kinds.OFFSET, 0),
+        addressed=get(kinds.ADDRESSED, 0),
+        reached=get(kinds.REACHED, 0),
+        offset=get(kinds.OFFSET, 0),
         repeated=get(kinds.REPEATED, False),
-    )  # fmt: skip
+    )
 
 
 def _ignore_cancelled(failure: Failure) -> None:
@@ -219,9 +231,12 @@ def _ignore_cancelled(failure: Failure) -> None:
 def error_result(error: errors.RelayError) -> Failed:
     """Convert an error to a struct that can be embedded in a reply."""
     return Failed(
-        error=error.label, code=errors.number_of(error), detail=str(error), temporary=error.temporary,
+        error=error.label,
+        code=errors.number_of(error),
+        detail=str(error),
+        temporary=error.temporary,
         outcome=error.outcome,
-    )  # fmt: skip
+    )
 
 
 def content(request: Content) -> tuple[bytes, int]:

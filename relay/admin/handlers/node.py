@@ -74,13 +74,21 @@ class NodeOperations:
         waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
         self._paths.append(count_paths(self._admission.lane, metrics))
         return Sample(
-            received=sum(metrics.frames_in), sent=sum(metrics.frames_out), errors=sum(metrics.errors.values()),
-            refused=sum(metrics.refused.values()), messages_in=sum(metrics.frames_in[kind] for kind in MESSAGES),
-            messages_out=sum(metrics.frames_out[kind] for kind in MESSAGES), bytes_in=sum(metrics.bytes_in),
-            bytes_out=sum(metrics.bytes_out), cpu_percent=round(time.process_time() * 100),
-            sessions=len(hub.sessions), connections=len(self._admission.connections), waiting_bytes=waiting,
-            lag_ms=metrics.lag_s * 1000, resident_bytes=resident_bytes(),
-        )  # fmt: skip
+            received=sum(metrics.frames_in),
+            sent=sum(metrics.frames_out),
+            errors=sum(metrics.errors.values()),
+            refused=sum(metrics.refused.values()),
+            messages_in=sum(metrics.frames_in[kind] for kind in MESSAGES),
+            messages_out=sum(metrics.frames_out[kind] for kind in MESSAGES),
+            bytes_in=sum(metrics.bytes_in),
+            bytes_out=sum(metrics.bytes_out),
+            cpu_percent=round(time.process_time() * 100),
+            sessions=len(hub.sessions),
+            connections=len(self._admission.connections),
+            waiting_bytes=waiting,
+            lag_ms=metrics.lag_s * 1000,
+            resident_bytes=resident_bytes(),
+        )
 
     def _show(self, request: ShowNode, caller: Caller) -> NodeShown:
         admission, hub = self._admission, self._hub
@@ -92,13 +100,20 @@ class NodeOperations:
             for label, (each, count) in self._listeners().items()
         )
         return NodeShown(
-            node=self._node, version=release(), started_at_ms=int(self._started_at * 1000), draining=self._draining(),
-            sessions=len(hub.sessions), detached=admission.sessions.detached, connections=len(admission.connections),
-            users=sum(len(each.users) for each in realms), channels=sum(len(each.channels) for each in realms),
+            node=self._node,
+            version=release(),
+            started_at_ms=int(self._started_at * 1000),
+            draining=self._draining(),
+            sessions=len(hub.sessions),
+            detached=admission.sessions.detached,
+            connections=len(admission.connections),
+            users=sum(len(each.users) for each in realms),
+            channels=sum(len(each.channels) for each in realms),
             procedures=sum(len(each.procedures) for each in realms),
             queues=len(admission.router.queues.registry.queues),
-            resident_bytes=resident_bytes(), listeners=listeners,
-        )  # fmt: skip
+            resident_bytes=resident_bytes(),
+            listeners=listeners,
+        )
 
     def _statistics(self, request: AskFigures, caller: Caller) -> FiguresShown:
         samples = list(self.time_series.seconds if request.span == "minutes" else self.time_series.minutes)

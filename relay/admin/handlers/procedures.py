@@ -53,18 +53,24 @@ class ProcedureOperations:
             return len(procedure.providers) if request.order == "providers" else _pending(procedure)
 
         found, after = await page(
-            self._hub.clock, keys_to_scan(known, request.pattern, caller.only_rows),
-            lambda name: fits(name) and is_allowed(caller.name_permissions, "call", "procedure", name), request.after,
-            request.limit, None if request.order == "name" else rank,
-        )  # fmt: skip
+            self._hub.clock,
+            keys_to_scan(known, request.pattern, caller.only_rows),
+            lambda name: fits(name) and is_allowed(caller.name_permissions, "call", "procedure", name),
+            request.after,
+            request.limit,
+            None if request.order == "name" else rank,
+        )
         rows = [
             ProcedureShown(
-                procedure=each.name, policy=each.policy, pending=_pending(each), provided=len(each.providers),
+                procedure=each.name,
+                policy=each.policy,
+                pending=_pending(each),
+                provided=len(each.providers),
                 providers=tuple(provider.session.id for provider in each.providers[:SHOWN_MAX]),
             )
             for each in (known.get(name) for name in found)
             if each is not None
-        ]  # fmt: skip
+        ]
         return ProcedurePage(procedures=tuple(rows), next=after)
 
     def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
@@ -73,9 +79,10 @@ class ProcedureOperations:
             return ProcedureSeen(policy="", providers=(), calls=())
         providers = procedure.providers[:SHOWN_MAX]
         return ProcedureSeen(
-            policy=procedure.policy, providers=tuple(map(_provider, providers)),
+            policy=procedure.policy,
+            providers=tuple(map(_provider, providers)),
             calls=tuple(islice((call for each in providers for call in _calls(procedure, each)), SHOWN_MAX)),
-        )  # fmt: skip
+        )
 
 
 def _pending(procedure: Procedure) -> int:
@@ -85,9 +92,14 @@ def _pending(procedure: Procedure) -> int:
 def _provider(registration: Registration) -> ProviderShown:
     session = registration.session
     return ProviderShown(
-        session=session.id, user=session.user, device=session.device, connected=session.peer is not None,
-        since_at_ms=registration.since_ms, pending=registration.pending, weight=registration.weight,
-    )  # fmt: skip
+        session=session.id,
+        user=session.user,
+        device=session.device,
+        connected=session.peer is not None,
+        since_at_ms=registration.since_ms,
+        pending=registration.pending,
+        weight=registration.weight,
+    )
 
 
 def _calls(procedure: Procedure, registration: Registration) -> Iterator[CallShown]:
@@ -96,6 +108,8 @@ def _calls(procedure: Procedure, registration: Registration) -> Iterator[CallSho
         if isinstance(pending, RoutedCall) and pending.registration is registration:
             caller = pending.caller
             yield CallShown(
-                procedure=procedure.name, caller="" if caller is None else caller.id,
-                user="" if caller is None else caller.user, provider=provider.id,
-            )  # fmt: skip
+                procedure=procedure.name,
+                caller="" if caller is None else caller.id,
+                user="" if caller is None else caller.user,
+                provider=provider.id,
+            )

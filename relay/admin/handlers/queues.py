@@ -74,10 +74,14 @@ class QueueOperations:
             return 0 if queue is None else queue.dead if request.order == "dead" else queue.waiting
 
         found, after = await page(
-            self._hub.clock, keys_to_scan(known, request.pattern, caller.only_rows, lambda name: (realm, name)),
-            lambda name: fits(name) and is_allowed(caller.name_permissions, "manage", "queue", name), request.after,
-            request.limit, None if request.order == "name" else rank, names_of,
-        )  # fmt: skip
+            self._hub.clock,
+            keys_to_scan(known, request.pattern, caller.only_rows, lambda name: (realm, name)),
+            lambda name: fits(name) and is_allowed(caller.name_permissions, "manage", "queue", name),
+            request.after,
+            request.limit,
+            None if request.order == "name" else rank,
+            names_of,
+        )
         rows: list[QueueShown] = []
         for start in range(0, len(found), READS_MAX):
             queues = [known[realm, name] for name in found[start : start + READS_MAX] if (realm, name) in known]
@@ -90,11 +94,18 @@ class QueueOperations:
         samples = self.activity.samples(queue.realm, queue.name, count)
         in_flight, _, _ = queue.numbers()
         return QueueShown(
-            queue=queue.name, waiting=queue.waiting, dead=queue.dead, bytes=queue.bytes, paused=queue.paused,
-            consumers=len(queue.consumers or ()), in_flight=in_flight, oldest_ms=oldest_ms,
-            enqueued=tuple(each.enqueued for each in samples), acked=tuple(each.acked for each in samples),
+            queue=queue.name,
+            waiting=queue.waiting,
+            dead=queue.dead,
+            bytes=queue.bytes,
+            paused=queue.paused,
+            consumers=len(queue.consumers or ()),
+            in_flight=in_flight,
+            oldest_ms=oldest_ms,
+            enqueued=tuple(each.enqueued for each in samples),
+            acked=tuple(each.acked for each in samples),
             depths=tuple(each.waiting for each in samples),
-        )  # fmt: skip
+        )
 
     def _oldest_ms(self, queue: Queue) -> Deferred[int]:
         """Read the age of a queue's oldest message, in milliseconds.
@@ -148,8 +159,15 @@ class QueueOperations:
 def _describe_message(item: dict[str, Any]) -> QueuedShown:
     get = item.get
     return QueuedShown(
-        offset=item["offset"], name=get("name", ""), user=get("from_user", ""), at_ms=get("accepted_at", 0),
-        due_ms=get("deliver_at", 0), expires_ms=get("expires_at", 0), priority=get("priority", 0),
-        ordering_key=get("ordering_key", ""), deliveries=get("deliveries", 0), reason=get("reason", ""),
+        offset=item["offset"],
+        name=get("name", ""),
+        user=get("from_user", ""),
+        at_ms=get("accepted_at", 0),
+        due_ms=get("deliver_at", 0),
+        expires_ms=get("expires_at", 0),
+        priority=get("priority", 0),
+        ordering_key=get("ordering_key", ""),
+        deliveries=get("deliveries", 0),
+        reason=get("reason", ""),
         **value_of(b64decode(item["data"]), get("codec", kinds.RAW)),
-    )  # fmt: skip
+    )

@@ -81,10 +81,14 @@ class SessionOperations:
         if session is None or (caller.realm and session.realm.name != caller.realm):
             raise errors.NotFound(f"there is no session {request.session}, or it has ended")
         return SessionSeen(
-            session=self._describe(session), channels=tuple(islice(session.subscriptions, NAMES_MAX)),
+            session=self._describe(session),
+            channels=tuple(islice(session.subscriptions, NAMES_MAX)),
             procedures=tuple(islice((each.procedure.name for each in session.registrations.values()), NAMES_MAX)),
-            received=session.received, sent=session.sent, calls=len(session.calls), pending=len(session.pending),
-        )  # fmt: skip
+            received=session.received,
+            sent=session.sent,
+            calls=len(session.calls),
+            pending=len(session.pending),
+        )
 
     async def _end(self, request: EndSessions, caller: Caller) -> SessionsChanged:
         """Close sessions with the reason ``kicked``."""
@@ -224,11 +228,19 @@ class SessionOperations:
                 "idle_s": connection.idle_s,
             }
         return SessionShown(
-            session=session.id, user=session.user, device=session.device, realm=session.realm.name,
-            method=identity.method, token=identity.token_id, started_at_ms=int(session.started_at * 1000),
-            expires_at_ms=int((identity.expires_at or 0) * 1000), connected=connection is not None,
-            subscriptions=len(session.subscriptions), registrations=len(session.registrations), **connection_fields,
-        )  # fmt: skip
+            session=session.id,
+            user=session.user,
+            device=session.device,
+            realm=session.realm.name,
+            method=identity.method,
+            token=identity.token_id,
+            started_at_ms=int(session.started_at * 1000),
+            expires_at_ms=int((identity.expires_at or 0) * 1000),
+            connected=connection is not None,
+            subscriptions=len(session.subscriptions),
+            registrations=len(session.registrations),
+            **connection_fields,
+        )
 
     async def _cooperate(self) -> None:
         await deferLater(self._hub.clock, 0)
@@ -263,9 +275,10 @@ class NewestSessionsPage:
         found = [each for each in sessions if each.started_at >= oldest]
         if self._has_cursor:
             found = [
-                each for each in found
+                each
+                for each in found
                 if self._after < _sort_key(each) and (not self._number or session_counter(each.id)[0] > self._number)
-            ]  # fmt: skip
+            ]
         return found
 
     def add(self, session: Session) -> None:

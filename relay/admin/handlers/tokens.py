@@ -43,9 +43,7 @@ class TokenOperations:
         except ConfigError as error:
             raise Unsupported(str(error)) from None
         realm = "" if caller.realm in ("", "default") else caller.realm
-        token, claims = make_token(
-            entry, request.user, request.permissions, request.lifetime_s, self._wall(), realm
-        )
+        token, claims = make_token(entry, request.user, request.permissions, request.lifetime_s, self._wall(), realm)
         return TokenIssued(token=token, id=claims["jti"], expires_at_ms=claims["exp"] * 1000)
 
     async def _check(self, request: CheckToken, caller: Caller) -> TokenSeen:
@@ -59,7 +57,13 @@ class TokenOperations:
             why = f"it is a subscription token for the channel {found.channel}, which cannot be used to log in"
             return TokenSeen(valid=False, why=why, user=found.user, realm=found.realm, id=found.token_id)
         return TokenSeen(
-            valid=True, user=found.user, realm=found.realm, issuer=found.method, id=found.token_id, role=found.role,
-            expires_at_ms=int((found.expires_at or 0) * 1000), subscriptions=found.subscriptions,
+            valid=True,
+            user=found.user,
+            realm=found.realm,
+            issuer=found.method,
+            id=found.token_id,
+            role=found.role,
+            expires_at_ms=int((found.expires_at or 0) * 1000),
+            subscriptions=found.subscriptions,
             permissions=msgspec.to_builtins(found.permissions.permit),
-        )  # fmt: skip
+        )

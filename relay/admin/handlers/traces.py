@@ -1,7 +1,7 @@
 """The ``trace`` admin operation, which reports how each message is processed, step by step, on all nodes.
 
-    MessageTracer (this node) ──┐
-    FanoutStream (other nodes) ─┴─▶ TraceAssembler: one trace per message ─▶ the caller
+MessageTracer (this node) ──┐
+FanoutStream (other nodes) ─┴─▶ TraceAssembler: one trace per message ─▶ the caller
 """
 
 from __future__ import annotations
@@ -34,9 +34,13 @@ class TraceOperations:
     """Handles the ``trace`` operation. ``now`` is the high-resolution clock for ``MessageTracer``."""
 
     def __init__(
-        self, dispatcher: AdminDispatcher, hub: Hub, config: Api, coordinator: FanoutCoordinator | None = None,
+        self,
+        dispatcher: AdminDispatcher,
+        hub: Hub,
+        config: Api,
+        coordinator: FanoutCoordinator | None = None,
         now: Callable[[], float] = time.perf_counter,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._hub = hub
         self._coordinator = coordinator
         self._tracer = MessageTracer(hub, config, now)

@@ -45,12 +45,14 @@ class UserOperations:
         )
         rows = [
             UserShown(
-                user=user, sessions=len(known[user]), connected=sum(each.peer is not None for each in known[user]),
+                user=user,
+                sessions=len(known[user]),
+                connected=sum(each.peer is not None for each in known[user]),
                 since_at_ms=int(min(each.started_at for each in known[user]) * 1000),
             )
             for user in found
             if known.get(user)
-        ]  # fmt: skip
+        ]
         return UserPage(users=tuple(rows), next=after)
 
     async def _show(self, request: AskUser, caller: Caller) -> UserSeen:
@@ -63,7 +65,10 @@ class UserOperations:
         inbox = self._queues.find(realm, inbox_of(request.user))
         memberships = self._memberships.channel_roles(realm, request.user)
         return UserSeen(
-            online=found.online, sessions=found.sessions, last_seen_at_ms=found.last_seen,
+            online=found.online,
+            sessions=found.sessions,
+            last_seen_at_ms=found.last_seen,
             memberships=tuple(MembershipShown(channel=channel, role=role) for channel, role in memberships.items()),
-            inbox=0 if inbox is None else inbox.waiting, inbox_dead=0 if inbox is None else inbox.dead,
-        )  # fmt: skip
+            inbox=0 if inbox is None else inbox.waiting,
+            inbox_dead=0 if inbox is None else inbox.dead,
+        )

@@ -128,7 +128,8 @@ class QueueActivity(Sampler):
             self._totals[key] = counts.put, counts.acked
             queue = self._registry.queues.get(key)
             sample = QueueSample(
-                round((counts.put - put) / elapsed_s, DIGITS), round((counts.acked - acked) / elapsed_s, DIGITS),
+                round((counts.put - put) / elapsed_s, DIGITS),
+                round((counts.acked - acked) / elapsed_s, DIGITS),
                 0 if queue is None else queue.waiting,
-            )  # fmt: skip
+            )
             self._samples.setdefault(key, deque(maxlen=SAMPLES_MAX)).append(sample)

@@ -47,10 +47,13 @@ class LogBuffer:
             text = f"{text[: LINE_CHARS_MAX // 2]}\n…\n{text[-LINE_CHARS_MAX // 2 :]}"
         self._lines.append(
             LineShown(
-                number=self.count, at_ms=int(event.get("log_time", 0.0) * 1000), text=text,
-                level="info" if level is None else str(level.name), logger=event.get("log_namespace") or "",
+                number=self.count,
+                at_ms=int(event.get("log_time", 0.0) * 1000),
+                text=text,
+                level="info" if level is None else str(level.name),
+                logger=event.get("log_namespace") or "",
             )
-        )  # fmt: skip
+        )
 
     def find(self, level: str, search: str, after: int, limit: int) -> tuple[LineShown, ...]:
         """Return the last ``limit`` matching lines, oldest first.

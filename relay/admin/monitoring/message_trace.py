@@ -91,7 +91,7 @@ class MessageTrace:
         "steps",
         "subscribers",
         "user",
-    )  # fmt: skip
+    )
 
     def __init__(self, message: Message, user: str, session: str, at_ms: int, now: float) -> None:
         self.kind = message.kind
@@ -385,13 +385,15 @@ class MessageTracer(MessageObserver):
         first = next(iter(receivers), None)
         realm_name = realm or (first.realm.name if first is not None else "")
         trace = self._new_trace(
-            message, user, id_,
+            message,
+            user,
+            id_,
             lambda each: (
                 each.matches_sender(realm_name, message, user, id_)
                 or each.matches_receivers(realm_name, message, receivers)
             ),
             (lambda each: each.needs_fragment(realm_name, message)) if correlation_id else None,
-        )  # fmt: skip
+        )
         if trace is not None:
             trace.seq = 0  # No local session is waiting for a reply.
             trace.correlation_id = correlation_id
@@ -431,9 +433,13 @@ class MessageTracer(MessageObserver):
     # --- helpers -------------------------------------------------------------------------------------------------
 
     def _new_trace(
-        self, message: Message, user: str, session: str, matches: Callable[[TraceSubscriber], bool],
+        self,
+        message: Message,
+        user: str,
+        session: str,
+        matches: Callable[[TraceSubscriber], bool],
         needs_fragment: Callable[[TraceSubscriber], bool] | None = None,
-    ) -> MessageTrace | None:  # fmt: skip
+    ) -> MessageTrace | None:
         """Start a trace if a subscriber matches and the limit of traces per second has not been reached.
 
         Args:
@@ -473,9 +479,12 @@ class MessageTracer(MessageObserver):
             # The offset in a history or queue identifies the message on every node.
             correlation_ids = (*correlation_ids, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
         return TraceFragment(
-            shown=self._describe(trace, skipped), marks=tuple(filter(None, correlation_ids)), first=trace.first,
-            wanted=subscriber in trace.subscribers, nodes=trace.nodes,
-        )  # fmt: skip
+            shown=self._describe(trace, skipped),
+            marks=tuple(filter(None, correlation_ids)),
+            first=trace.first,
+            wanted=subscriber in trace.subscribers,
+            nodes=trace.nodes,
+        )
 
     def _describe(self, trace: MessageTrace, skipped: int) -> TraceShown:
         last = trace.steps[-1].step if trace.steps else "accepted"
@@ -485,12 +494,23 @@ class MessageTracer(MessageObserver):
         value: dict[str, Any] = _body_fields(trace)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
         return TraceShown(
-            number=0, at_ms=trace.at_ms, kind=LABELS.get(trace.kind, "message"), name=trace.name, user=trace.user,
-            session=trace.session, to_user=trace.fields[kinds.USER], to_session=trace.fields[kinds.SESSION],
-            queue=trace.fields[kinds.QUEUE], size=len(trace.body), steps=tuple(trace.steps), outcome=outcome,
-            took_us=sum(each.took_us for each in trace.steps), skipped=skipped,
-            trace_id=parent.trace_id if parent is not None else "", **value,
-        )  # fmt: skip
+            number=0,
+            at_ms=trace.at_ms,
+            kind=LABELS.get(trace.kind, "message"),
+            name=trace.name,
+            user=trace.user,
+            session=trace.session,
+            to_user=trace.fields[kinds.USER],
+            to_session=trace.fields[kinds.SESSION],
+            queue=trace.fields[kinds.QUEUE],
+            size=len(trace.body),
+            steps=tuple(trace.steps),
+            outcome=outcome,
+            took_us=sum(each.took_us for each in trace.steps),
+            skipped=skipped,
+            trace_id=parent.trace_id if parent is not None else "",
+            **value,
+        )
 
 
 def _body_fields(trace: MessageTrace) -> dict[str, Any]:

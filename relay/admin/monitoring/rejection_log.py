@@ -88,21 +88,42 @@ class RejectionLog:
         """Record a request that was answered with an error."""
         peer = session.peer
         self.record(
-            "request", error.label, str(error), name=message.name, kind=kinds.KINDS.get(message.kind, ""),
-            user=session.user, session=session.id, realm=session.realm.name,
-            address="" if peer is None else peer.address, listener="" if peer is None else peer.listener,
-        )  # fmt: skip
+            "request",
+            error.label,
+            str(error),
+            name=message.name,
+            kind=kinds.KINDS.get(message.kind, ""),
+            user=session.user,
+            session=session.id,
+            realm=session.realm.name,
+            address="" if peer is None else peer.address,
+            listener="" if peer is None else peer.listener,
+        )
 
     def message(
-        self, label: str, text: str, listener: str, kind: int = 0, name: str = "", identity: Identity | None = None,
-        address: str = "", logged: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        label: str,
+        text: str,
+        listener: str,
+        kind: int = 0,
+        name: str = "",
+        identity: Identity | None = None,
+        address: str = "",
+        logged: bool = False,
+    ) -> None:
         """Record a message that a protocol adapter rejected or dropped without involving the core."""
         self.record(
-            "request", label, text, name=name, kind=kinds.KINDS.get(kind, ""), address=address, listener=listener,
-            user="" if identity is None else identity.user, realm="" if identity is None else identity.realm,
+            "request",
+            label,
+            text,
+            name=name,
+            kind=kinds.KINDS.get(kind, ""),
+            address=address,
+            listener=listener,
+            user="" if identity is None else identity.user,
+            realm="" if identity is None else identity.realm,
             logged=logged,
-        )  # fmt: skip
+        )
 
     def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
         """Record a closed connection, unless it was closed for an ordinary reason."""
@@ -136,9 +157,20 @@ class RejectionLog:
         return record
 
     def record(
-        self, what: RejectionKind, label: str, text: str, *, name: str = "", kind: str = "", user: str = "",
-        session: str = "", realm: str = "", address: str = "", listener: str = "", logged: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        what: RejectionKind,
+        label: str,
+        text: str,
+        *,
+        name: str = "",
+        kind: str = "",
+        user: str = "",
+        session: str = "",
+        realm: str = "",
+        address: str = "",
+        listener: str = "",
+        logged: bool = False,
+    ) -> None:
         """Record a rejection.
 
         Args:
@@ -153,21 +185,36 @@ class RejectionLog:
         if others is not None:
             log.info(
                 "{subject} rejected ({label}): {text!r}; name {name!r}, user {user!r}, address {address}{others}",
-                subject=kind or what, label=label, text=text, name=name, user=user, address=address or "local",
+                subject=kind or what,
+                label=label,
+                text=text,
+                name=name,
+                user=user,
+                address=address or "local",
                 others=and_others(others),
-            )  # fmt: skip
+            )
         key = (what, label, text, name, user or address, realm)
         before = self._rows.pop(key, None)
         self._number += 1
         while len(self._rows) >= self.count_max:
             del self._rows[next(iter(self._rows))]
         self._rows[key] = RefusalShown(
-            number=self._number, what=what, error=label, text=text, kind=kind, name=name,
+            number=self._number,
+            what=what,
+            error=label,
+            text=text,
+            kind=kind,
+            name=name,
             cure=suggest_fix(what, label, text) if before is None else before.cure,
-            user=user, session=session, realm=realm, address=address, listener=listener,
-            count=1 if before is None else before.count + 1, at_ms=now_ms,
+            user=user,
+            session=session,
+            realm=realm,
+            address=address,
+            listener=listener,
+            count=1 if before is None else before.count + 1,
+            at_ms=now_ms,
             first_at_ms=now_ms if before is None else before.first_at_ms,
-        )  # fmt: skip
+        )
 
 
 def suggest_fix(what: str, label: str, text: str) -> str:

@@ -52,9 +52,12 @@ BODY_S: Final = 60.0
 MSGPACK: Final = (b"application/msgpack", b"application/x-msgpack", b"application/vnd.msgpack")
 GUESSED: Final = (b"", b"application/x-www-form-urlencoded")
 CODECS: Final = {
-    b"text/plain": "text", b"application/cbor": "cbor", b"application/x-protobuf": "protobuf",
-    b"application/protobuf": "protobuf", **dict.fromkeys(MSGPACK, "msgpack"),
-}  # fmt: skip
+    b"text/plain": "text",
+    b"application/cbor": "cbor",
+    b"application/x-protobuf": "protobuf",
+    b"application/protobuf": "protobuf",
+    **dict.fromkeys(MSGPACK, "msgpack"),
+}
 """Message codecs by content type. Other types are treated as raw bytes."""
 
 PendingResponse = Coroutine[Any, Any, Response]

@@ -61,7 +61,7 @@ RULES: Final[dict[str, Schema]] = {
             {"if": _requires("device"), "then": _requires("user")},
             {"not": _SEVERAL},
         ]
-    }
+    },
 }
 """Constraints between the fields of a request, mirroring those that the server enforces."""
 EXAMPLES: Final[dict[str, Schema]] = {

@@ -24,13 +24,32 @@ ERROR: Final = "urn:relay:error:"
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 
 STATUSES: Final[dict[type[errors.RelayError], int]] = {
-    errors.RemoteProtocolError: 400, errors.FrameTooLarge: 413, errors.Unsupported: 409, errors.BadName: 422,
-    errors.BadBody: 422, errors.FilterError: 422, errors.Unauthenticated: 401, errors.Denied: 403, errors.Expired: 401,
-    errors.AuthUnavailable: 503, errors.Refused: 403, errors.NoReceiver: 404, errors.NoProvider: 404,
-    errors.ProviderLost: 502, errors.DeadlineExceeded: 504, errors.Cancelled: 409, errors.NotFound: 404,
-    errors.Conflict: 409, errors.Gone: 410, errors.RateExceeded: 429, errors.LimitExceeded: 409, errors.Full: 503,
-    errors.Unavailable: 503, errors.ConnectionClosed: 502, errors.ApplicationError: 422,
-}  # fmt: skip
+    errors.RemoteProtocolError: 400,
+    errors.FrameTooLarge: 413,
+    errors.Unsupported: 409,
+    errors.BadName: 422,
+    errors.BadBody: 422,
+    errors.FilterError: 422,
+    errors.Unauthenticated: 401,
+    errors.Denied: 403,
+    errors.Expired: 401,
+    errors.AuthUnavailable: 503,
+    errors.Refused: 403,
+    errors.NoReceiver: 404,
+    errors.NoProvider: 404,
+    errors.ProviderLost: 502,
+    errors.DeadlineExceeded: 504,
+    errors.Cancelled: 409,
+    errors.NotFound: 404,
+    errors.Conflict: 409,
+    errors.Gone: 410,
+    errors.RateExceeded: 429,
+    errors.LimitExceeded: 409,
+    errors.Full: 503,
+    errors.Unavailable: 503,
+    errors.ConnectionClosed: 502,
+    errors.ApplicationError: 422,
+}
 """HTTP status by error class. Any other error is an internal failure and maps to 500."""
 
 WORDS: Final = {
@@ -72,9 +91,15 @@ def problem_of(error: errors.RelayError) -> Problem:
     status = next((STATUSES[each] for each in type(error).__mro__ if each in STATUSES), 500)
     detail, at = _split(str(error))
     return Problem(
-        type=f"{ERROR}{error.label}", title=error.label.replace("_", " "), status=status, detail=detail,
-        code=errors.number_of(error), temporary=error.temporary, outcome=error.outcome, at=at,
-    )  # fmt: skip
+        type=f"{ERROR}{error.label}",
+        title=error.label.replace("_", " "),
+        status=status,
+        detail=detail,
+        code=errors.number_of(error),
+        temporary=error.temporary,
+        outcome=error.outcome,
+        at=at,
+    )
 
 
 def from_validation_error(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Response:
@@ -96,9 +121,14 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
         hint = f"did you mean {close[0]}?" if close else f"valid fields: {', '.join(fields)}"
         detail, at = f"unknown field {unknown[1]}; {hint}", f"$.{unknown[1]}"
     return Problem(
-        type=f"{ERROR}{errors.BadBody.label}", title="invalid request", status=422, detail=detail,
-        code=errors.BadBody.code, outcome="not_done", at=at or "$",
-    )  # fmt: skip
+        type=f"{ERROR}{errors.BadBody.label}",
+        title="invalid request",
+        status=422,
+        detail=detail,
+        code=errors.BadBody.code,
+        outcome="not_done",
+        at=at or "$",
+    )
 
 
 def _allowed_values(message: str, request_type: type[msgspec.Struct]) -> str:

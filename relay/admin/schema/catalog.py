@@ -49,9 +49,24 @@ PREFIX: Final = "$admin"
 """The prefix of the operations' procedure names."""
 
 SUBJECTS: Final = (
-    messages, channels, queues, sessions, tokens, users, procedures, webhooks, cluster, status, node, traces,
-    listeners, loggers, drain, proxy, tunnels,
-)  # fmt: skip
+    messages,
+    channels,
+    queues,
+    sessions,
+    tokens,
+    users,
+    procedures,
+    webhooks,
+    cluster,
+    status,
+    node,
+    traces,
+    listeners,
+    loggers,
+    drain,
+    proxy,
+    tunnels,
+)
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
     each.name: each for subject in SUBJECTS for each in vars(subject).values() if isinstance(each, Operation)

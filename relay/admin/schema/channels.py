@@ -186,35 +186,70 @@ class MembershipChanged(Reply, frozen=True, kw_only=True):
 
 
 LIST_CHANNELS: Final = Operation(
-    name="channel.list", about="List the channels that have subscribers or, on request, a stored history.",
-    request=ListChannels, reply=ChannelPage, permission="read", repeatable=True, nodes="all",
+    name="channel.list",
+    about="List the channels that have subscribers or, on request, a stored history.",
+    request=ListChannels,
+    reply=ChannelPage,
+    permission="read",
+    repeatable=True,
+    nodes="all",
     pages=Pages(rows="channels", ranks={"members": "members", "rate": "per_minute"}),
-)  # fmt: skip
+)
 SHOW_CHANNEL: Final = Operation(
-    name="channel.show", about="Show a channel's subscriber count and its history and presence settings.",
-    request=AskChannel, reply=ChannelSeen, permission="read", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="channel.show",
+    about="Show a channel's subscriber count and its history and presence settings.",
+    request=AskChannel,
+    reply=ChannelSeen,
+    permission="read",
+    repeatable=True,
+    nodes="all",
+)
 PRESENCE: Final = Operation(
-    name="channel.presence", about="Show who is in a channel.",
-    request=AskPresence, reply=MembersShown, permission="read", repeatable=True,
-)  # fmt: skip
+    name="channel.presence",
+    about="Show who is in a channel.",
+    request=AskPresence,
+    reply=MembersShown,
+    permission="read",
+    repeatable=True,
+)
 HISTORY: Final = Operation(
-    name="channel.history", about="Show the publications in a channel's history.",
-    request=AskHistory, reply=HistoryPage, permission="read", repeatable=True,
-)  # fmt: skip
+    name="channel.history",
+    about="Show the publications in a channel's history.",
+    request=AskHistory,
+    reply=HistoryPage,
+    permission="read",
+    repeatable=True,
+)
 PURGE: Final = Operation(
-    name="channel.purge", about="Delete all publications from a channel's history.",
-    request=PurgeHistory, reply=HistoryPurged, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="channel.purge",
+    about="Delete all publications from a channel's history.",
+    request=PurgeHistory,
+    reply=HistoryPurged,
+    permission="operate",
+    repeatable=True,
+)
 SUBSCRIBE: Final = Operation(
-    name="channel.subscribe", about="Subscribe all sessions of a user to a channel.",
-    request=Subscribe, reply=MembershipChanged, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="channel.subscribe",
+    about="Subscribe all sessions of a user to a channel.",
+    request=Subscribe,
+    reply=MembershipChanged,
+    permission="operate",
+    repeatable=True,
+)
 UNSUBSCRIBE: Final = Operation(
-    name="channel.unsubscribe", about="End a subscription that `channel.subscribe` created.",
-    request=Member, reply=MembershipChanged, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="channel.unsubscribe",
+    about="End a subscription that `channel.subscribe` created.",
+    request=Member,
+    reply=MembershipChanged,
+    permission="operate",
+    repeatable=True,
+)
 REMOVE: Final = Operation(
-    name="channel.remove", about="Unsubscribe a user's sessions from a channel; they may subscribe again.",
-    request=Remove, reply=Removed, permission="operate", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="channel.remove",
+    about="Unsubscribe a user's sessions from a channel; they may subscribe again.",
+    request=Remove,
+    reply=Removed,
+    permission="operate",
+    repeatable=True,
+    nodes="all",
+)

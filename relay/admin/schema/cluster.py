@@ -106,22 +106,45 @@ class MembersChanged(Reply, frozen=True, kw_only=True):
 
 
 SHOW_CLUSTER: Final = Operation(
-    name="cluster.show", about="Show the nodes of the cluster and their state.",
-    request=ShowCluster, reply=ClusterShown, permission="read", repeatable=True,
-)  # fmt: skip
+    name="cluster.show",
+    about="Show the nodes of the cluster and their state.",
+    request=ShowCluster,
+    reply=ClusterShown,
+    permission="read",
+    repeatable=True,
+)
 TRANSFER: Final = Operation(
-    name="cluster.transfer", about="Transfer the leadership of a Raft group to another node.",
-    request=HandOver, reply=HandedOver, permission="admin", repeatable=True,
-)  # fmt: skip
+    name="cluster.transfer",
+    about="Transfer the leadership of a Raft group to another node.",
+    request=HandOver,
+    reply=HandedOver,
+    permission="admin",
+    repeatable=True,
+)
 ADD_MEMBER: Final = Operation(
-    name="cluster.add", about="Add a node to the cluster as a non-voting member.",
-    request=ChangeMember, reply=MembersChanged, permission="admin", repeatable=True, nodes="leader",
-)  # fmt: skip
+    name="cluster.add",
+    about="Add a node to the cluster as a non-voting member.",
+    request=ChangeMember,
+    reply=MembersChanged,
+    permission="admin",
+    repeatable=True,
+    nodes="leader",
+)
 PROMOTE_MEMBER: Final = Operation(
-    name="cluster.promote", about="Promote a non-voting member that has caught up to a voter.",
-    request=ChangeMember, reply=MembersChanged, permission="admin", repeatable=True, nodes="leader",
-)  # fmt: skip
+    name="cluster.promote",
+    about="Promote a non-voting member that has caught up to a voter.",
+    request=ChangeMember,
+    reply=MembersChanged,
+    permission="admin",
+    repeatable=True,
+    nodes="leader",
+)
 REMOVE_MEMBER: Final = Operation(
-    name="cluster.remove", about="Remove a node from the cluster permanently; its number cannot be reused.",
-    request=ChangeMember, reply=MembersChanged, permission="admin", repeatable=True, nodes="leader",
-)  # fmt: skip
+    name="cluster.remove",
+    about="Remove a node from the cluster permanently; its number cannot be reused.",
+    request=ChangeMember,
+    reply=MembersChanged,
+    permission="admin",
+    repeatable=True,
+    nodes="leader",
+)

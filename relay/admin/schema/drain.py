@@ -22,10 +22,13 @@ class StartDrain(Request, frozen=True, kw_only=True):
     to: Annotated[
         str,
         field(
-            2, "address that clients should reconnect to, such as wss://b.example; empty: they use their own list or "
-            "a load balancer", pattern=ADDRESS, max_length=1000,
+            2,
+            "address that clients should reconnect to, such as wss://b.example; empty: they use their own list or "
+            "a load balancer",
+            pattern=ADDRESS,
+            max_length=1000,
         ),
-    ] = ""  # fmt: skip
+    ] = ""
     node: Annotated[str, NODE_FIELD] = ""
 
 
@@ -64,18 +67,38 @@ class DrainShown(Reply, frozen=True, kw_only=True):
 
 
 START_DRAIN: Final = Operation(
-    name="drain.start", about="Stop accepting clients, and ask connected clients to move to another node.",
-    request=StartDrain, reply=DrainShown, permission="admin", repeatable=True, nodes="process",
-)  # fmt: skip
+    name="drain.start",
+    about="Stop accepting clients, and ask connected clients to move to another node.",
+    request=StartDrain,
+    reply=DrainShown,
+    permission="admin",
+    repeatable=True,
+    nodes="process",
+)
 SHOW_DRAIN: Final = Operation(
-    name="drain.show", about="Show how many clients are still connected to a draining node.",
-    request=ShowDrain, reply=DrainShown, permission="read", repeatable=True, nodes="process",
-)  # fmt: skip
+    name="drain.show",
+    about="Show how many clients are still connected to a draining node.",
+    request=ShowDrain,
+    reply=DrainShown,
+    permission="read",
+    repeatable=True,
+    nodes="process",
+)
 FOLLOW_DRAIN: Final = Operation(
-    name="drain.follow", about="Follow a drain until all clients have left, or it is cancelled.",
-    request=ShowDrain, reply=DrainShown, permission="read", repeatable=True, follows=True,
-)  # fmt: skip
+    name="drain.follow",
+    about="Follow a drain until all clients have left, or it is cancelled.",
+    request=ShowDrain,
+    reply=DrainShown,
+    permission="read",
+    repeatable=True,
+    follows=True,
+)
 CANCEL_DRAIN: Final = Operation(
-    name="drain.cancel", about="Accept clients again; those not yet asked to leave stay connected.",
-    request=CancelDrain, reply=DrainShown, permission="admin", repeatable=True, nodes="process",
-)  # fmt: skip
+    name="drain.cancel",
+    about="Accept clients again; those not yet asked to leave stay connected.",
+    request=CancelDrain,
+    reply=DrainShown,
+    permission="admin",
+    repeatable=True,
+    nodes="process",
+)

@@ -28,10 +28,11 @@ class StartListener(Request, frozen=True, kw_only=True):
     settings: Annotated[
         Any,
         field(
-            2, "settings of a new listener, as in `listeners` of the configuration: an object, or the same as YAML, "
+            2,
+            "settings of a new listener, as in `listeners` of the configuration: an object, or the same as YAML, "
             "such as {address: tcp:9000, protocols: [relay]}",
         ),
-    ] = None  # fmt: skip
+    ] = None
     node: Annotated[str, NODE_FIELD] = ""
 
     def redacted(self) -> StartListener:
@@ -48,9 +49,7 @@ class StopListener(Request, frozen=True, kw_only=True):
     """Request to stop accepting connections and ask the listener's clients to connect elsewhere."""
 
     listener: Annotated[str, field(1, "its name, or its address if it has none", min_length=1, max_length=1000)]
-    over_s: Annotated[
-        float, field(2, "spread the reconnects over this many seconds", ge=0, le=STOP_S_MAX)
-    ] = 5.0
+    over_s: Annotated[float, field(2, "spread the reconnects over this many seconds", ge=0, le=STOP_S_MAX)] = 5.0
     node: Annotated[str, NODE_FIELD] = ""
 
 
@@ -80,15 +79,29 @@ class ListenersShown(Reply, frozen=True, kw_only=True):
 
 
 LIST_LISTENERS: Final = Operation(
-    name="listener.list", about="List the node's listeners, including stopped ones.",
-    request=ListListeners, reply=ListenersShown, permission="read", repeatable=True, nodes="process",
-)  # fmt: skip
+    name="listener.list",
+    about="List the node's listeners, including stopped ones.",
+    request=ListListeners,
+    reply=ListenersShown,
+    permission="read",
+    repeatable=True,
+    nodes="process",
+)
 START_LISTENER: Final = Operation(
-    name="listener.start", about="Start a new or stopped listener; the change lasts until the node stops.",
-    request=StartListener, reply=ListenerState, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="listener.start",
+    about="Start a new or stopped listener; the change lasts until the node stops.",
+    request=StartListener,
+    reply=ListenerState,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)
 STOP_LISTENER: Final = Operation(
     name="listener.stop",
     about="Stop a listener and ask its clients to connect elsewhere; the change lasts until the node stops.",
-    request=StopListener, reply=ListenerState, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    request=StopListener,
+    reply=ListenerState,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)

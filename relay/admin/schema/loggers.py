@@ -22,9 +22,14 @@ class SetLogger(Request, frozen=True, kw_only=True):
 
     logger: Annotated[
         str,
-        field(1, "name of a logger, as shown at the start of log lines; also applies to its children; empty: the "
-              "default level", pattern=LOGGER, max_length=255),
-    ] = ""  # fmt: skip
+        field(
+            1,
+            "name of a logger, as shown at the start of log lines; also applies to its children; empty: the "
+            "default level",
+            pattern=LOGGER,
+            max_length=255,
+        ),
+    ] = ""
     level: Annotated[Level, field(2, "lowest level to log")]
     for_s: Annotated[
         float,
@@ -36,9 +41,9 @@ class SetLogger(Request, frozen=True, kw_only=True):
 class ResetLogger(Request, frozen=True, kw_only=True):
     """Request to restore a logger's configured level."""
 
-    logger: Annotated[
-        str, field(1, "name of the logger; empty: the default level", pattern=LOGGER, max_length=255)
-    ] = ""
+    logger: Annotated[str, field(1, "name of the logger; empty: the default level", pattern=LOGGER, max_length=255)] = (
+        ""
+    )
     node: Annotated[str, NODE_FIELD] = ""
 
 
@@ -59,14 +64,29 @@ class LoggersShown(Reply, frozen=True, kw_only=True):
 
 
 LIST_LOGGERS: Final = Operation(
-    name="logger.list", about="Show the active log levels, by logger.",
-    request=ListLoggers, reply=LoggersShown, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="logger.list",
+    about="Show the active log levels, by logger.",
+    request=ListLoggers,
+    reply=LoggersShown,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 SET_LOGGER: Final = Operation(
-    name="logger.set", about="Change a logger's level, temporarily or until the node stops.",
-    request=SetLogger, reply=LoggersShown, permission="admin", repeatable=True, nodes="process",
-)  # fmt: skip
+    name="logger.set",
+    about="Change a logger's level, temporarily or until the node stops.",
+    request=SetLogger,
+    reply=LoggersShown,
+    permission="admin",
+    repeatable=True,
+    nodes="process",
+)
 RESET_LOGGER: Final = Operation(
-    name="logger.reset", about="Restore a logger's configured level.",
-    request=ResetLogger, reply=LoggersShown, permission="admin", repeatable=True, nodes="process",
-)  # fmt: skip
+    name="logger.reset",
+    about="Restore a logger's configured level.",
+    request=ResetLogger,
+    reply=LoggersShown,
+    permission="admin",
+    repeatable=True,
+    nodes="process",
+)

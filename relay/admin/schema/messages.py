@@ -39,9 +39,9 @@ class Publish(Content, frozen=True, kw_only=True):
 
     channel: Annotated[str, name(20, "the channel", True)]
     tags: Annotated[dict[Label, str], field(21, "tags that subscribers can filter on")] = {}
-    conflation_key: Annotated[
-        str, field(22, "a newer message with the same key replaces one that is still unsent")
-    ] = ""
+    conflation_key: Annotated[str, field(22, "a newer message with the same key replaces one that is still unsent")] = (
+        ""
+    )
     retained: Annotated[bool, field(23, "retain it as the channel's last value, which new subscribers can get")] = False
 
 
@@ -57,11 +57,14 @@ class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):
 _DeliverAt = Annotated[
     int,
     field(
-        27, "in queues and inboxes: earliest delivery, Unix time in ms", ge=0, le=WHOLE_MAX,
+        27,
+        "in queues and inboxes: earliest delivery, Unix time in ms",
+        ge=0,
+        le=WHOLE_MAX,
         # A smaller value would be in seconds, or a relative delay.
         extra_json_schema={"anyOf": [{"const": 0}, {"minimum": YEAR_2001_MS}]},
     ),
-]  # fmt: skip
+]
 _Priority = Annotated[Annotated[int, Meta(ge=0, lt=PRIORITY_LEVELS)] | None, field(28, "0 is delivered first")]
 _OrderingKey = Annotated[str, field(29, "messages with the same key are processed one at a time, in order")]
 
@@ -184,26 +187,50 @@ class Batched(Reply, frozen=True, kw_only=True):
 
 
 PUBLISH: Final = Operation(
-    name="publish", about="Publish a message to a channel.",
-    request=Publish, reply=Published, permission="publish", repeatable=False,
-)  # fmt: skip
+    name="publish",
+    about="Publish a message to a channel.",
+    request=Publish,
+    reply=Published,
+    permission="publish",
+    repeatable=False,
+)
 PUSH: Final = Operation(
-    name="push", about="Send a message to a user, a device, a session, all sessions, a queue or a procedure.",
-    request=Push, reply=Pushed, permission="publish", repeatable=False,
-)  # fmt: skip
+    name="push",
+    about="Send a message to a user, a device, a session, all sessions, a queue or a procedure.",
+    request=Push,
+    reply=Pushed,
+    permission="publish",
+    repeatable=False,
+)
 ENQUEUE: Final = Operation(
-    name="enqueue", about="Add a message to a queue.",
-    request=EnqueueRequest, reply=Pushed, permission="publish", repeatable=False,
-)  # fmt: skip
+    name="enqueue",
+    about="Add a message to a queue.",
+    request=EnqueueRequest,
+    reply=Pushed,
+    permission="publish",
+    repeatable=False,
+)
 CALL: Final = Operation(
-    name="call", about="Call a procedure or a user, and return the result.",
-    request=Call, reply=Called, permission="publish", repeatable=False,
-)  # fmt: skip
+    name="call",
+    about="Call a procedure or a user, and return the result.",
+    request=Call,
+    reply=Called,
+    permission="publish",
+    repeatable=False,
+)
 BROADCAST: Final = Operation(
-    name="broadcast", about="Publish one message to many channels.",
-    request=Broadcast, reply=Broadcasted, permission="publish", repeatable=False,
-)  # fmt: skip
+    name="broadcast",
+    about="Publish one message to many channels.",
+    request=Broadcast,
+    reply=Broadcasted,
+    permission="publish",
+    repeatable=False,
+)
 BATCH: Final = Operation(
-    name="batch", about="Send several publish, push and call requests at once.",
-    request=Batch, reply=Batched, permission="publish", repeatable=False,
-)  # fmt: skip
+    name="batch",
+    about="Send several publish, push and call requests at once.",
+    request=Batch,
+    reply=Batched,
+    permission="publish",
+    repeatable=False,
+)

@@ -202,10 +202,11 @@ class CheckConfig(Request, frozen=True, kw_only=True):
     text: Annotated[
         str,
         field(
-            1, "a configuration to check instead of the file; requires `admin`, as it can refer to the node's files",
+            1,
+            "a configuration to check instead of the file; requires `admin`, as it can refer to the node's files",
             max_length=TEXT_MAX,
         ),
-    ] = ""  # fmt: skip
+    ] = ""
     format: Annotated[Literal["yaml", "toml"], field(2, "format of `text`; `yaml` also accepts JSON")] = "yaml"
     node: Annotated[str, NODE_FIELD] = ""
 
@@ -232,31 +233,66 @@ class ConfigChanges(Reply, frozen=True, kw_only=True):
 
 
 SHOW_NODE: Final = Operation(
-    name="node.show", about="Show the node's version, state and counts.",
-    request=ShowNode, reply=NodeShown, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="node.show",
+    about="Show the node's version, state and counts.",
+    request=ShowNode,
+    reply=NodeShown,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 FIGURES: Final = Operation(
-    name="node.figures", about="Show the node's statistics for the last ten minutes or the last day.",
-    request=AskFigures, reply=FiguresShown, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="node.figures",
+    about="Show the node's statistics for the last ten minutes or the last day.",
+    request=AskFigures,
+    reply=FiguresShown,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 REFUSALS: Final = Operation(
-    name="node.refusals", about="Show recent errors and rejections, with the reason and how to fix it.",
-    request=AskRefusals, reply=RefusalsShown, permission="read", repeatable=True, nodes="all",
+    name="node.refusals",
+    about="Show recent errors and rejections, with the reason and how to fix it.",
+    request=AskRefusals,
+    reply=RefusalsShown,
+    permission="read",
+    repeatable=True,
+    nodes="all",
     pages=Pages(rows="refusals", ranks={"": "at_ms"}),
-)  # fmt: skip
+)
 LOG: Final = Operation(
-    name="node.log", about="Show the last lines of the node's log.",
-    request=AskLog, reply=LogShown, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="node.log",
+    about="Show the last lines of the node's log.",
+    request=AskLog,
+    reply=LogShown,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 CONFIG: Final = Operation(
-    name="node.config", about="Show the active configuration, with secrets masked.",
-    request=ShowConfig, reply=ConfigShown, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="node.config",
+    about="Show the active configuration, with secrets masked.",
+    request=ShowConfig,
+    reply=ConfigShown,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 CHECK: Final = Operation(
-    name="node.check", about="Check the configuration file, or a submitted one, and show what it would change.",
-    request=CheckConfig, reply=ConfigChanges, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="node.check",
+    about="Check the configuration file, or a submitted one, and show what it would change.",
+    request=CheckConfig,
+    reply=ConfigChanges,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 RELOAD: Final = Operation(
-    name="node.reload", about="Reload the configuration file.",
-    request=ReloadConfig, reply=ConfigChanges, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="node.reload",
+    about="Reload the configuration file.",
+    request=ReloadConfig,
+    reply=ConfigChanges,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)

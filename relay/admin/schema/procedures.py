@@ -83,18 +83,26 @@ class ProcedureSeen(FromNodes, frozen=True, kw_only=True):
     """A procedure's providers and pending calls."""
 
     policy: Annotated[str, field(1, "load-balancing policy; empty: there is no provider")]
-    providers: Annotated[
-        tuple[ProviderShown, ...], field(2, "the providers, up to 100 per node, oldest first", "all")
-    ]
+    providers: Annotated[tuple[ProviderShown, ...], field(2, "the providers, up to 100 per node, oldest first", "all")]
     calls: Annotated[tuple[CallShown, ...], field(3, "pending calls, up to 100 per node", "all")]
 
 
 LIST_PROCEDURES: Final = Operation(
-    name="procedure.list", about="List the procedures that clients provide.",
-    request=ListProcedures, reply=ProcedurePage, permission="read", repeatable=True, nodes="all",
+    name="procedure.list",
+    about="List the procedures that clients provide.",
+    request=ListProcedures,
+    reply=ProcedurePage,
+    permission="read",
+    repeatable=True,
+    nodes="all",
     pages=Pages(rows="procedures", ranks={"pending": "pending", "providers": "provided"}),
-)  # fmt: skip
+)
 SHOW_PROCEDURE: Final = Operation(
-    name="procedure.show", about="Show a procedure's providers and pending calls.",
-    request=AskProcedure, reply=ProcedureSeen, permission="read", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="procedure.show",
+    about="Show a procedure's providers and pending calls.",
+    request=AskProcedure,
+    reply=ProcedureSeen,
+    permission="read",
+    repeatable=True,
+    nodes="all",
+)

@@ -110,34 +110,74 @@ class ProxyVersions(Reply, frozen=True, kw_only=True):
 
 
 SHOW_PROXY: Final = Operation(
-    name="proxy.show", about="Show the state of the reverse proxy's backends.",
-    request=ShowProxy, reply=ProxyShown, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.show",
+    about="Show the state of the reverse proxy's backends.",
+    request=ShowProxy,
+    reply=ProxyShown,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 GET_PROXY_TABLE: Final = Operation(
-    name="proxy.get", about="Show the reverse proxy's routes and pools.",
-    request=GetProxyTable, reply=ProxyTable, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.get",
+    about="Show the reverse proxy's routes and pools.",
+    request=GetProxyTable,
+    reply=ProxyTable,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 LIST_PROXY_VERSIONS: Final = Operation(
-    name="proxy.versions", about="List the versions of the reverse proxy's routing table.",
-    request=ShowProxy, reply=ProxyVersions, permission="read", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.versions",
+    about="List the versions of the reverse proxy's routing table.",
+    request=ShowProxy,
+    reply=ProxyVersions,
+    permission="read",
+    repeatable=True,
+    nodes="one",
+)
 SET_PROXY_TABLE: Final = Operation(
-    name="proxy.set", about="Replace the reverse proxy's routes and pools.",
-    request=SetProxyTable, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.set",
+    about="Replace the reverse proxy's routes and pools.",
+    request=SetProxyTable,
+    reply=ProxyVersion,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)
 ADD_PROXY_BACKEND: Final = Operation(
-    name="proxy.add", about="Add a backend to a pool, change its weight, or stop draining it.",
-    request=AddProxyBackend, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.add",
+    about="Add a backend to a pool, change its weight, or stop draining it.",
+    request=AddProxyBackend,
+    reply=ProxyVersion,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)
 DRAIN_PROXY_BACKEND: Final = Operation(
-    name="proxy.drain", about="Stop sending new clients to a backend.",
-    request=NameProxyBackend, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.drain",
+    about="Stop sending new clients to a backend.",
+    request=NameProxyBackend,
+    reply=ProxyVersion,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)
 REMOVE_PROXY_BACKEND: Final = Operation(
-    name="proxy.remove", about="Remove a backend from a pool; requests in flight finish normally.",
-    request=NameProxyBackend, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.remove",
+    about="Remove a backend from a pool; requests in flight finish normally.",
+    request=NameProxyBackend,
+    reply=ProxyVersion,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)
 ROLL_BACK_PROXY: Final = Operation(
-    name="proxy.rollback", about="Restore an earlier version of the reverse proxy's routing table.",
-    request=RollBackProxy, reply=ProxyVersion, permission="admin", repeatable=True, nodes="one",
-)  # fmt: skip
+    name="proxy.rollback",
+    about="Restore an earlier version of the reverse proxy's routing table.",
+    request=RollBackProxy,
+    reply=ProxyVersion,
+    permission="admin",
+    repeatable=True,
+    nodes="one",
+)

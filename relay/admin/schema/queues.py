@@ -127,31 +127,60 @@ class Paused(Reply, frozen=True, kw_only=True):
 
 
 LIST_QUEUES: Final = Operation(
-    name="queue.list", about="List the queues that have messages or consumers.",
-    request=ListQueues, reply=QueuePage, permission="read", repeatable=True, nodes="all",
+    name="queue.list",
+    about="List the queues that have messages or consumers.",
+    request=ListQueues,
+    reply=QueuePage,
+    permission="read",
+    repeatable=True,
+    nodes="all",
     pages=Pages(rows="queues", ranks={"waiting": "waiting", "dead": "dead"}),
-)  # fmt: skip
+)
 PEEK: Final = Operation(
-    name="queue.peek", about="Show a queue's messages without consuming them.",
-    request=Peek, reply=Peeked, permission="read", repeatable=True,
-)  # fmt: skip
+    name="queue.peek",
+    about="Show a queue's messages without consuming them.",
+    request=Peek,
+    reply=Peeked,
+    permission="read",
+    repeatable=True,
+)
 REQUEUE: Final = Operation(
-    name="queue.requeue", about="Requeue dead letters, as if they were new messages.",
-    request=DeadOnes, reply=MessagesChanged, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="queue.requeue",
+    about="Requeue dead letters, as if they were new messages.",
+    request=DeadOnes,
+    reply=MessagesChanged,
+    permission="operate",
+    repeatable=True,
+)
 REMOVE: Final = Operation(
-    name="queue.remove", about="Delete dead letters.",
-    request=DeadOnes, reply=MessagesChanged, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="queue.remove",
+    about="Delete dead letters.",
+    request=DeadOnes,
+    reply=MessagesChanged,
+    permission="operate",
+    repeatable=True,
+)
 PURGE: Final = Operation(
-    name="queue.purge", about="Delete all messages in a queue, including unacknowledged ones.",
-    request=OneQueue, reply=MessagesChanged, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="queue.purge",
+    about="Delete all messages in a queue, including unacknowledged ones.",
+    request=OneQueue,
+    reply=MessagesChanged,
+    permission="operate",
+    repeatable=True,
+)
 PAUSE: Final = Operation(
-    name="queue.pause", about="Pause a queue until it is resumed, even across restarts.",
-    request=OneQueue, reply=Paused, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="queue.pause",
+    about="Pause a queue until it is resumed, even across restarts.",
+    request=OneQueue,
+    reply=Paused,
+    permission="operate",
+    repeatable=True,
+)
 RESUME: Final = Operation(
-    name="queue.resume", about="Resume a paused queue.",
-    request=OneQueue, reply=Paused, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="queue.resume",
+    about="Resume a paused queue.",
+    request=OneQueue,
+    reply=Paused,
+    permission="operate",
+    repeatable=True,
+)

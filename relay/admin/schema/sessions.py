@@ -48,9 +48,7 @@ class Sessions(Request, frozen=True, kw_only=True):
     token: Annotated[str, field(6, "sessions that logged in with this token (its claim jti)")] = ""
     listener: Annotated[str, field(7, "sessions on this listener")] = ""
     dialect: Annotated[str, field(8, "sessions that use this protocol, such as relay or mqtt")] = ""
-    client: Annotated[
-        str, field(9, "sessions whose client name starts with this, such as `relay-js/1`")
-    ] = ""
+    client: Annotated[str, field(9, "sessions whose client name starts with this, such as `relay-js/1`")] = ""
 
 
 class ListSessions(Sessions, frozen=True, kw_only=True):
@@ -144,10 +142,13 @@ class EndSessions(Sessions, frozen=True, kw_only=True):
     code: Annotated[
         int,
         field(
-            22, "close code for Centrifuge clients, 3000 to 4999; 0: 3503 (do not reconnect)", ge=0, le=CODE_MAX,
+            22,
+            "close code for Centrifuge clients, 3000 to 4999; 0: 3503 (do not reconnect)",
+            ge=0,
+            le=CODE_MAX,
             extra_json_schema={"anyOf": [{"const": 0}, {"minimum": CODE_MIN}]},
         ),
-    ] = 0  # fmt: skip
+    ] = 0
 
 
 class RefreshSessions(Sessions, frozen=True, kw_only=True):
@@ -173,25 +174,47 @@ def session_counter(session: str) -> tuple[int, str]:
 
 
 LIST_SESSIONS: Final = Operation(
-    name="session.list", about="List sessions, the newest first.",
-    request=ListSessions, reply=SessionPage, permission="read", repeatable=True, nodes="all",
+    name="session.list",
+    about="List sessions, the newest first.",
+    request=ListSessions,
+    reply=SessionPage,
+    permission="read",
+    repeatable=True,
+    nodes="all",
     pages=Pages(
-        rows="sessions", ranks={"newest": "started_at_ms", "waiting": "queued_bytes"}, tie=session_counter,
-        whole=("waiting",)
+        rows="sessions",
+        ranks={"newest": "started_at_ms", "waiting": "queued_bytes"},
+        tie=session_counter,
+        whole=("waiting",),
     ),
-)  # fmt: skip
+)
 SHOW_SESSION: Final = Operation(
-    name="session.show", about="Show one session with its channels, procedures and counts.",
-    request=AskSession, reply=SessionSeen, permission="read", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="session.show",
+    about="Show one session with its channels, procedures and counts.",
+    request=AskSession,
+    reply=SessionSeen,
+    permission="read",
+    repeatable=True,
+    nodes="all",
+)
 END_SESSIONS: Final = Operation(
-    name="session.end", about="End sessions permanently; their clients do not reconnect automatically.",
-    request=EndSessions, reply=SessionsChanged, permission="operate", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="session.end",
+    about="End sessions permanently; their clients do not reconnect automatically.",
+    request=EndSessions,
+    reply=SessionsChanged,
+    permission="operate",
+    repeatable=True,
+    nodes="all",
+)
 REFRESH_SESSIONS: Final = Operation(
-    name="session.refresh", about="Ask clients for a new token, and end the sessions of those that send none in time.",
-    request=RefreshSessions, reply=SessionsChanged, permission="operate", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="session.refresh",
+    about="Ask clients for a new token, and end the sessions of those that send none in time.",
+    request=RefreshSessions,
+    reply=SessionsChanged,
+    permission="operate",
+    repeatable=True,
+    nodes="all",
+)
 
 
 class RevokeToken(Request, frozen=True, kw_only=True):
@@ -202,13 +225,20 @@ class RevokeToken(Request, frozen=True, kw_only=True):
     expires_at: Annotated[
         int,
         field(
-            3, "when the token expires and the revocation can be dropped, Unix time in s; 0: never", ge=0,
+            3,
+            "when the token expires and the revocation can be dropped, Unix time in s; 0: never",
+            ge=0,
             le=WHOLE_MAX,
         ),
     ] = 0
 
 
 REVOKE_TOKEN: Final = Operation(
-    name="token.revoke", about="Revoke a token, or all tokens issued to a user so far, and end their sessions.",
-    request=RevokeToken, reply=SessionsChanged, permission="operate", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="token.revoke",
+    about="Revoke a token, or all tokens issued to a user so far, and end their sessions.",
+    request=RevokeToken,
+    reply=SessionsChanged,
+    permission="operate",
+    repeatable=True,
+    nodes="all",
+)

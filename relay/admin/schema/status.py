@@ -122,6 +122,11 @@ def _join(numbers: Iterable[object]) -> str:
 
 
 STATUS: Final = Operation(
-    name="cluster.status", about="Check all nodes, their links and their Raft groups, and report any problems.",
-    request=AskStatus, reply=ClusterStatus, permission="read", repeatable=True, nodes="primaries",
-)  # fmt: skip
+    name="cluster.status",
+    about="Check all nodes, their links and their Raft groups, and report any problems.",
+    request=AskStatus,
+    reply=ClusterStatus,
+    permission="read",
+    repeatable=True,
+    nodes="primaries",
+)

@@ -10,9 +10,19 @@ from relay.admin.schema.base import PATTERN_PATTERN, Operation, Reply, Request, 
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX
 
 Action = Literal[
-    "publish", "subscribe", "push", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct",
+    "publish",
+    "subscribe",
+    "push",
+    "call",
+    "register",
+    "broadcast",
+    "presence",
+    "bind",
+    "consume",
+    "manage",
+    "direct",
     "expose",
-]  # fmt: skip
+]
 Pattern = Annotated[str, field(0, "a name or pattern", pattern=PATTERN_PATTERN, max_length=NAME_BYTES_MAX)]
 PATTERNS_MAX: Final = 100
 
@@ -63,10 +73,18 @@ class TokenSeen(Reply, frozen=True, kw_only=True):
 
 
 ISSUE_TOKEN: Final = Operation(
-    name="token.issue", about="Create a token for a user, signed with a secret from the configuration.",
-    request=IssueToken, reply=TokenIssued, permission="admin", repeatable=False,
-)  # fmt: skip
+    name="token.issue",
+    about="Create a token for a user, signed with a secret from the configuration.",
+    request=IssueToken,
+    reply=TokenIssued,
+    permission="admin",
+    repeatable=False,
+)
 CHECK_TOKEN: Final = Operation(
-    name="token.check", about="Verify a token, and show its user and permissions.",
-    request=CheckToken, reply=TokenSeen, permission="operate", repeatable=True,
-)  # fmt: skip
+    name="token.check",
+    about="Verify a token, and show its user and permissions.",
+    request=CheckToken,
+    reply=TokenSeen,
+    permission="operate",
+    repeatable=True,
+)

@@ -40,9 +40,7 @@ class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     at_ms: Annotated[int, field(2, "when the node accepted it, Unix time in ms")]
     kind: Annotated[str, field(3, "publish, push, call, subscribe …; event: created by this node or another")]
     name: Annotated[str, field(4, "the channel, procedure or queue, or the name of the push")]
-    outcome: Annotated[
-        Literal["done", "refused", "waiting"], field(5, "waiting: it did not finish within ten seconds")
-    ]
+    outcome: Annotated[Literal["done", "refused", "waiting"], field(5, "waiting: it did not finish within ten seconds")]
     user: Annotated[str, field(6, "user who sent it; absent: the API, the node, or a user without a name")] = ""
     session: Annotated[str, field(7, "session that sent it")] = ""
     to_user: Annotated[str, field(8, "user it is addressed to")] = ""
@@ -62,7 +60,12 @@ class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
 
 
 FOLLOW: Final = Operation(
-    name="trace", about="Trace messages through the nodes, with the duration of each step.",
-    request=Follow, reply=TraceShown, permission="read", repeatable=True, follows=True,
+    name="trace",
+    about="Trace messages through the nodes, with the duration of each step.",
+    request=Follow,
+    reply=TraceShown,
+    permission="read",
+    repeatable=True,
+    follows=True,
     nodes="all",
-)  # fmt: skip
+)

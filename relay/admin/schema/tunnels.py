@@ -71,14 +71,29 @@ class TunnelClosed(FromNodes, frozen=True, kw_only=True):
 
 
 LIST_TUNNELS: Final = Operation(
-    name="tunnel.list", about="List tunnels with their state, connections and bytes.",
-    request=ListTunnels, reply=TunnelsShown, permission="read", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="tunnel.list",
+    about="List tunnels with their state, connections and bytes.",
+    request=ListTunnels,
+    reply=TunnelsShown,
+    permission="read",
+    repeatable=True,
+    nodes="all",
+)
 OPEN_TUNNEL: Final = Operation(
-    name="tunnel.open", about="Ask a client to open a tunnel to a target that it allows.",
-    request=OpenTunnel, reply=TunnelOpened, permission="admin", repeatable=False, nodes="one",
-)  # fmt: skip
+    name="tunnel.open",
+    about="Ask a client to open a tunnel to a target that it allows.",
+    request=OpenTunnel,
+    reply=TunnelOpened,
+    permission="admin",
+    repeatable=False,
+    nodes="one",
+)
 CLOSE_TUNNEL: Final = Operation(
-    name="tunnel.close", about="Close a tunnel to new connections.",
-    request=CloseTunnel, reply=TunnelClosed, permission="operate", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="tunnel.close",
+    about="Close a tunnel to new connections.",
+    request=CloseTunnel,
+    reply=TunnelClosed,
+    permission="operate",
+    repeatable=True,
+    nodes="all",
+)

@@ -81,11 +81,21 @@ class UserSeen(FromNodes, frozen=True, kw_only=True):
 
 
 LIST_USERS: Final = Operation(
-    name="user.list", about="List the users who are online.",
-    request=ListUsers, reply=UserPage, permission="read", repeatable=True, nodes="all",
+    name="user.list",
+    about="List the users who are online.",
+    request=ListUsers,
+    reply=UserPage,
+    permission="read",
+    repeatable=True,
+    nodes="all",
     pages=Pages(rows="users", ranks={"sessions": "sessions"}),
-)  # fmt: skip
+)
 SHOW_USER: Final = Operation(
-    name="user.show", about="Show a user's online status, last-seen time and inbox size.",
-    request=AskUser, reply=UserSeen, permission="read", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="user.show",
+    about="Show a user's online status, last-seen time and inbox size.",
+    request=AskUser,
+    reply=UserSeen,
+    permission="read",
+    repeatable=True,
+    nodes="all",
+)

@@ -54,10 +54,20 @@ class WebhookAsked(FromNodes, frozen=True, kw_only=True):
 
 
 LIST_WEBHOOKS: Final = Operation(
-    name="webhook.list", about="List webhooks with their waiting events and the last error.",
-    request=ListWebhooks, reply=WebhooksShown, permission="read", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="webhook.list",
+    about="List webhooks with their waiting events and the last error.",
+    request=ListWebhooks,
+    reply=WebhooksShown,
+    permission="read",
+    repeatable=True,
+    nodes="all",
+)
 RETRY_WEBHOOK: Final = Operation(
-    name="webhook.retry", about="Send a webhook's waiting events now, without waiting for the next retry.",
-    request=OneWebhook, reply=WebhookAsked, permission="operate", repeatable=True, nodes="all",
-)  # fmt: skip
+    name="webhook.retry",
+    about="Send a webhook's waiting events now, without waiting for the next retry.",
+    request=OneWebhook,
+    reply=WebhookAsked,
+    permission="operate",
+    repeatable=True,
+    nodes="all",
+)

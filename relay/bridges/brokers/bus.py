@@ -34,10 +34,14 @@ class BusConnection(ReconnectingService):
     ) -> None:
         super().__init__(site, f"{config.kind} bus", *RETRY_S)
         self.links = BusTransport(
-            number, self._publish, site.reactor.seconds, partial(self.report, "links"), queue_bytes_max,
+            number,
+            self._publish,
+            site.reactor.seconds,
+            partial(self.report, "links"),
+            queue_bytes_max,
             config.silent_s,
             config.nodes_max,
-        )  # fmt: skip
+        )
         self._module = module
         self._poll_interval_s = min(POLL_INTERVAL_S, config.silent_s / 4, config.timeout_s / 4)
         self._bus: IBus | None = None

@@ -49,9 +49,20 @@ class BusPeer:
     """The state of the link to one peer node."""
 
     __slots__ = (
-        "ack_due", "fragments", "gap_round", "last_seen_at", "local_id", "node", "received", "remote_id", "round",
-        "sent", "unacked", "unacked_bytes", "up",
-    )  # fmt: skip
+        "ack_due",
+        "fragments",
+        "gap_round",
+        "last_seen_at",
+        "local_id",
+        "node",
+        "received",
+        "remote_id",
+        "round",
+        "sent",
+        "unacked",
+        "unacked_bytes",
+        "up",
+    )
 
     def __init__(self, node: int, local_id: int, remote_id: int, now: float) -> None:
         self.node = node
@@ -84,9 +95,15 @@ class BusTransport:
     """
 
     def __init__(
-        self, node: int, publish: Callable[[int, bytes], None], now: Callable[[], float], warn: Callable[[str], None],
-        queue_bytes_max: int, silent_s: float, nodes_max: int,
-    ) -> None:  # fmt: skip
+        self,
+        node: int,
+        publish: Callable[[int, bytes], None],
+        now: Callable[[], float],
+        warn: Callable[[str], None],
+        queue_bytes_max: int,
+        silent_s: float,
+        nodes_max: int,
+    ) -> None:
         self.node = node
         self.echo_at = now()
         self._publish = publish

@@ -38,8 +38,7 @@ class OutboxFeed:
         self._group: OutboxBatch | None = None
 
     def add(self, record: BrokerRecord, at_ms: int, client: str) -> None:
-        """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox's capacity.
-        """
+        """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox's capacity."""
         self.outbox.add(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
     def next(self) -> list[BrokerRecord]:
@@ -95,9 +94,14 @@ class QueueFeed:
     """
 
     def __init__(
-        self, config: Sink, queues: Queues, outgoing: RecordExporter, timeout_s: float, counts: DeliveryCounts,
+        self,
+        config: Sink,
+        queues: Queues,
+        outgoing: RecordExporter,
+        timeout_s: float,
+        counts: DeliveryCounts,
         wake: Callable[[], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._config = config
         self._queues = queues
         self._outgoing = outgoing

@@ -65,10 +65,13 @@ UNSENT: Final = RecordRejection("another record of its batch was rejected", coll
 LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
 REBALANCED: Final = frozenset(
     (
-        KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION, KafkaError.UNKNOWN_MEMBER_ID,
-        KafkaError._ASSIGNMENT_LOST, KafkaError.STALE_MEMBER_EPOCH,
+        KafkaError.REBALANCE_IN_PROGRESS,
+        KafkaError.ILLEGAL_GENERATION,
+        KafkaError.UNKNOWN_MEMBER_ID,
+        KafkaError._ASSIGNMENT_LOST,
+        KafkaError.STALE_MEMBER_EPOCH,
     )
-)  # fmt: skip
+)
 
 
 class _Client:
@@ -90,10 +93,15 @@ class _Client:
         broker, tls = self._params.broker, self._params.broker.tls
         protocol = ("sasl_" if broker.username else "") + ("plaintext" if tls is None else "ssl")
         found: dict[str, Any] = {
-            "bootstrap.servers": ",".join(broker.servers), "client.id": self._params.own_name, "log_level": 0,
-            "security.protocol": protocol, "reconnect.backoff.max.ms": 1000, "socket.nagle.disable": True,
-            "topic.metadata.propagation.max.ms": 0, "error_cb": self._failed_in_thread,
-        }  # fmt: skip
+            "bootstrap.servers": ",".join(broker.servers),
+            "client.id": self._params.own_name,
+            "log_level": 0,
+            "security.protocol": protocol,
+            "reconnect.backoff.max.ms": 1000,
+            "socket.nagle.disable": True,
+            "topic.metadata.propagation.max.ms": 0,
+            "error_cb": self._failed_in_thread,
+        }
         if broker.username:
             found |= {"sasl.mechanism": "PLAIN", "sasl.username": broker.username, "sasl.password": broker.password}
         if tls is not None:
@@ -220,9 +228,13 @@ class Reader(_Client):
     def _open_in_thread(self) -> None:
         broker = self._params.broker
         own = {
-            "group.id": self._params.shared_name, "enable.auto.commit": False, "enable.auto.offset.store": False,
-            "auto.offset.reset": self._config.start, "queued.max.messages.kbytes": 16_384, "fetch.queue.backoff.ms": 10,
-        }  # fmt: skip
+            "group.id": self._params.shared_name,
+            "enable.auto.commit": False,
+            "enable.auto.offset.store": False,
+            "auto.offset.reset": self._config.start,
+            "queued.max.messages.kbytes": 16_384,
+            "fetch.queue.backoff.ms": 10,
+        }
         if broker.options.get("group.protocol", "").lower() != "consumer":  # with that protocol, the broker sets them
             session_ms = max(SESSION_MS_MIN, int(broker.timeout_s * 1000))
             own |= {"session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000}
@@ -323,9 +335,11 @@ class Writer(_Client):
 
     def _open_in_thread(self) -> None:
         own: dict[str, Any] = {
-            "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random",
+            "acks": "all",
+            "enable.idempotence": True,
+            "partitioner": "murmur2_random",
             "linger.ms": 500,  # flushing ends the wait; until then, the records must stay in one batch
-        }  # fmt: skip
+        }
         if self._transactions:
             own["transactional.id"] = self._params.own_name
         self._producer = Producer(self._settings(own))
@@ -467,9 +481,12 @@ class Bus(_Client):
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
         own = {
-            "group.id": topic, "enable.auto.commit": False, "fetch.wait.max.ms": 100, "fetch.error.backoff.ms": 50,
+            "group.id": topic,
+            "enable.auto.commit": False,
+            "fetch.wait.max.ms": 100,
+            "fetch.error.backoff.ms": 50,
             "fetch.queue.backoff.ms": 10,
-        }  # fmt: skip
+        }
         self._consumer = Consumer(self._settings(own))
         self._consumer.assign([TopicPartition(topic, 0, OFFSET_END)])
 

@@ -63,9 +63,14 @@ class _Client(Client):
     """A paho client whose callbacks run in the reactor thread."""
 
     def __init__(
-        self, name: str, call_from_thread: Callable[..., None], connected: Callable[..., None],
-        answered: Callable[..., None], ended: Callable[..., None], on_message: Callable[..., None],
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        call_from_thread: Callable[..., None],
+        connected: Callable[..., None],
+        answered: Callable[..., None],
+        ended: Callable[..., None],
+        on_message: Callable[..., None],
+    ) -> None:
         super().__init__(
             CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
         )
@@ -93,9 +98,12 @@ class _Connection:
     """
 
     def __init__(
-        self, site: ConnectionParams, name: str, lost: Callable[[str], None] = lambda reason: None,
+        self,
+        site: ConnectionParams,
+        name: str,
+        lost: Callable[[str], None] = lambda reason: None,
         on_message: Callable[..., None] = lambda message: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.error = ""
         self.reason = 0
         self.resumed = False
@@ -266,8 +274,9 @@ class Reader:
             self._has_skipped = True
             log.warn(
                 "mqtt source {name}: skipping messages from a former subscription, such as one to {topic!r}",
-                name=self._config.name, topic=records[0].topic,
-            )  # fmt: skip
+                name=self._config.name,
+                topic=records[0].topic,
+            )
         await self.done(records)
 
     def _on_message(self, message: Any) -> None:

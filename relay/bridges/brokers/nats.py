@@ -135,9 +135,11 @@ class Reader:
         config = self._config
         found = await self._api(f"CONSUMER.INFO.{stream}.{name}", None, CONSUMER_NOT_FOUND)
         settings = found.config or {
-            "durable_name": name, "ack_policy": "explicit", "ack_wait": int(self._params.broker.timeout_s * NS),
+            "durable_name": name,
+            "ack_policy": "explicit",
+            "ack_wait": int(self._params.broker.timeout_s * NS),
             "deliver_policy": "all" if config.start == "earliest" else "new",
-        }  # fmt: skip
+        }
         # With any other policy, JetStream would consider messages acknowledged that relay has not stored.
         if settings.get("ack_policy") != "explicit" or settings.get("deliver_subject"):
             raise BrokerError(
@@ -207,10 +209,11 @@ class Writer:
             await self._nats.flush()  # this collects any permission errors; denied requests get no response
             await self._await_responses(
                 [
-                    each for record, each in zip(records, sent, strict=True)
+                    each
+                    for record, each in zip(records, sent, strict=True)
                     if isinstance(each, Deferred) and record.topic not in self._nats.denied
                 ]
-            )  # fmt: skip
+            )
             return [await self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
         finally:
             for each in requests:

@@ -91,9 +91,12 @@ class _Connection(Protocol):
         broker = site.broker
         login = pika.PlainCredentials(broker.username or "guest", broker.password or "guest")
         parameters = pika.ConnectionParameters(
-            virtual_host=broker.virtual_host, credentials=login, heartbeat=round(broker.timeout_s),
-            client_properties={"connection_name": site.own_name}, max_inbound_message_body_size=MESSAGE_BYTES_MAX,
-        )  # fmt: skip
+            virtual_host=broker.virtual_host,
+            credentials=login,
+            heartbeat=round(broker.timeout_s),
+            client_properties={"connection_name": site.own_name},
+            max_inbound_message_body_size=MESSAGE_BYTES_MAX,
+        )
         self._connection = _TwistedConnectionAdapter(parameters, self.answered, self._ended, self._ended, site.reactor)
         self._connection.add_on_connection_blocked_callback(self._blocked)
         self._connection.add_on_connection_unblocked_callback(self._blocked)
@@ -254,8 +257,11 @@ class Reader:
                 log.warn(
                     "rabbitmq source {name}: the user may not unbind {topic} of {exchange}; remove that binding of "
                     "the queue {queue} if it still exists",
-                    name=config.name, topic=topic, exchange=exchange, queue=queue,
-                )  # fmt: skip
+                    name=config.name,
+                    topic=topic,
+                    exchange=exchange,
+                    queue=queue,
+                )
 
     def _on_message(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
         found = (properties.headers or {}).items()

@@ -124,9 +124,10 @@ class Sink(ReconnectingService):
 def dead_letter(topic: str, record: BrokerRecord, reason: str, group: str) -> BrokerRecord:
     """Copy ``record`` for the dead-letter ``topic``, adding headers with its original topic and the reason."""
     more = {
-        UNSENDABLE: ascii(reason[:REASON_CHARS_MAX])[1:-1], "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
+        UNSENDABLE: ascii(reason[:REASON_CHARS_MAX])[1:-1],
+        "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
         ORIGIN: group,
-    }  # fmt: skip
+    }
     return BrokerRecord(topic, record.value, record.key, plain_headers(record.headers) | more, record.id)
 
 

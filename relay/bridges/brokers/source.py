@@ -50,9 +50,7 @@ class Source(ReconnectingService):
         deliver: Delivers one record; see ``RecordImporter.deliver``.
     """
 
-    def __init__(
-        self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver
-    ) -> None:
+    def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver) -> None:
         super().__init__(site, f"{site.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self._module = module

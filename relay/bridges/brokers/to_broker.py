@@ -85,13 +85,16 @@ class RecordExporter:
         metadata: dict[str, str] = message.get(kinds.METADATA, {})
         user = message.get(kinds.FROM_USER, "") if message.sender is None else message.sender.user
         headers = {
-            each: value for each, value in metadata.items()
+            each: value
+            for each, value in metadata.items()
             if each != SOURCE_KEY and not each.lower().startswith(("relay-", "relay."))
-        }  # fmt: skip
+        }
         headers |= {ID: id_, ORIGIN: self._group, "relay-name": message.name}
         more = {
-            "relay-user": user, CONTENT_TYPE: TYPES.get(message.codec), "traceparent": message.get(kinds.TRACEPARENT)
-        }  # fmt: skip
+            "relay-user": user,
+            CONTENT_TYPE: TYPES.get(message.codec),
+            "traceparent": message.get(kinds.TRACEPARENT),
+        }
         headers |= {each: value for each, value in more.items() if value}
         record = BrokerRecord("", message.body, key, plain_headers(headers), id_, message.get(kinds.KEPT, False))
         try:

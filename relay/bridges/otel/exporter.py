@@ -84,9 +84,11 @@ class BoundedSpanProcessor(BatchSpanProcessor):
 
     def __init__(self, exporter: Exporter, spans_max: int, full: Callable[[], None]) -> None:
         super().__init__(
-            exporter, max_queue_size=spans_max, schedule_delay_millis=DELAY_MS,
+            exporter,
+            max_queue_size=spans_max,
+            schedule_delay_millis=DELAY_MS,
             max_export_batch_size=min(BATCH_MAX, spans_max),
-        )  # fmt: skip
+        )
         self._counting_exporter = exporter
         self._spans_max = spans_max
         self._full = full

@@ -87,9 +87,13 @@ class SpanRecorder(MessageObserver):
     """Observes a node's messages and records spans for the sampled ones. There is one per node."""
 
     def __init__(
-        self, config: Tracing, collector: OtlpPipeline, hub: Hub, random: Callable[[], float],
+        self,
+        config: Tracing,
+        collector: OtlpPipeline,
+        hub: Hub,
+        random: Callable[[], float],
         now: Callable[[], int] = time.time_ns,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._config = config
         self._collector = collector
         self._hub = hub
@@ -175,9 +179,12 @@ class SpanRecorder(MessageObserver):
         now = self._now()
         label = LABELS.get(message.kind, "message")
         attributes: Attributes = {
-            "messaging.system": "relay", "messaging.operation.name": label, "messaging.destination.name": message.name,
-            "messaging.message.body.size": len(message.body), "relay.realm": session.realm.name,
-        }  # fmt: skip
+            "messaging.system": "relay",
+            "messaging.operation.name": label,
+            "messaging.destination.name": message.name,
+            "messaging.message.body.size": len(message.body),
+            "relay.realm": session.realm.name,
+        }
         if session.id:  # otherwise it comes from the API or from code in the node
             attributes |= {"relay.session": session.id, "enduser.id": session.user}
         span = self._collector.tracer.start_span(
@@ -339,9 +346,12 @@ def _written(span_context: SpanContext) -> str:
 def _span_context(parent: TraceParent, fields: Fields) -> SpanContext:
     state = fields.get(kinds.TRACESTATE)
     return SpanContext(
-        int(parent.trace_id, 16), int(parent.span_id, 16), True, TraceFlags(parent.flags),
+        int(parent.trace_id, 16),
+        int(parent.span_id, 16),
+        True,
+        TraceFlags(parent.flags),
         TraceState.from_header([state]) if state else None,
-    )  # fmt: skip
+    )
 
 
 class WebhookTraceContext(msgspec.Struct, frozen=True):

@@ -202,9 +202,15 @@ class DurableOutbox:
         frame = encode_frame(Message(kinds.PUSH, self.config.name, entry.event, kinds.JSON))
         expires_ms = entry.at_ms + int(self.config.age_s_max * 1000)
         return QueuePut(
-            self.config.realm, self._queue, frame, entry.at_ms, expires_ms=expires_ms, ordering_key=entry.partition,
-            queue_bytes_max=self.config.pending_bytes_max, context=entry,
-        )  # fmt: skip
+            self.config.realm,
+            self._queue,
+            frame,
+            entry.at_ms,
+            expires_ms=expires_ms,
+            ordering_key=entry.partition,
+            queue_bytes_max=self.config.pending_bytes_max,
+            context=entry,
+        )
 
     def _stored(self, batch: Sequence[QueuePut]) -> None:
         for put in batch:
@@ -345,8 +351,10 @@ class DurableOutbox:
         if errors:
             log.error(
                 "{name}: {count} events stay in the store and will be sent again: {error}",
-                name=self._label, count=len(errors), error=str(errors[0]),
-            )  # fmt: skip
+                name=self._label,
+                count=len(errors),
+                error=str(errors[0]),
+            )
 
     def _discard(self, entry: OutboxEntry, reason: str) -> None:
         self._usage.count(entry, -1)

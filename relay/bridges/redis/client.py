@@ -34,9 +34,14 @@ class RedisClient:
     """
 
     def __init__(
-        self, entries: Sequence[IStreamClientEndpoint], endpoint: EndpointFactory, login: RedisCredentials, label: str,
-        clock: IReactorTime, connected: Callable[[], object] = lambda: None,
-    ) -> None:  # fmt: skip
+        self,
+        entries: Sequence[IStreamClientEndpoint],
+        endpoint: EndpointFactory,
+        login: RedisCredentials,
+        label: str,
+        clock: IReactorTime,
+        connected: Callable[[], object] = lambda: None,
+    ) -> None:
         self._entries = deque(entries)
         self._endpoint = endpoint
         self._login = attrs.evolve(login, inspect=True)
@@ -50,9 +55,14 @@ class RedisClient:
         self.cluster: RedisCluster | None = None
         self.observers: list[Callable[[], object]] = []
         self.entry = RedisConnection(
-            _Endpoint(self._connect_entry), self._login, self._outages, clock, self._entry_up, self._entry_down,
+            _Endpoint(self._connect_entry),
+            self._login,
+            self._outages,
+            clock,
+            self._entry_up,
+            self._entry_down,
             answers=True,
-        )  # fmt: skip
+        )
 
     @property
     def timeout_s(self) -> float:
@@ -96,9 +106,12 @@ class RedisClient:
         return self.entry.execute(*words).addErrback(self._notice_demotion)
 
     def connect(
-        self, key: str, up: Callable[[Any], object], down: Callable[[], object],
+        self,
+        key: str,
+        up: Callable[[Any], object],
+        down: Callable[[], object],
         message: Callable[[bytes, bytes], object] | None = None,
-    ) -> RedisConnection:  # fmt: skip
+    ) -> RedisConnection:
         """Create a dedicated connection to the primary that serves ``key``, without starting it.
 
         The connection moves to the new primary whenever the key's primary changes. The other arguments are those of
@@ -116,9 +129,12 @@ class RedisClient:
         return connection
 
     def connect_to(
-        self, address: Address, up: Callable[[Any], object], down: Callable[[], object],
+        self,
+        address: Address,
+        up: Callable[[Any], object],
+        down: Callable[[], object],
         message: Callable[[bytes, bytes], object] | None = None,
-    ) -> RedisConnection:  # fmt: skip
+    ) -> RedisConnection:
         """Create a connection to one server of the cluster, without starting it."""
         endpoint = _Endpoint(lambda factory: self._endpoint(*address).connect(factory))
         outages = OutageLog(written(*address))

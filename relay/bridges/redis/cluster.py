@@ -109,9 +109,13 @@ class RedisCluster:
     """
 
     def __init__(
-        self, entry: RedisConnection, connect: Callable[[Address], RedisConnection], clock: IReactorTime,
-        timeout_s: float, changed: Callable[[], object],
-    ) -> None:  # fmt: skip
+        self,
+        entry: RedisConnection,
+        connect: Callable[[Address], RedisConnection],
+        clock: IReactorTime,
+        timeout_s: float,
+        changed: Callable[[], object],
+    ) -> None:
         self._entry = entry
         self._connect = connect
         self._clock = clock
@@ -273,9 +277,11 @@ class RedisCluster:
         if code == "TRYAGAIN" or command.rejections > IMMEDIATE_RETRIES:
             if now >= command.deadline or now < self._stuck_until.get(queue.slot, 0):
                 self._stuck_until[queue.slot] = now + STUCK_S
-                return Failure(ResponseError(
-                    f"slot {queue.slot} is still migrating; if no resharding is running, use redis-cli --cluster fix"
-                ))  # fmt: skip
+                return Failure(
+                    ResponseError(
+                        f"slot {queue.slot} is still migrating; if no resharding is running, use redis-cli --cluster fix"
+                    )
+                )
             self._pause(queue)
         queue.serial = True
         return None
@@ -345,7 +351,7 @@ class RedisCluster:
         ranges = sorted(
             (first, last, _address((host or b"").decode(), port, own_host))
             for first, last, (host, port, *_), *_ in reply
-        )  # fmt: skip
+        )
         served = sum(last - first + 1 for first, last, _ in ranges)
         if not served and self._loaded:
             self._suspect = True  # this server has been removed from the cluster

@@ -135,19 +135,37 @@ class RedisHistory:
         self._pending.append(pending)
         fresh = self._random_bytes(EPOCH_BYTES).hex()
         for partition, part in parts.items():
-            packed = _pack([
-                (
-                    each.realm, each.channel, each.at_ms, each.expires_ms, each.retention.messages_max,
-                    each.retention.bytes_max, each.retention.age_ms_max, each.retained, each.key, each.key_until_ms,
-                    str(each.digest), _slot(each.realm, each.channel),
-                )
-                for each in part
-            ])  # fmt: skip
+            packed = _pack(
+                [
+                    (
+                        each.realm,
+                        each.channel,
+                        each.at_ms,
+                        each.expires_ms,
+                        each.retention.messages_max,
+                        each.retention.bytes_max,
+                        each.retention.age_ms_max,
+                        each.retained,
+                        each.key,
+                        each.key_until_ms,
+                        str(each.digest),
+                        _slot(each.realm, each.channel),
+                    )
+                    for each in part
+                ]
+            )
             prefix = self._prefix(partition)
             self._evaluate(
-                APPEND, prefix, packed, f"{prefix}:h:", self._run_id(), self._idle_ms, f"{prefix}:history", fresh,
+                APPEND,
+                prefix,
+                packed,
+                f"{prefix}:h:",
+                self._run_id(),
+                self._idle_ms,
+                f"{prefix}:history",
+                fresh,
                 *[each.frame for each in part],
-            ).addBoth(partial(self._appended, pending, part))  # fmt: skip
+            ).addBoth(partial(self._appended, pending, part))
         self._finish(pending)
 
     def _appended(self, pending: _PendingBatch, part: list[HistoryAppend], result: Any) -> None:
@@ -185,21 +203,37 @@ class RedisHistory:
 
         def found(answer: Sequence[Any]) -> None:
             epoch, first, last, publications, retained, evicted = answer
-            done(HistoryResult(
-                epoch.decode(), first, last, tuple(Publication(*each) for each in publications),
-                Publication(*retained) if retained else None, None, 0 if query.after else period + evicted,
-            ))  # fmt: skip
+            done(
+                HistoryResult(
+                    epoch.decode(),
+                    first,
+                    last,
+                    tuple(Publication(*each) for each in publications),
+                    Publication(*retained) if retained else None,
+                    None,
+                    0 if query.after else period + evicted,
+                )
+            )
 
         def failed(failure: Failure) -> None:
             done(HistoryResult("", 1, 0, error=_error_of(failure)))
 
         prefix = self._prefix(self.partition(query.realm, query.channel))
         self._evaluate(
-            READ, prefix, f"{prefix}:h:{query.realm}\0{query.channel}", now_ms, self._idle_ms, self._run_id(),
-            f"({query.after}-0" if query.after else "-", f"({query.before}-0" if query.before else "+",
-            query.since_ms, query.limit, query.bytes_max or READ_BYTES_MAX, int(query.backwards),
+            READ,
+            prefix,
+            f"{prefix}:h:{query.realm}\0{query.channel}",
+            now_ms,
+            self._idle_ms,
+            self._run_id(),
+            f"({query.after}-0" if query.after else "-",
+            f"({query.before}-0" if query.before else "+",
+            query.since_ms,
+            query.limit,
+            query.bytes_max or READ_BYTES_MAX,
+            int(query.backwards),
             _slot(query.realm, query.channel),
-        ).addCallbacks(found, failed)  # fmt: skip
+        ).addCallbacks(found, failed)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""

@@ -103,11 +103,15 @@ class RedisHistorySubscriber:
     """
 
     def __init__(
-        self, history: IHistory, on_publication: Deliver,
+        self,
+        history: IHistory,
+        on_publication: Deliver,
         followed: Callable[[Iterable[ChannelKey]], Iterable[ChannelKey]],
-        clock: IReactorTime, now_ms: Callable[[], int], partition: Callable[[str, str], int] = lambda realm, name: 0,
+        clock: IReactorTime,
+        now_ms: Callable[[], int],
+        partition: Callable[[str, str], int] = lambda realm, name: 0,
         silent_s: float = 0.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._history = history
         self._on_publication = on_publication
         self._followed = followed

@@ -90,7 +90,9 @@ local function find(name, now, idle, slot)
 end
 """
 
-APPEND: Final = COMMON + """
+APPEND: Final = (
+    COMMON
+    + """
 local batch, prefix, idle, fresh = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
 -- Redis checks maxmemory only at a script's first write, and only if that command can use memory.
 redis.call('HINCRBY', prefix .. batch[1][1] .. '\\0' .. batch[1][2], 'l', 0)
@@ -142,6 +144,7 @@ end
 if #told > 0 then redis.call(ARGV[3] == '' and 'SPUBLISH' or 'PUBLISH', ARGV[5], table.concat(told)) end
 return answers
 """
+)
 """The script that stores and publishes a batch of publications.
 
 Its arguments are the batch (in MessagePack), the key prefix, the server's run ID, the idle time, the pub/sub channel
@@ -152,7 +155,9 @@ It returns the offset, epoch and status of each publication. The status is 0 if 
 duplicate, or 2 if its idempotency key was already used for different content.
 """
 
-READ: Final = COMMON + """
+READ: Final = (
+    COMMON
+    + """
 local name, now, idle, run = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), lineage(ARGV[4])
 local low, high, since, limit, room = ARGV[5], ARGV[6], tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
 local backwards = ARGV[10] == '1'
@@ -183,6 +188,7 @@ if retained[1] then retained = {number(retained[1]), number(retained[2]), number
 else retained = {} end
 return {known.e .. '.' .. run, known.first, known.l, found, retained, forgotten}
 """
+)
 """The script that reads one page of a channel's history.
 
 Its arguments are the channel's key, the current time, the idle time, the server's run ID, the lowest and highest stream

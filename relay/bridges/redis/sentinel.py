@@ -33,9 +33,13 @@ class SentinelEndpoint:
     """
 
     def __init__(
-        self, sentinels: Mapping[str, IStreamClientEndpoint], service: str,
-        endpoint: Callable[[str, int], IStreamClientEndpoint], login: RedisCredentials, clock: IReactorTime,
-    ) -> None:  # fmt: skip
+        self,
+        sentinels: Mapping[str, IStreamClientEndpoint],
+        service: str,
+        endpoint: Callable[[str, int], IStreamClientEndpoint],
+        login: RedisCredentials,
+        clock: IReactorTime,
+    ) -> None:
         self._sentinels = sentinels
         self._service = service
         self._endpoint = endpoint

@@ -58,9 +58,13 @@ class ShardSubscriber:
     """
 
     def __init__(
-        self, client: RedisClient, channels: Callable[[], Sequence[bytes]], message: Callable[[bytes], object],
-        on_subscribed: Callable[[bool, Collection[int]], object], clock: IReactorTime,
-    ) -> None:  # fmt: skip
+        self,
+        client: RedisClient,
+        channels: Callable[[], Sequence[bytes]],
+        message: Callable[[bytes], object],
+        on_subscribed: Callable[[bool, Collection[int]], object],
+        clock: IReactorTime,
+    ) -> None:
         self._client = client
         self._list_channels = channels
         self._message = message
@@ -163,12 +167,14 @@ class ShardSubscriber:
             shard.rejection = ""
         else:
             shard.requested |= indexes
-            gatherResults([
-                shard.connection.execute("SSUBSCRIBE", self._channels[index][0]).addCallbacks(
-                    confirmed, rejected, callbackArgs=(index,), errbackArgs=(index,)
-                )
-                for index in indexes
-            ]).addCallback(self._report)  # fmt: skip
+            gatherResults(
+                [
+                    shard.connection.execute("SSUBSCRIBE", self._channels[index][0]).addCallbacks(
+                        confirmed, rejected, callbackArgs=(index,), errbackArgs=(index,)
+                    )
+                    for index in indexes
+                ]
+            ).addCallback(self._report)
 
     def _ping(self, shard: _Shard) -> None:
         """Send a PING, to distinguish a dead connection from one that merely has no messages."""

@@ -82,9 +82,14 @@ class RedisSubscription:
     """
 
     def __init__(
-        self, connect: Callable[..., RedisConnection], names: str, random_bytes: Callable[[int], bytes],
-        on_subscribed: Callable[[bool], object], message: Callable[[bytes, bytes], object], others: Iterable[bytes],
-    ) -> None:  # fmt: skip
+        self,
+        connect: Callable[..., RedisConnection],
+        names: str,
+        random_bytes: Callable[[int], bytes],
+        on_subscribed: Callable[[bool], object],
+        message: Callable[[bytes, bytes], object],
+        others: Iterable[bytes],
+    ) -> None:
         self.name = ""
         self.connection = connect(self._subscribe, self._lost, message)
         self._names = names

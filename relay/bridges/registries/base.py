@@ -159,9 +159,11 @@ def record_at(host: str, port: int, weight: int, metadata: dict[str, str] | None
 def record_of(instance: Instance) -> Record:
     """Convert an instance to a ``Record`` that every kind of registry can store."""
     fields = {
-        "zone": instance.zone, "region": instance.region, "environment": instance.environment,
+        "zone": instance.zone,
+        "region": instance.region,
+        "environment": instance.environment,
         "draining": "true" if instance.draining else "",
-    }  # fmt: skip
+    }
     metadata = {key: value for key, value in fields.items() if value}
     return Record(instance.address, instance.address, instance.weight, msgspec.json.encode(instance), metadata)
 

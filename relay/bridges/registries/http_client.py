@@ -70,9 +70,15 @@ class RegistryHttpClient:
     async def send(self, method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         """Send a request and return the response. Raises ``FetchFailed``."""
         return await fetch(
-            self._agent, self._reactor, method, url, headers=headers, body=body, timeout_s=self._timeout_s,
+            self._agent,
+            self._reactor,
+            method,
+            url,
+            headers=headers,
+            body=body,
+            timeout_s=self._timeout_s,
             bytes_max=self._bytes_max,
-        )  # fmt: skip
+        )
 
     async def close(self) -> None:
         """Close the idle connections."""

@@ -29,9 +29,7 @@ class CatalogNodeDiscovery:
     The catalog's owner is responsible for deregistering this node.
     """
 
-    def __init__(
-        self, section: Registry, catalog: ServiceCatalog, service: str, reactor: Any
-    ) -> None:
+    def __init__(self, section: Registry, catalog: ServiceCatalog, service: str, reactor: Any) -> None:
         self._section = section
         self._catalog = catalog
         self._service = service

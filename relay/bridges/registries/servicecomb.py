@@ -134,10 +134,12 @@ class ServiceComb:
         path = f"/microservices/{quote(created.service_id, safe='')}/instances"
         interval_s = math.ceil(self._section.ttl_s / (MISSED_HEARTBEATS + 1))
         instance = {
-            "hostName": host_and_port(address)[0][:HOST_NAME_MAX], "endpoints": [f"tcp://{address}"], "status": "UP",
+            "hostName": host_and_port(address)[0][:HOST_NAME_MAX],
+            "endpoints": [f"tcp://{address}"],
+            "status": "UP",
             "properties": properties,
             "healthCheck": {"mode": "push", "interval": interval_s, "times": MISSED_HEARTBEATS},
-        }  # fmt: skip
+        }
         id_ = decoded(await self._call(b"POST", path, {"instance": instance}), _CreatedInstance).instance_id
         return f"{path}/{quote(id_, safe='')}"
 

@@ -33,10 +33,12 @@ class ZooKeeper:
         user, password = section.username, str(section.password)
         quiet = logging.Logger("kazoo", logging.CRITICAL)  # kazoo would log every connection attempt
         self._client = KazooClient(
-            ",".join(section.addresses), timeout=section.ttl_s, logger=quiet,
+            ",".join(section.addresses),
+            timeout=section.ttl_s,
+            logger=quiet,
             auth_data=[("digest", f"{user}:{password}")] if user else None,
             connection_retry=KazooRetry(max_tries=-1, max_delay=section.look_s),
-        )  # fmt: skip
+        )
         rights = [make_digest_acl(user, password, all=True), make_acl("world", "anyone", read=True)]
         self._acl = rights if user else None
         self._connected: Any = None

@@ -282,10 +282,15 @@ class GrpcServiceClient:
     async def _request_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         service = self._service
         headers = [
-            (b":method", b"POST"), (b":scheme", b"https" if service.tls else b"http"), (b":path", path.encode()),
-            (b":authority", address.encode()), (b"te", b"trailers"), (b"content-type", b"application/grpc"),
-            (b"grpc-timeout", b"%dS" % math.ceil(service.timeout_s)), *more.items(),
-        ]  # fmt: skip
+            (b":method", b"POST"),
+            (b":scheme", b"https" if service.tls else b"http"),
+            (b":path", path.encode()),
+            (b":authority", address.encode()),
+            (b"te", b"trailers"),
+            (b"content-type", b"application/grpc"),
+            (b"grpc-timeout", b"%dS" % math.ceil(service.timeout_s)),
+            *more.items(),
+        ]
         connection = self._connections.get(address)
         fresh = connection is None or connection.ending
         if connection is None or fresh:

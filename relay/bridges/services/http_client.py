@@ -19,10 +19,14 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 TYPES: Final = {
-    kinds.RAW: b"application/octet-stream", kinds.TEXT: b"text/plain; charset=utf-8", kinds.JSON: b"application/json",
-    kinds.MSGPACK: b"application/msgpack", kinds.PROTOBUF: b"application/x-protobuf",
-    kinds.FORM: b"application/x-www-form-urlencoded", kinds.CBOR: b"application/cbor",
-}  # fmt: skip
+    kinds.RAW: b"application/octet-stream",
+    kinds.TEXT: b"text/plain; charset=utf-8",
+    kinds.JSON: b"application/json",
+    kinds.MSGPACK: b"application/msgpack",
+    kinds.PROTOBUF: b"application/x-protobuf",
+    kinds.FORM: b"application/x-www-form-urlencoded",
+    kinds.CBOR: b"application/cbor",
+}
 _CODECS: Final = {media.partition(b";")[0]: codec for codec, media in TYPES.items()}
 TEMPORARY: Final = (429, 502, 503, 504)
 ERROR_BODY_BYTES_MAX: Final = 500
@@ -52,9 +56,10 @@ class HttpServiceClient:
         if not 200 <= answer.status < 300:
             error_body = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
             raise errors.ApplicationError(
-                error_body or f"status {answer.status}", app_code=errors.APPLICATION_CODE_MIN + answer.status,
+                error_body or f"status {answer.status}",
+                app_code=errors.APPLICATION_CODE_MIN + answer.status,
                 temporary=answer.status in TEMPORARY,
-            )  # fmt: skip
+            )
         if answer.problem:
             raise errors.ProviderLost(f"bad response from the service: {answer.problem}")
         media = (answer.headers.getRawHeaders(b"content-type") or [b""])[0].partition(b";")[0].strip().lower()

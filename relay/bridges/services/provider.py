@@ -177,8 +177,12 @@ class ServiceProvider:
 
     def _mark(self, known: InstanceState, healthy: bool, reason: str) -> None:
         if known.healthy and not healthy:
-            log.warn("service {name}: {at} gets no calls for now: {why}", name=self.name, at=known.instance.address,
-                     why=reason)  # fmt: skip
+            log.warn(
+                "service {name}: {at} gets no calls for now: {why}",
+                name=self.name,
+                at=known.instance.address,
+                why=reason,
+            )
         known.healthy = healthy
 
 

@@ -96,9 +96,7 @@ class Direct:
         """Wait until the send window has space."""
         await self._listener.room()
 
-    async def push(
-        self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True
-    ) -> None:
+    async def push(self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True) -> None:
         """Send a one-way message, and wait until the other client has received it.
 
         If ``ack`` is False, wait only until the send window has space.

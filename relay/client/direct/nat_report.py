@@ -66,9 +66,14 @@ async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatRepor
     admits = "unknown" if detector.other is None else await _admits(runtime, addresses[0], detector.other)
     outside = profile.outside
     return NatReport(
-        profile.kind, tuple(host for host, _ in local), "" if outside is None else outside[0],
-        outside is not None and outside not in local, admits, len(addresses), servers.turn,
-    )  # fmt: skip
+        profile.kind,
+        tuple(host for host, _ in local),
+        "" if outside is None else outside[0],
+        outside is not None and outside not in local,
+        admits,
+        len(addresses),
+        servers.turn,
+    )
 
 
 async def _admits(runtime: Runtime, server: HostPort, other: HostPort) -> Admits:

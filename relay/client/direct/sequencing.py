@@ -133,9 +133,12 @@ class SequencedChannel:
     """
 
     def __init__(
-        self, write: Callable[[Line], object], deliver: Callable[[bytes], object], window_bytes: int,
+        self,
+        write: Callable[[Line], object],
+        deliver: Callable[[bytes], object],
+        window_bytes: int,
         early_bytes_max: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.sent = 0
         self.confirmed = 0
         self.received = 0

@@ -41,9 +41,20 @@ class ConnectRace:
     """
 
     __slots__ = (
-        "_due", "_effects", "_failure_reasons", "_may_retry", "_number", "_options", "_waiting", "attempt", "deadline",
-        "greeted", "next_at", "running", "way",
-    )  # fmt: skip
+        "_due",
+        "_effects",
+        "_failure_reasons",
+        "_may_retry",
+        "_number",
+        "_options",
+        "_waiting",
+        "attempt",
+        "deadline",
+        "greeted",
+        "next_at",
+        "running",
+        "way",
+    )
 
     def __init__(self, way: Address, options: ClientOptions, effects: list[Effect]) -> None:
         self.attempt = 0

@@ -146,12 +146,18 @@ class ClientConnection:
             resume = handshake.Resume(*self._resume, resume_buffer.received)
         supported = (("resume", options.resume), ("renew", True), ("operate", options.operates))
         hello = handshake.Hello(
-            realm=identity.realm, user=identity.user, device=identity.device, password=identity.password,
-            token=self.credentials.token, resume=resume, features=tuple(name for name, enabled in supported if enabled),
-            filters=options.filters, heartbeat_ms=int((options.heartbeat_s or address.heartbeat_s) * 1000),
+            realm=identity.realm,
+            user=identity.user,
+            device=identity.device,
+            password=identity.password,
+            token=self.credentials.token,
+            resume=resume,
+            features=tuple(name for name, enabled in supported if enabled),
+            filters=options.filters,
+            heartbeat_ms=int((options.heartbeat_s or address.heartbeat_s) * 1000),
             client=CLIENT_NAME,
             info=identity.info,
-        )  # fmt: skip
+        )
         self._effects.append(Send(handshake.write(kinds.HELLO, hello), 0 if reached else attempt))
 
     def told(self, attempt: int, places: Sequence[str], now: float) -> None:

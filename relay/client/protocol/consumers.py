@@ -64,9 +64,7 @@ class Consumers:
         """Record which features the server supports, at the start of a new session."""
         self.renews = "renew" in features
 
-    def join(
-        self, queue: str, listener: Any, fields: Fields, now: float
-    ) -> ConsumerState:
+    def join(self, queue: str, listener: Any, fields: Fields, now: float) -> ConsumerState:
         """Start consuming. Raises ``ConfigError`` if ``queue`` already has a consumer here, or ``ConnectionClosed``."""
         if self._requests.closed is not None:
             raise self._requests.closed
@@ -116,9 +114,7 @@ class Consumers:
             nack.fields = fields
             self._requests.tell(nack, now, bound=True, forced=True)
 
-    def settle(
-        self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float
-    ) -> None:
+    def settle(self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float) -> None:
         """Send an ack or nack. If ``generation`` belongs to an earlier session, reject ``waiter`` with ``NotFound``."""
         if generation != entry.generation:
             if waiter is not None:
@@ -171,9 +167,14 @@ class Consumers:
     def _send_consume(self, entry: ConsumerState, now: float) -> None:
         message = Message(kinds.CONSUME, entry.queue, fields=dict(entry.fields))
         entry.request = self._requests.ask(
-            message, None, now, timeout_s=float("inf"), fate="drop", forced=True,
+            message,
+            None,
+            now,
+            timeout_s=float("inf"),
+            fate="drop",
+            forced=True,
             answer=lambda result, now: self._answered(entry, result, now),
-        )  # fmt: skip
+        )
 
     def _answered(self, entry: ConsumerState, result: Message | RelayError, now: float) -> None:
         entry.request = None

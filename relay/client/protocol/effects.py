@@ -174,7 +174,23 @@ class Closed(msgspec.Struct, frozen=True):
 
 
 Effect = (
-    Connect | Chosen | Send | Hangup | WantToken | Resolve | Reject | Renewed | Progress | Deliver | Invoke | Revoke
+    Connect
+    | Chosen
+    | Send
+    | Hangup
+    | WantToken
+    | Resolve
+    | Reject
+    | Renewed
+    | Progress
+    | Deliver
+    | Invoke
+    | Revoke
     | TokenExpired
-    | Ended | Changed | Recovered | Gap | Notice | Closed
-)  # fmt: skip
+    | Ended
+    | Changed
+    | Recovered
+    | Gap
+    | Notice
+    | Closed
+)

@@ -294,13 +294,16 @@ class InterestRegistry(Generic[Options]):
         sent = merged if observer is None else observer.asking(entry.name, merged, entry.known is None)
         message = handshake.write(self._join_kind, sent, name=entry.name)
         entry.request = self._requests.ask(
-            message, None, now, timeout_s=float("inf"), fate="drop", forced=True,
+            message,
+            None,
+            now,
+            timeout_s=float("inf"),
+            fate="drop",
+            forced=True,
             answer=lambda result, now: self._answered(entry, sent, result, now),
-        )  # fmt: skip
+        )
 
-    def _answered(
-        self, entry: _Entry[Options], sent: Options, result: Message | RelayError, now: float
-    ) -> None:
+    def _answered(self, entry: _Entry[Options], sent: Options, result: Message | RelayError, now: float) -> None:
         covers, entry.covers = entry.covers, ()
         entry.request = None
         current = [each for each in covers if entry.wanted.get(each.listener) is each]

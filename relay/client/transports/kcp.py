@@ -38,8 +38,7 @@ def cipher_for(settings: KcpSettings) -> DatagramCipher:
 
 
 class KcpConnection:
-    """A ``DatagramConnection`` over KCP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket.
-    """
+    """A ``DatagramConnection`` over KCP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket."""
 
     def __init__(
         self,

@@ -79,10 +79,14 @@ def _ticket(ticket_key: str) -> SessionTicket | None:
 def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
     """Create a QUIC configuration that verifies the server. Raises ``ConfigError`` if a file cannot be used."""
     config = QuicConfiguration(
-        is_client=True, alpn_protocols=[ALPN], connection_id_length=CONNECTION_ID_BYTES, idle_timeout=IDLE_TIMEOUT_S,
-        max_datagram_frame_size=DATAGRAM_FRAME_BYTES_MAX, max_stream_data=WINDOW_BYTES,
+        is_client=True,
+        alpn_protocols=[ALPN],
+        connection_id_length=CONNECTION_ID_BYTES,
+        idle_timeout=IDLE_TIMEOUT_S,
+        max_datagram_frame_size=DATAGRAM_FRAME_BYTES_MAX,
+        max_stream_data=WINDOW_BYTES,
         server_name=files.server_name or host,
-    )  # fmt: skip
+    )
     try:
         if files.ca:
             with open(files.ca, "rb") as file:

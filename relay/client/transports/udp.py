@@ -36,8 +36,7 @@ TIMER_S_MIN: Final = 0.001
 
 
 class UdpConnection:
-    """A ``DatagramConnection`` over UDP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket.
-    """
+    """A ``DatagramConnection`` over UDP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket."""
 
     def __init__(
         self,

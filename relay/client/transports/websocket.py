@@ -61,8 +61,9 @@ class WebSocketFraming:
             f"Sec-WebSocket-Key: {key}",
             "Sec-WebSocket-Version: 13",
             f"Sec-WebSocket-Protocol: {self._subprotocol}",
-            "", "",
-        )  # fmt: skip
+            "",
+            "",
+        )
         return "\r\n".join(lines).encode()
 
     def encode(self, message: Message) -> bytes:

@@ -147,8 +147,7 @@ class Forwards:
         return sum(len(each.mux.streams) for each in self._joined)
 
     def offer(self, exposure: Exposure) -> str:
-        """Offer a service to the users in ``exposure.to`` (``**`` for all) and return its name. Raises ``ConfigError``.
-        """
+        """Offer a service to the users in ``exposure.to`` (``**`` for all) and return its name. Raises ``ConfigError``."""
         name = exposure.wanted().name or str(target_of(exposure.target).port)
         if name in self._services:
             raise errors.ConfigError(f"two services have the name {name}")

@@ -107,8 +107,12 @@ def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> Con
     """Convert an ``Exposure`` validation error to a readable message that does not quote a regular expression."""
     field = str(error).rpartition("$.")[2].rstrip("`")
     expected = {
-        "name": _NAME, "host": _NAME, "path": _PATH, "health_path": _PATH, "host_header": "HOST or HOST:PORT",
-    }.get(field)  # fmt: skip
+        "name": _NAME,
+        "host": _NAME,
+        "path": _PATH,
+        "health_path": _PATH,
+        "host_header": "HOST or HOST:PORT",
+    }.get(field)
     return ConfigError(str(error) if expected is None else f"{field}: expected {expected}, got {fields[field]!r}")
 
 

@@ -307,8 +307,7 @@ class Tunnels:
 
 
 class _Services:
-    """Routes streams and datagrams from the node by tunnel number. The node can therefore reach only exposed services.
-    """
+    """Routes streams and datagrams from the node by tunnel number. The node can therefore reach only exposed services."""
 
     def __init__(self) -> None:
         self.tunnels: dict[int, Tunnel] = {}

@@ -1,13 +1,13 @@
 """Tracks the state of one candidate in a leader election. Both Raft elections and heartbeat elections use this.
 
-    campaign ─▶ busy ──▶ standby ──▶ on-duty ──give_up──▶ out
-                 ▲          │           │
-                 └──────────┴───────────┘  the leader is unknown: the lease was not renewed, or heartbeats stopped
+campaign ─▶ busy ──▶ standby ──▶ on-duty ──give_up──▶ out
+             ▲          │           │
+             └──────────┴───────────┘  the leader is unknown: the lease was not renewed, or heartbeats stopped
 
-    busy     the leader is being determined; this candidate must not act as leader
-    standby  another candidate is the leader
-    on-duty  this candidate is the leader
-    out      this candidate has resigned, or never joined
+busy     the leader is being determined; this candidate must not act as leader
+standby  another candidate is the leader
+on-duty  this candidate is the leader
+out      this candidate has resigned, or never joined
 """
 
 from __future__ import annotations
@@ -42,9 +42,12 @@ class Candidacy:
     """
 
     def __init__(
-        self, election: str, value: bytes, changed: Callable[[ICandidacy], object],
+        self,
+        election: str,
+        value: bytes,
+        changed: Callable[[ICandidacy], object],
         leave: Callable[[Candidacy], Deferred[None]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.election = election
         self.value = value
         self.state: State = BUSY

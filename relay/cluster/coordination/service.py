@@ -56,9 +56,13 @@ class CoordinationService:
         group = groups.groups[GROUP]
         settings = self._config.keys
         keys = self.keys = KeyValueClient(
-            self.machine, group, clock,
-            write_timeout_s=settings.write_timeout_s, writes_max=settings.writes_max, watches_max=settings.watches_max,
-        )  # fmt: skip
+            self.machine,
+            group,
+            clock,
+            write_timeout_s=settings.write_timeout_s,
+            writes_max=settings.writes_max,
+            watches_max=settings.watches_max,
+        )
         if self._shared is not None:
             self._shared.start(keys)
         self._lease_clock = LeaseClock(self.machine, keys, clock, settings.limits())

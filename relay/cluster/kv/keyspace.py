@@ -85,8 +85,7 @@ class KeySpace:
         return before
 
     def changing(self) -> list[str]:
-        """Return the keys changed since the last ``commit``. A key that changed several times is listed several times.
-        """
+        """Return the keys changed since the last ``commit``. A key that changed several times is listed several times."""
         return [event.pair.key for event in self._changes]
 
     def commit(self, limits: Limits) -> list[Event]:

@@ -40,9 +40,7 @@ class Sessions:
     """The table of sessions, ordered from least to most recently used."""
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
-        self._sessions = {
-            each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))
-        }
+        self._sessions = {each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))}
         self.bytes = sum(result_bytes(result) for each in self._sessions.values() for result in each.results.values())
 
     def __len__(self) -> int:

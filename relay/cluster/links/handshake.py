@@ -181,7 +181,7 @@ class Handshake:
         "done",
         "peer",
         "version",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,

@@ -57,14 +57,20 @@ class LinkLog:
     def refused(self, node: int, host: str, error: RemoteProtocolError) -> None:
         """Log that an outbound link was refused."""
         if self._nodes.allows((node, _kind(error), "refused")):
-            log.warn("cluster link with {host} refused: link to node {node}: {reason}",
-                     host=host, node=node, reason=error)  # fmt: skip
+            log.warn(
+                "cluster link with {host} refused: link to node {node}: {reason}", host=host, node=node, reason=error
+            )
 
     def ended(self, node: int, host: str, error: RemoteProtocolError, *, dialled: bool) -> None:
         """Log that an established link ended with a protocol error."""
         if self._nodes.allows((node, _kind(error), dialled)):
-            log.warn("the link {way} node {node} at {host} ended: {reason}",
-                     way="to" if dialled else "from", host=host, node=node, reason=error)  # fmt: skip
+            log.warn(
+                "the link {way} node {node} at {host} ended: {reason}",
+                way="to" if dialled else "from",
+                host=host,
+                node=node,
+                reason=error,
+            )
 
     def address_changed(self, node: int, address: str) -> None:
         """Log that ``node`` has restarted with another address."""
@@ -94,8 +100,13 @@ class LinkLog:
             if not (self._nodes.logged_recently((node, True)) or self._nodes.logged_recently((node, False))):
                 del self._changes[node]
                 state = "is up" if is_up else "is down"
-                log.info("the link to node {node}{purpose} went up or down {count} more times, and {how}",
-                         node=node, count=count, how=state, purpose=self._purpose)  # fmt: skip
+                log.info(
+                    "the link to node {node}{purpose} went up or down {count} more times, and {how}",
+                    node=node,
+                    count=count,
+                    how=state,
+                    purpose=self._purpose,
+                )
 
 
 def _kind(error: RemoteProtocolError | str) -> object:

@@ -384,7 +384,7 @@ class Dialer:
         "established_count",
         "link",
         "node",
-    )  # fmt: skip
+    )
 
     def __init__(self, transport: TcpTransport, node: int, address: str) -> None:
         self.node = node

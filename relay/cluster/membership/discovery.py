@@ -157,8 +157,9 @@ class MulticastDiscovery(DatagramProtocol):
             log.error(
                 "multicast discovery failed: {why}. Set {section}.interface to this machine's address in "
                 "their network, or name them in {section}.find",
-                why=why, section=self._section,
-            )  # fmt: skip
+                why=why,
+                section=self._section,
+            )
 
 
 @implementer(IRegistry)

@@ -188,8 +188,7 @@ class DynamicMembers:
         return None
 
     def hello_received(self, hello: Hello) -> None:
-        """Record the join token with which a node authenticated. If the node used the cluster secret, clear the record.
-        """
+        """Record the join token with which a node authenticated. If the node used the cluster secret, clear the record."""
         self._holders[hello.node] = ticket_of(hello)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:

@@ -244,8 +244,9 @@ class PeerFinder:
                 if self._log_throttle.check("many") is not None:
                     log.error(
                         "more than {most} other nodes are in the mesh (mesh.nodes_max); this node skips {address}",
-                        most=options.nodes_max, address=address,
-                    )  # fmt: skip
+                        most=options.nodes_max,
+                        address=address,
+                    )
                 return
             if len(self._probes) >= options.direct_max:
                 return

@@ -42,7 +42,7 @@ class RemovedNodes:
         "_replaying",
         "_replicas",
         "_transport",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, node: int, replicas: Mapping[int, Replica], transport: TcpTransport, founders: Iterable[int]

@@ -7,9 +7,15 @@ class Counters:
     """Totals over all Raft groups of a node. They are never reset."""
 
     __slots__ = (
-        "elections", "leader_changes", "snapshots_received", "snapshots_sent", "snapshots_taken",
-        "snapshots_unreceived", "snapshots_unsent", "snapshots_untaken",
-    )  # fmt: skip
+        "elections",
+        "leader_changes",
+        "snapshots_received",
+        "snapshots_sent",
+        "snapshots_taken",
+        "snapshots_unreceived",
+        "snapshots_unsent",
+        "snapshots_untaken",
+    )
 
     def __init__(self) -> None:
         self.elections = 0

@@ -109,9 +109,12 @@ class LeaderBalancer:
             eligible = [
                 (node in self._failed_targets, leader_counts[node], node)
                 for node, pr in raft.peers
-                if node in raft.configuration.incoming and pr.match == last and self._host.outbound.linked_to(node)
-                and leader_counts[node] < share and node not in self._replicas[number].copying_to
-            ]  # fmt: skip
+                if node in raft.configuration.incoming
+                and pr.match == last
+                and self._host.outbound.linked_to(node)
+                and leader_counts[node] < share
+                and node not in self._replicas[number].copying_to
+            ]
             if eligible and raft.lead_transferee == NONE:
                 target = self._transfer_targets[number] = min(eligible)[2]
                 leader_counts[target] += 1

@@ -96,9 +96,15 @@ class PeerBatch:
     """The unsent messages and the liveness state for one peer node."""
 
     __slots__ = (
-        "_appends", "_heartbeat_responses", "_heartbeats", "_urgent", "last_received_tick", "linked", "sent_this_tick",
+        "_appends",
+        "_heartbeat_responses",
+        "_heartbeats",
+        "_urgent",
+        "last_received_tick",
+        "linked",
+        "sent_this_tick",
         "silent",
-    )  # fmt: skip
+    )
 
     def __init__(self, message_bytes_max: int) -> None:
         self._heartbeats: list[Heartbeat] = []

@@ -136,7 +136,7 @@ class Replica:
         "quiet",
         "raw",
         "reads",
-    )  # fmt: skip
+    )
 
     def __init__(self, number: int, host: ReplicaHost, machine: IStateMachine, storage: Storage, applied: int) -> None:
         self.number = number
@@ -208,9 +208,19 @@ class Replica:
                 return
             self.wake()
         message = Message(
-            MSG_HEARTBEAT, self.host.node, node, heartbeat.term, 0, 0, (), heartbeat.commit,
-            NONE, False, 0, heartbeat.context
-        )  # fmt: skip
+            MSG_HEARTBEAT,
+            self.host.node,
+            node,
+            heartbeat.term,
+            0,
+            0,
+            (),
+            heartbeat.commit,
+            NONE,
+            False,
+            0,
+            heartbeat.context,
+        )
         self.raw.step(message)
         self.host.schedule(self)
         if heartbeat.quiet and heartbeat.term == raft.term and node == raft.lead and self._is_idle():

@@ -81,7 +81,7 @@ class Proposals:
         "queued",
         "queued_callbacks",
         "unknown",
-    )  # fmt: skip
+    )
 
     def __init__(self, outcomes: list[Outcome]) -> None:
         self._outcomes = outcomes
@@ -251,7 +251,8 @@ class PendingReads:
         "_since",
         "_waiting",
         "_waiting_tick",
-        "count", )  # fmt: skip
+        "count",
+    )
 
     def __init__(self, outcomes: list[Outcome], boot: int) -> None:
         self._outcomes = outcomes

@@ -101,9 +101,15 @@ class RealmDirectory:
     def empty(self) -> bool:
         """Whether the table has no entries."""
         return not (
-            self.users or self.occupied or self.providers or self.members.names or self.watchers.names
-            or len(self.members.patterns) or len(self.watchers.patterns) or len(self.groups)
-        )  # fmt: skip
+            self.users
+            or self.occupied
+            or self.providers
+            or self.members.names
+            or self.watchers.names
+            or len(self.members.patterns)
+            or len(self.watchers.patterns)
+            or len(self.groups)
+        )
 
     def provide(self, key: str, bit: int, value: int) -> None:
         """Record a node's providers of a procedure. A ``value`` of 0 removes them."""

@@ -69,10 +69,13 @@ class InternalRpc:
     """
 
     def __init__(
-        self, exchange: MessageExchange, node_of: Callable[[int], int] = lambda worker: worker + 1,
+        self,
+        exchange: MessageExchange,
+        node_of: Callable[[int], int] = lambda worker: worker + 1,
         process_id: Callable[[int], int] = lambda node: node - 1,
-        ops: tuple[int, int] = (WORK, WORKED), early: bool = True,
-    ) -> None:  # fmt: skip
+        ops: tuple[int, int] = (WORK, WORKED),
+        early: bool = True,
+    ) -> None:
         self.node_of = node_of
         self.process_id = process_id
         self._peers = exchange.peers

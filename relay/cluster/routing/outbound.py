@@ -75,9 +75,11 @@ class RemoteNodes:
         self.policy = self.providers.policy
         self.prevails = self.providers.prevails
         self.claims = DeviceClaims(
-            node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
+            node,
+            lambda realm, target, done: self.tell(realm, target, NOTHING, None, done),
+            wheel,
             peers.options.ack_wait_s,
-        )  # fmt: skip
+        )
         self.calls = RemoteCalls(local_node, peers.batcher, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
         self.comparisons = PresenceResync(peers, self.queries, mirror)
@@ -146,8 +148,14 @@ class RemoteNodes:
         return nodes
 
     def _send(
-        self, nodes: int, realm: str, message: Message, target: bytes, sender: Any, done: Done | None,
-        op: int = TARGETED
+        self,
+        nodes: int,
+        realm: str,
+        message: Message,
+        target: bytes,
+        sender: Any,
+        done: Done | None,
+        op: int = TARGETED,
     ) -> int:
         name = self._realm(realm)
         number = 0 if done is None else self.queries.next_number()
@@ -236,9 +244,18 @@ class RemoteNodes:
         load = node, self.providers.key_of(realm, target.name)
         send = partial(self._send_calls, peer, load, sender)
         return CallRoute(
-            PULL, self._realm(realm), encode(target), node, ANY_SIZE, send, self.calls.link_to(peer), load, plan,
-            fields, is_only,
-        )  # fmt: skip
+            PULL,
+            self._realm(realm),
+            encode(target),
+            node,
+            ANY_SIZE,
+            send,
+            self.calls.link_to(peer),
+            load,
+            plan,
+            fields,
+            is_only,
+        )
 
     def await_counts(self, nodes: int, done: Done) -> int:
         """Prepare to receive delivery counts from ``nodes`` for a record that the caller is about to send.
@@ -399,12 +416,14 @@ def _describe_peers(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeI
     """Describe the peers that are connected or were recently lost."""
     return [
         NodeInfo(
-            each.node, each.interest.bit & peers.usable, () if each.info is None else each.info.knows,
+            each.node,
+            each.interest.bit & peers.usable,
+            () if each.info is None else each.info.knows,
             comparisons.waits_for(each.interest.bit),
         )
         for each in peers.all
         if not each.is_expired
-    ]  # fmt: skip
+    ]
 
 
 def _tally(query: PendingQuery) -> DeliveryTally:

@@ -121,7 +121,7 @@ class PeerNode:
         "size",
         "up",
         "was_unusable",
-    )  # fmt: skip
+    )
 
     def __init__(self, node: int, bit: int) -> None:
         self.node = node

@@ -50,9 +50,7 @@ def policy_of(providers: dict[int, int]) -> str:
 class ProviderSelector:
     """Chooses among the nodes that provide a procedure. ``node`` is this node's number."""
 
-    def __init__(
-        self, node: int, directory: InterestDirectory, peers: PeerNodes, random: Callable[[], float]
-    ) -> None:
+    def __init__(self, node: int, directory: InterestDirectory, peers: PeerNodes, random: Callable[[], float]) -> None:
         self.in_flight: Counter[tuple[int, str]] = Counter()
         """The number of outgoing calls in flight, by node bit and procedure key."""
         self._node = node

@@ -75,9 +75,13 @@ class PendingQueries:
         return len(self._pending)
 
     def begin(
-        self, number: int, nodes: int, done: Callable[[PendingQuery], object], on_answer: OnAnswer | None = None,
+        self,
+        number: int,
+        nodes: int,
+        done: Callable[[PendingQuery], object],
+        on_answer: OnAnswer | None = None,
         expires: bool = True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start waiting for answers from the bitmask ``nodes``.
 
         Args:

@@ -38,9 +38,13 @@ class PeerLink(NodeLink):
     __slots__ = ("_batcher", "_source", "peer")
 
     def __init__(
-        self, peer: PeerNode, batcher: RecordBatcher, source: MessageOrigin, outgoing: RequestTable[OutgoingCall],
+        self,
+        peer: PeerNode,
+        batcher: RecordBatcher,
+        source: MessageOrigin,
+        outgoing: RequestTable[OutgoingCall],
         in_flight: Counter[LoadKey],
-    ) -> None:  # fmt: skip
+    ) -> None:
         replies = LinkRoute(REPLY, NO_REALM, b"", peer.interest.bit, ANY_SIZE, partial(batcher.send, peer))
         super().__init__(peer.interest.bit, outgoing, in_flight, replies)
         self.peer = peer

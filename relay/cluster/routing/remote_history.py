@@ -121,11 +121,19 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
     """Convert appends to their wire form."""
     return [
         (
-            each.realm, each.channel, each.frame, each.at_ms, each.retention, each.expires_ms, each.key,
-            each.key_until_ms, each.retained, each.digest,
+            each.realm,
+            each.channel,
+            each.frame,
+            each.at_ms,
+            each.retention,
+            each.expires_ms,
+            each.key,
+            each.key_until_ms,
+            each.retained,
+            each.digest,
         )
         for each in piece
-    ]  # fmt: skip
+    ]
 
 
 def record_results(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:

@@ -105,9 +105,14 @@ class SlotGroup:
     """
 
     def __init__(
-        self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, proposer: OrderedProposer,
-        ages: IdempotencyExpiry, supervisor: ReplicaSupervisor,
-    ) -> None:  # fmt: skip
+        self,
+        group: RaftGroup,
+        view: ReplicaStore,
+        machine: SlotMachine,
+        proposer: OrderedProposer,
+        ages: IdempotencyExpiry,
+        supervisor: ReplicaSupervisor,
+    ) -> None:
         self.supervisor = supervisor
         self.number = group.number
         self.ages = ages

@@ -69,9 +69,14 @@ class GroupRequests:
     """Sends this node's requests to one group's leader in order, and retries them when the leader changes."""
 
     def __init__(
-        self, group: int, leaders: LeaderLookup, work: InternalRpc, wheel: TimerWheel, now_s: Callable[[], float],
+        self,
+        group: int,
+        leaders: LeaderLookup,
+        work: InternalRpc,
+        wheel: TimerWheel,
+        now_s: Callable[[], float],
         is_reachable: Callable[[int], bool],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._group = group
         self._leaders = leaders
         self._work = work
@@ -217,9 +222,11 @@ class LeaderHostedHistory:
         If this node has subscribers, the leader forwards to it every publication that is stored after the read.
         """
         request = Request(
-            "read", lambda: (self._exchange.interest.version, query), PageRow,
+            "read",
+            lambda: (self._exchange.interest.version, query),
+            PageRow,
             lambda row, error: done(page_of(row, error)),
-        )  # fmt: skip
+        )
         self._submit(query.realm, query.channel, request)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:

@@ -118,10 +118,15 @@ class MemoryLeader:
     """
 
     def __init__(
-        self, slots: SlotManager, work: InternalRpc, fanout: HistoryFanout, clock: IReactorTime,
+        self,
+        slots: SlotManager,
+        work: InternalRpc,
+        fanout: HistoryFanout,
+        clock: IReactorTime,
         new: Callable[[], TransferableStore],
-        others: Callable[[], Sequence[int]], settle: Callable[[Callable[[], object]], object],
-    ) -> None:  # fmt: skip
+        others: Callable[[], Sequence[int]],
+        settle: Callable[[Callable[[], object]], object],
+    ) -> None:
         self.states: dict[int, GroupHistoryState] = {}
         self._slots = slots
         self._work = work

@@ -61,9 +61,13 @@ class OrphanAdopter:
     """
 
     def __init__(
-        self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str,
+        self,
+        slots: SlotManager,
+        exchange: MessageExchange,
+        clock: IReactorTime,
+        holder: str,
         adopted: Callable[[StoredSession], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.any_stored = False
         """Whether a poll has ever found a stored session in any Raft group."""
         self._slots = slots
@@ -127,8 +131,9 @@ class OrphanAdopter:
         reachable = self._reachable_holders[number] = set(filter(self._is_reachable, holders))
         due = self._due[number] = {
             each: before.get(each, now_s + (UNREACHABLE_S if each in seen else UNKNOWN_S))
-            for each in holders if each not in reachable
-        }  # fmt: skip
+            for each in holders
+            if each not in reachable
+        }
         self._unchecked.discard(number)
         if due:
             self._alert_until_s = now_s + AFTER_S
@@ -181,8 +186,9 @@ class OrphanAdopter:
                 for each in () if self._next is None else found:
                     self._on_adopted(each)
             elif self._next is not None:
-                log.warn("reading {count} sessions that this node has adopted: {error}", count=len(numbers),
-                         error=str(found))  # fmt: skip
+                log.warn(
+                    "reading {count} sessions that this node has adopted: {error}", count=len(numbers), error=str(found)
+                )
                 self._clock.callLater(POLL_INTERVAL_S, self._read, slot, numbers, lambda: None)
             callback()
 

@@ -30,7 +30,7 @@ class SlotQueues:
         self._puts = CommandBatcher(slots, command_bytes_max, _locate_put, puts_of, _record_put_result)
         self._settles = CommandBatcher(
             slots, command_bytes_max, _locate_settlement, settles_of, _record_settlement_result, checked=False
-        )  # fmt: skip
+        )
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         """Store messages. Stored messages of the same queue are reported in order.
@@ -72,9 +72,14 @@ class SlotQueues:
         self._settles.send(batch, done or (lambda _: None))
 
     def load(
-        self, realm: str, queue: str, after: int, limit: int, dead: bool,
+        self,
+        realm: str,
+        queue: str,
+        after: int,
+        limit: int,
+        dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Read messages from the local replica."""
         try:
             slot = self._slots.group_for(realm, queue)

@@ -78,7 +78,7 @@ class _Commands:
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(
             change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended
-        )  # fmt: skip
+        )
         self._reserve(size)
         self.commands[-1].rows.append(row)
         head = row
@@ -123,10 +123,15 @@ class SlotSessions:
     """
 
     def __init__(
-        self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str, first: int,
+        self,
+        slots: SlotManager,
+        exchange: MessageExchange,
+        clock: IReactorTime,
+        holder: str,
+        first: int,
         command_bytes_max: int,
         local_store: ISessionStore | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.first = first
         self.on_lost: list[Callable[[int], object]] = []
         """Called with the number of each session that another node has adopted."""

@@ -17,10 +17,19 @@ PREFIX: Final = "/pb.CableService/"
 PATHS: Final = tuple(
     PREFIX + each
     for each in (
-        "IsOnline", "KickUser", "KickNode", "SendToAll", "SendToUser", "SendToChannel", "JoinChannel", "LeaveChannel",
-        "ListChannels", "StartListener", "StopListener",
+        "IsOnline",
+        "KickUser",
+        "KickNode",
+        "SendToAll",
+        "SendToUser",
+        "SendToChannel",
+        "JoinChannel",
+        "LeaveChannel",
+        "ListChannels",
+        "StartListener",
+        "StopListener",
     )
-)  # fmt: skip
+)
 
 
 async def handle_request(context: CableContext, request: Request, message: bytes) -> bytes:

@@ -43,9 +43,14 @@ def imported(old: ForeignConfig) -> Json:
         opened.append(listener_fields | {"protocols": ["cable", transport], "cable": {"kinds": _drop_all()}})
     old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
     found = _non_empty(
-        listeners=opened, standby_listeners=standby, auth=_auth(old, method, secret, permit),
-        redis=_redis(old, method, legacy_format, permit), bridges=bridges, mesh=_mesh(old), log=_log(old),
-    )  # fmt: skip
+        listeners=opened,
+        standby_listeners=standby,
+        auth=_auth(old, method, secret, permit),
+        redis=_redis(old, method, legacy_format, permit),
+        bridges=bridges,
+        mesh=_mesh(old),
+        log=_log(old),
+    )
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
     return found
@@ -191,9 +196,12 @@ def _redis(old: ForeignConfig, method: str, legacy_format: bool, permit: Json) -
         users |= {"auth_prefix": passwords, "permissions": permit}
     # With several addresses, Cable uses Redis Cluster, which has only database 0.
     return _non_empty(
-        address=f"tcp:{host}:{port}", seeds=seeds, database=0 if seeds else database,
-        password=old.take("redis.password", ""), users=users,
-    )  # fmt: skip
+        address=f"tcp:{host}:{port}",
+        seeds=seeds,
+        database=0 if seeds else database,
+        password=old.take("redis.password", ""),
+        users=users,
+    )
 
 
 def _mesh(old: ForeignConfig) -> Json:

@@ -173,9 +173,12 @@ class CentrifugoMethods:
         since = params.since or StreamPosition()
         limit = PAGE_MAX if params.limit < 0 else min(params.limit, PAGE_MAX)
         request = channels.AskHistory(
-            channel=_channel(params.channel), limit=limit, backwards=params.reverse,
-            after=0 if params.reverse else since.offset, before=since.offset if params.reverse else 0,
-        )  # fmt: skip
+            channel=_channel(params.channel),
+            limit=limit,
+            backwards=params.reverse,
+            after=0 if params.reverse else since.offset,
+            before=since.offset if params.reverse else 0,
+        )
         found = await self._dispatcher.execute(channels.HISTORY, request, caller)
         if found.stale:
             raise errors.Unavailable(STALE)
@@ -257,11 +260,20 @@ class CentrifugoMethods:
 
     async def _info(self, params: ApiParams, caller: Caller) -> Json:
         found = await self._dispatcher.execute(node.SHOW_NODE, node.ShowNode(), caller)
-        return {"nodes": [{
-            "uid": found.node, "name": found.node, "version": found.version, "num_clients": found.connections,
-            "num_users": found.users, "num_channels": found.channels, "num_subs": 0,
-            "uptime": max(0, int(self._wall() - found.started_at_ms / 1000)),
-        }]}  # fmt: skip
+        return {
+            "nodes": [
+                {
+                    "uid": found.node,
+                    "name": found.node,
+                    "version": found.version,
+                    "num_clients": found.connections,
+                    "num_users": found.users,
+                    "num_channels": found.channels,
+                    "num_subs": 0,
+                    "uptime": max(0, int(self._wall() - found.started_at_ms / 1000)),
+                }
+            ]
+        }
 
     async def _batch(self, params: ApiParams, caller: Caller) -> Json:
         """Run the commands sequentially."""
@@ -280,16 +292,21 @@ class CentrifugoMethods:
 
 
 METHODS: Final[Mapping[str, Method]] = {
-    "publish": CentrifugoMethods._publish, "broadcast": CentrifugoMethods._broadcast,
+    "publish": CentrifugoMethods._publish,
+    "broadcast": CentrifugoMethods._broadcast,
     "subscribe": CentrifugoMethods._subscribe,
-    "unsubscribe": CentrifugoMethods._unsubscribe, "disconnect": CentrifugoMethods._disconnect,
+    "unsubscribe": CentrifugoMethods._unsubscribe,
+    "disconnect": CentrifugoMethods._disconnect,
     "refresh": CentrifugoMethods._refresh,
-    "presence": CentrifugoMethods._presence, "presence_stats": CentrifugoMethods._presence_stats,
+    "presence": CentrifugoMethods._presence,
+    "presence_stats": CentrifugoMethods._presence_stats,
     "history": CentrifugoMethods._history,
-    "history_remove": CentrifugoMethods._history_remove, "channels": CentrifugoMethods._channels,
+    "history_remove": CentrifugoMethods._history_remove,
+    "channels": CentrifugoMethods._channels,
     "info": CentrifugoMethods._info,
-    "rpc": CentrifugoMethods._rpc, "batch": CentrifugoMethods._batch,
-}  # fmt: skip
+    "rpc": CentrifugoMethods._rpc,
+    "batch": CentrifugoMethods._batch,
+}
 
 
 class CentrifugoApi:
@@ -307,7 +324,7 @@ class CentrifugoApi:
         return [
             Route("POST", PATH, self._handle_legacy, self._limits),
             Route("POST", f"{PATH}/*", self._handle_request, self._limits),
-        ]  # fmt: skip
+        ]
 
     async def _handle_request(self, request: Request) -> Response:
         method = request.rest.rstrip("/")
@@ -404,8 +421,12 @@ def _publication(params: ApiParams, channel: str) -> messages.Publish:
     if params.b64data and not is_json(data):
         codec = "text" if text_or_raw(data) == kinds.TEXT else "raw"
     return messages.Publish(
-        channel=_channel(channel), data=data, codec=codec, tags=params.tags, idempotency_key=params.idempotency_key,
-    )  # fmt: skip
+        channel=_channel(channel),
+        data=data,
+        codec=codec,
+        tags=params.tags,
+        idempotency_key=params.idempotency_key,
+    )
 
 
 def _position(reply: messages.Published) -> Json:

@@ -1,9 +1,9 @@
 """HTTP routes for Centrifuge clients that cannot use WebSocket (``relay.compat.centrifuge.protocol.http_streaming``).
 
-    POST /connection/http_stream      sends the first commands, then streams replies and pushes
-    GET  /connection/sse?cf_connect=  the same with server-sent events
-    POST /emulation                   sends further commands, through any node
-    …/uni_http_stream, …/uni_sse      unidirectional variants
+POST /connection/http_stream      sends the first commands, then streams replies and pushes
+GET  /connection/sse?cf_connect=  the same with server-sent events
+POST /emulation                   sends further commands, through any node
+…/uni_http_stream, …/uni_sse      unidirectional variants
 """
 
 from __future__ import annotations
@@ -41,8 +41,11 @@ def routes(hub: Hub) -> list[Route]:
     """Return the routes of all of Centrifuge's HTTP transports."""
     found = [Route("POST", "/emulation", EmulationEndpoint(hub).handle)]
     for name, factory in {
-        "http_stream": _lines, "sse": _events, "uni_http_stream": _one_way_lines, "uni_sse": _one_way_events,
-    }.items():  # fmt: skip
+        "http_stream": _lines,
+        "sse": _events,
+        "uni_http_stream": _one_way_lines,
+        "uni_sse": _one_way_events,
+    }.items():
         path = f"/connection/{name}"
         found += [Route("POST", path, _stream(name, factory)), Route("GET", path, _stream(name, factory))]
     return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]

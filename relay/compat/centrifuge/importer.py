@@ -25,21 +25,32 @@ from relay.errors import ConfigError
 
 V6_SECTIONS: Final = ("http_server", "http_api", "client", "channel")
 V5_NAMES: Final = (
-    ("http_server.tls.enabled", "tls"), ("http_server.tls.cert_pem", "tls_cert"),
-    ("http_server.tls.key_pem", "tls_key"), ("http_server.tls.client_ca_pem", "tls_client_ca"),
-    ("http_server.tls_autocert.enabled", "tls_autocert"), ("http_server.", ""), ("http_api.disabled", "api_disable"),
-    ("http_api.", "api_"), ("client.token.", "token_"), ("client.allow", "allow"),
+    ("http_server.tls.enabled", "tls"),
+    ("http_server.tls.cert_pem", "tls_cert"),
+    ("http_server.tls.key_pem", "tls_key"),
+    ("http_server.tls.client_ca_pem", "tls_client_ca"),
+    ("http_server.tls_autocert.enabled", "tls_autocert"),
+    ("http_server.", ""),
+    ("http_api.disabled", "api_disable"),
+    ("http_api.", "api_"),
+    ("client.token.", "token_"),
+    ("client.allow", "allow"),
     ("client.proxy.connect.enabled", "proxy_connect_endpoint"),
-    ("client.subscription_token.enabled", "separate_subscription_token_config"), ("client.", "client_"),
-    ("channel.without_namespace.", ""), ("channel.namespaces", "namespaces"), ("channel.", "channel_"),
-    ("websocket.disabled", "websocket_disable"), ("websocket.", "websocket_"),
-)  # fmt: skip
+    ("client.subscription_token.enabled", "separate_subscription_token_config"),
+    ("client.", "client_"),
+    ("channel.without_namespace.", ""),
+    ("channel.namespaces", "namespaces"),
+    ("channel.", "channel_"),
+    ("websocket.disabled", "websocket_disable"),
+    ("websocket.", "websocket_"),
+)
 """Pairs of name prefixes: a prefix in version 6, and the equivalent in version 5. The first matching pair applies."""
 SYNTAX: Final = {"private_prefix": "$", "namespace_boundary": ":", "user_boundary": "#", "user_separator": ","}
 LIMITS: Final = (
-    ("client.channel_limit", "subscriptions_max", 128), ("client.connection_limit", "connections_max", 0),
+    ("client.channel_limit", "subscriptions_max", 128),
+    ("client.connection_limit", "connections_max", 0),
     ("client.user_connection_limit", "sessions_per_user_max", 0),
-)  # fmt: skip
+)
 UNRELATED_TO_ACCESS: Final = re.compile(
     r"(log|admin|engine|broker|presence_manager|redis|nats|tarantool|prometheus|graphite|opentelemetry|health|debug"
     r"|swagger|usage_stats|node|name|pid_file|shutdown|consumers|grpc_api|uni_grpc|webtransport|rpc|proxy|proxies"
@@ -104,9 +115,13 @@ class _Importer:
             old.notes.append(f"the listeners are closed (see `deny`): {', '.join(unsupported)} may restrict access")
             listeners = [each | CLOSED for each in listeners]
         return {
-            "listeners": listeners, "auth": auth, "api": api, "channels": channels, "history": history,
+            "listeners": listeners,
+            "auth": auth,
+            "api": api,
+            "channels": channels,
+            "history": history,
             "limits": limits,
-        }  # fmt: skip
+        }
 
     def _key(self, key: str) -> str:
         """Return the name that a version 6 setting has in this file."""
@@ -254,9 +269,13 @@ class _Importer:
         tls = self._tls()
         self._centrifuge["transports"] = [each for each in TRANSPORTS if self._has_transport(each)]
         web: Json = {
-            "name": "web", "address": listen_address(host, port, self._old.notes),
-            "protocols": ["http", "websocket", "centrifuge"], "http": http, "centrifuge": self._centrifuge, **tls,
-        }  # fmt: skip
+            "name": "web",
+            "address": listen_address(host, port, self._old.notes),
+            "protocols": ["http", "websocket", "centrifuge"],
+            "http": http,
+            "centrifuge": self._centrifuge,
+            **tls,
+        }
         web["websocket"] = {
             "native": False,
             "origins": self._old.texts(self._key("client.allowed_origins")),

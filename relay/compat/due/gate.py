@@ -246,11 +246,19 @@ class GateRequestHandler:
         self._layout = layouts[0]
         self._gate = DueGate(hub, access, peers, layouts, locator)
         self._table: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
-            link.BIND: self._bind, link.UNBIND: self._unbind, link.GET_IP: self._address, link.STAT: self._count,
-            link.IS_ONLINE: self._is_online, link.DISCONNECT: self._disconnect, link.PUSH: self._push,
-            link.MULTICAST: self._push_many, link.BROADCAST: self._push_many, link.PUBLISH: self._publish,
-            link.SUBSCRIBE: self._subscribe, link.UNSUBSCRIBE: self._subscribe,
-        }  # fmt: skip
+            link.BIND: self._bind,
+            link.UNBIND: self._unbind,
+            link.GET_IP: self._address,
+            link.STAT: self._count,
+            link.IS_ONLINE: self._is_online,
+            link.DISCONNECT: self._disconnect,
+            link.PUSH: self._push,
+            link.MULTICAST: self._push_many,
+            link.BROADCAST: self._push_many,
+            link.PUBLISH: self._publish,
+            link.SUBSCRIBE: self._subscribe,
+            link.UNSUBSCRIBE: self._subscribe,
+        }
         hub.hooks.add(self._gate)
 
     def routes(self) -> list[Route]:

@@ -9,9 +9,11 @@ from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "ws", "kcp")
 PACKET: Final = {
-    "byteOrder": ("byte_order", "big"), "routeBytes": ("route_bytes", 2), "seqBytes": ("seq_bytes", 2),
+    "byteOrder": ("byte_order", "big"),
+    "routeBytes": ("route_bytes", 2),
+    "seqBytes": ("seq_bytes", 2),
     "heartbeatTime": ("heartbeat_time", False),
-}  # fmt: skip
+}
 
 
 def imported(old: ForeignConfig) -> Json:

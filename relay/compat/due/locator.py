@@ -51,17 +51,24 @@ class Locator:
     """
 
     def __init__(
-        self, section: DueLocator, id_: str, endpoint: EndpointFactory, clock: IReactorTime,
+        self,
+        section: DueLocator,
+        id_: str,
+        endpoint: EndpointFactory,
+        clock: IReactorTime,
         warn: Callable[[str, str], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.nodes: dict[int, dict[str, str]] = {}
         self._prefix = section.prefix
         self._id = id_
         self._warn = warn
         login = RedisCredentials(
-            username=section.username, password=str(section.password), database=section.database,
-            timeout_s=section.timeout_s, primary=True,
-        )  # fmt: skip
+            username=section.username,
+            password=str(section.password),
+            database=section.database,
+            timeout_s=section.timeout_s,
+            primary=True,
+        )
         entries = [endpoint(*host_and_port(each)) for each in (section.address, *section.seeds)]
         self._commands = RedisClient(entries, endpoint, login, section.address, clock, self._read_all)
         # A Redis Cluster sends these events to all its servers, so any key will do to choose one.

@@ -58,8 +58,9 @@ class DueRegistry:
     async def register(self, instance: Instance) -> None:
         """Register this node as ``instance``, or renew its registration. Raises ``Unavailable``."""
         fields = msgspec.to_builtins(instance)
-        metadata = {key: msgspec.json.encode(each).decode() if key in JSON_FIELDS else each
-                    for key, each in fields.items()}  # fmt: skip
+        metadata = {
+            key: msgspec.json.encode(each).decode() if key in JSON_FIELDS else each for key, each in fields.items()
+        }
         if self._kind == "consul":
             metadata.pop("routes", None)
             metadata |= {f"routes-{index}": each for index, each in enumerate(_route_lists(instance.routes))}
@@ -71,8 +72,11 @@ def _decode(record: Record) -> Instance | None:
     if record.value:
         return instance_in(record.value)
     try:
-        fields = {key: msgspec.json.decode(each) if key in JSON_FIELDS else each
-                  for key, each in record.metadata.items() if each}  # fmt: skip
+        fields = {
+            key: msgspec.json.decode(each) if key in JSON_FIELDS else each
+            for key, each in record.metadata.items()
+            if each
+        }
         fields.setdefault("routes", list(_routes_in(record.metadata)))
         return instance_in(msgspec.json.encode(fields))
     except (msgspec.MsgspecError, RecursionError):

@@ -78,9 +78,16 @@ class DueService(NodeService):
             gate = node[AdmissionService].gate
             listener = Listener(name=LISTENER, address=section.address, protocols=("due",), due=section.clients)
             self._listener_context = ListenerContext(
-                listener, gate, core.flusher, core.hub.wheel, reactor, config.limits, config.timing, config.slow,
+                listener,
+                gate,
+                core.flusher,
+                core.hub.wheel,
+                reactor,
+                config.limits,
+                config.timing,
+                config.slow,
                 gate.addresses,
-            )  # fmt: skip
+            )
             self._role = RemoteClients(core.hub, core.access, self._peers, self._listener_context)
         self._catalog: RecordCatalog | None = None
         self._pollers: list[Poller] = []
@@ -160,9 +167,16 @@ class DueService(NodeService):
     async def _register(self, registry: DueRegistry) -> None:
         role, at = self._section.role, self.port.getHost()
         instance = Instance(
-            self._id, endpoint_of(at.host, at.port), role, role, ALIAS, self._state, list(self._role.events),
-            self._role.routes(), 1,
-        )  # fmt: skip
+            self._id,
+            endpoint_of(at.host, at.port),
+            role,
+            role,
+            ALIAS,
+            self._state,
+            list(self._role.events),
+            self._role.routes(),
+            1,
+        )
         await registry.register(instance)
 
     async def _leave(self) -> None:

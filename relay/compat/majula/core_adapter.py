@@ -97,9 +97,10 @@ class CoreAdapter:
         """Return the functions to announce: the node's handlers and the procedures of relay's clients."""
         realm = self._hub.realms.get(self._options.realm)
         provided = (
-            each.name for each in self._limit_scan(realm.procedures.values() if realm else ())
+            each.name
+            for each in self._limit_scan(realm.procedures.values() if realm else ())
             if not each.pattern and _any_native(provider.session for provider in each.providers)
-        )  # fmt: skip
+        )
         known = chain(self._hub.local, provided)
         allowed = (each for each in known if is_allowed(self._permissions, "call", "procedure", each))
         return self._first(filter(None, map(names.service_of, allowed)), "functions")

@@ -35,10 +35,11 @@ def imported(old: ForeignConfig) -> Json:
     old.notes.append("channels: linked nodes reach only the addresses and files of `majula.targets` and `majula.files`")
     if old.take("signaling_server.enabled", False):
         options["signaling"] = {
-            "url": old.take("signaling_server.url", ""), "udp_port": old.take("signaling_server.udp_port", 8081),
+            "url": old.take("signaling_server.url", ""),
+            "udp_port": old.take("signaling_server.udp_port", 8081),
             "reconnect_s": old.seconds("signaling_server.reconnect_interval", "5s"),
             "heartbeat_s": min(max(old.seconds("signaling_server.heartbeat_interval", "30s"), 2), 3600),
-        }  # fmt: skip
+        }
         old.notes.append("signaling_server: these links use a random UDP port on all interfaces (`signaling.listen`)")
     old.drop("signaling_server")
     old.drop("raft", "relay cannot vote in these groups; join them as a learner, or keep its own keys in a `cluster`")
@@ -71,9 +72,10 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
         old.drop(f"{key}.{transport}.send_queue_size", "the send buffer for a link is `slow.queue_bytes_max`")
         old.drop(f"{key}.{transport}.max_connections_per_sec", "`limits.accepts_per_s_max` is for all listeners")
     options = {
-        "peers": peers, "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
+        "peers": peers,
+        "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
         "idle_timeout_s": min(max(*idle_timeouts, 3) if idle_timeouts else 10, 3600),
-    }  # fmt: skip
+    }
     return listeners, options | {"tls": tls} if tls else options
 
 
@@ -104,14 +106,18 @@ def _signaling_server(old: ForeignConfig) -> Json:
     }
     listeners = [
         {
-            "name": "signaling", "address": _stream(host, old.take("network.http_port", 8080)),
-            "protocols": ["majula-signaling", "http"], "majula_signaling": options,
+            "name": "signaling",
+            "address": _stream(host, old.take("network.http_port", 8080)),
+            "protocols": ["majula-signaling", "http"],
+            "majula_signaling": options,
         },
         {
-            "name": "addresses", "address": f"udp:{host}:{old.take('network.udp_port', 8081)}", "transport": "stun",
+            "name": "addresses",
+            "address": f"udp:{host}:{old.take('network.udp_port', 8081)}",
+            "transport": "stun",
             "protocols": ["majula-signaling"],
         },
-    ]  # fmt: skip
+    ]
     old.notes.append(f"network: {KEY_NOTE}; nodes add ?api_key=KEY to their signaling_server.url")
     old.drop("server")
     old.drop("node_management.cleanup_interval")

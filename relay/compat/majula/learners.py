@@ -171,9 +171,13 @@ class Learners:
             await current.addTimeout(self._options.call_timeout_s, self._clock)
         except defer.TimeoutError:
             self._abandon(group, replica.leader)
-            raise self._too_large(group) if replica.full else errors.Unavailable(
-                f"the log of the group {group} did not arrive in time (majula.call_timeout_s); if it is larger than "
-                "limits.frame_bytes_max, join with fast sync"
+            raise (
+                self._too_large(group)
+                if replica.full
+                else errors.Unavailable(
+                    f"the log of the group {group} did not arrive in time (majula.call_timeout_s); if it is larger than "
+                    "limits.frame_bytes_max, join with fast sync"
+                )
             ) from None
         return replica
 

@@ -110,10 +110,11 @@ class OutboundStreams:
         async def run() -> None:
             try:
                 await shared_folder.start(
-                    local, mode == "r",
+                    local,
+                    mode == "r",
                     lambda end: network.streams.connect(node, OPEN_FILE, {"filename": remote, "mode": mode}, end),
                     on_open,
-                )  # fmt: skip
+                )
             except errors.RelayError as error:
                 if not started.called:
                     started.errback(error)

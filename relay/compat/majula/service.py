@@ -84,9 +84,13 @@ class MajulaService(NodeService):
             from relay.compat.majula import signaled_links
 
             listener = Listener(
-                name=f"{MAJULA}-links", address=f"udp:{options.signaling.listen}", protocols=(MAJULA,),
-                realm=options.realm, transport="kcp", kcp=msgspec.convert(dict(KCP), Kcp),
-            )  # fmt: skip
+                name=f"{MAJULA}-links",
+                address=f"udp:{options.signaling.listen}",
+                protocols=(MAJULA,),
+                realm=options.realm,
+                transport="kcp",
+                kcp=msgspec.convert(dict(KCP), Kcp),
+            )
             self.signaling = signaled_links.SignaledLinks(
                 options.signaling, self.network, self._context(listener), runtime, _spawn
             )
@@ -161,9 +165,17 @@ class MajulaService(NodeService):
         node = self._node
         core, clients, config = node[CoreService], node[AdmissionService], node.config
         context = ListenerContext(
-            listener, clients.gate, core.flusher, core.hub.wheel, node.reactor, config.limits, config.timing,
-            config.slow, clients.gate.addresses, common=clients.common,
-        )  # fmt: skip
+            listener,
+            clients.gate,
+            core.flusher,
+            core.hub.wheel,
+            node.reactor,
+            config.limits,
+            config.timing,
+            config.slow,
+            clients.gate.addresses,
+            common=clients.common,
+        )
         self._contexts.append(context)
         return context
 

@@ -54,9 +54,7 @@ def shown(value: object) -> str:
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"
 
 
-def explain(
-    error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]
-) -> str:
+def explain(error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]) -> str:
     """Return the message for a validation error in ``tree``. ``source(path)`` returns where a value was set."""
     location = _ERROR_LOCATION.fullmatch(str(error))
     assert location is not None  # the pattern matches any string

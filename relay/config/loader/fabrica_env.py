@@ -19,8 +19,12 @@ from relay.errors import ConfigError
 
 PROTOCOLS: Final = frozenset(("fabrica", "janus"))
 REGISTRY_SETTINGS: Final = {
-    "REGION": "region", "ZONE": "zone", "DEPLOY_ENV": "environment", "ADDRS": "host", "WEIGHT": "weight",
-}  # fmt: skip
+    "REGION": "region",
+    "ZONE": "zone",
+    "DEPLOY_ENV": "environment",
+    "ADDRS": "host",
+    "WEIGHT": "weight",
+}
 BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 """The values that Go's ``strconv.ParseBool`` accepts, in lower case."""
 

@@ -257,5 +257,9 @@ def _xml(text: str, settings: type[msgspec.Struct] | None = Config) -> tuple[Tre
 
 
 _PARSERS: Final[dict[str, Callable[[str], tuple[Tree, Line]]]] = {
-    ".yaml": _yaml, ".yml": _yaml, ".json": _json, ".toml": _toml, ".xml": _xml,
-}  # fmt: skip
+    ".yaml": _yaml,
+    ".yml": _yaml,
+    ".json": _json,
+    ".toml": _toml,
+    ".xml": _xml,
+}

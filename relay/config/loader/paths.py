@@ -26,11 +26,17 @@ from relay.config.types import SecretRef
 from relay.errors import ConfigError
 
 READ: Final[dict[type, tuple[str, ...]]] = {
-    Tls: ("certificate", "key", "client_ca", "directory"), Jwt: ("public_key_file",), SecretRef: ("file",),
-    Registry: ("ca",), OutsideService: ("ca",),
-    Syslog: ("ca",), OtlpLogs: ("ca",),
-    Acme: ("webroot",), Http: ("files",), MajulaTls: ("ca", "certificate", "key"),
-}  # fmt: skip
+    Tls: ("certificate", "key", "client_ca", "directory"),
+    Jwt: ("public_key_file",),
+    SecretRef: ("file",),
+    Registry: ("ca",),
+    OutsideService: ("ca",),
+    Syslog: ("ca",),
+    OtlpLogs: ("ca",),
+    Acme: ("webroot",),
+    Http: ("files",),
+    MajulaTls: ("ca", "certificate", "key"),
+}
 """The settings whose values are paths of input files. These files must exist."""
 MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",), MajulaFiles: ("folder",)}
 """The settings whose values are paths of files or directories that the node creates."""

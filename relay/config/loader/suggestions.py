@@ -1,10 +1,10 @@
 """Suggests corrected lines for common configuration errors.
 
-    written                        suggested
-    port: 8080   (a listener)      address: tcp:8080
-    protocols: http, mqtt          protocols: [http, mqtt]
-    realm: 7                       realm: '7'
-    frame_bytes_max: …  (at top)   limits: {frame_bytes_max: …}
+written                        suggested
+port: 8080   (a listener)      address: tcp:8080
+protocols: http, mqtt          protocols: [http, mqtt]
+realm: 7                       realm: '7'
+frame_bytes_max: …  (at top)   limits: {frame_bytes_max: …}
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
 """Authentication: determines a client's identity from its hello frame.
 
-    chain                   tries plugins and authenticators in order; the entry point
-    anonymous               clients without credentials
-    static, passwords       configured users with scrypt password hashes
-    password_pool           schedules password checks and remembers their results
-    public_key              users identified by their secure-channel key
-    jwt, jwt_parts          JSON Web Tokens
-    jwt_keys                the keys that verify them
-    callout                 an HTTP webhook that authenticates clients
-    wamp                    challenge-response logins for WAMP and MQTT
-    dynamic                 Crossbar.io-style dynamic authenticators and authorizers
-    janus                   tokens issued by the Janus account service
-    grant                   validates an issuer's claims and builds an ``Identity``
-    sources                 which configuration entry vouches for an identity
-    revocations             the persistent list of revoked tokens
-    token_issuer            creates tokens from a configured secret
+chain                   tries plugins and authenticators in order; the entry point
+anonymous               clients without credentials
+static, passwords       configured users with scrypt password hashes
+password_pool           schedules password checks and remembers their results
+public_key              users identified by their secure-channel key
+jwt, jwt_parts          JSON Web Tokens
+jwt_keys                the keys that verify them
+callout                 an HTTP webhook that authenticates clients
+wamp                    challenge-response logins for WAMP and MQTT
+dynamic                 Crossbar.io-style dynamic authenticators and authorizers
+janus                   tokens issued by the Janus account service
+grant                   validates an issuer's claims and builds an ``Identity``
+sources                 which configuration entry vouches for an identity
+revocations             the persistent list of revoked tokens
+token_issuer            creates tokens from a configured secret
 """

@@ -164,10 +164,12 @@ class AuthenticatorChain:
         known = _authenticators(config, reactor, agent, passwords, unix_time)
         node_wide = allows_anonymous(config, sole_source)
         anonymous = AnonymousAuthenticator(
-            structs.replace(config.anonymous, enabled=node_wide), config.allow_anonymous,
-            wamp.names | {user.name for user in config.static} | {user.name for user in config.keys}, listeners,
+            structs.replace(config.anonymous, enabled=node_wide),
+            config.allow_anonymous,
+            wamp.names | {user.name for user in config.static} | {user.name for user in config.keys},
+            listeners,
             has_credentials,
-        )  # fmt: skip
+        )
         known[ANONYMOUS] = known[IF_ALONE] = [anonymous] if node_wide else []
         if procedures is not None and caller is not None:
             known[PROCEDURE].append(ProcedureAuthenticator(procedures, caller, unix_time))
@@ -332,7 +334,11 @@ class AuthenticatorChain:
 
 
 def _authenticators(
-    config: Auth, reactor: Reactor, agent: IAgent | None, passwords: PasswordCheckPool, unix_time: Callable[[], float],
+    config: Auth,
+    reactor: Reactor,
+    agent: IAgent | None,
+    passwords: PasswordCheckPool,
+    unix_time: Callable[[], float],
 ) -> dict[str, list[IAuthenticator]]:
     """Build the authenticators for the configured credentials.
 

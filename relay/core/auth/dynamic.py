@@ -86,9 +86,14 @@ class ProcedureCaller:
         """
         body = b'{"args":%b,"kwargs":{}}' % msgspec.json.encode(args)
         request = Message(
-            kinds.PULL, name_of(procedure), body, kinds.WAMP, 0, SEQ,
+            kinds.PULL,
+            name_of(procedure),
+            body,
+            kinds.WAMP,
+            0,
+            SEQ,
             {kinds.DEADLINE_MS: int(settings.timeout_s * 1000)},
-        )  # fmt: skip
+        )
         agent = InternalSession(self._hub, Identity("", settings.realm, permissions_for(EVERYTHING, ""), NAME))
         try:
             found = agent.request(self._router.procedures.pull, request)
@@ -145,9 +150,7 @@ class ProcedureAuthenticator:
             raise errors.Unauthenticated("wrong ticket")
         return identity
 
-    async def _principal(
-        self, hello: Hello, peer: IPeer, details: dict[str, Any]
-    ) -> tuple[Principal, Identity]:
+    async def _principal(self, hello: Hello, peer: IPeer, details: dict[str, Any]) -> tuple[Principal, Identity]:
         """Call the authenticator procedure and build an identity from its result."""
         details["transport"] = {"type": peer.transport, "peer": peer.address}
         settings = self._settings

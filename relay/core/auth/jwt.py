@@ -127,9 +127,13 @@ class JwtAuthenticator:
         return self._identify_when_fetched(token, parts, keys, hello, honor_expire_at)
 
     async def _identify_when_fetched(
-        self, token: str, parts: TokenParts | None, keys: Awaitable[Sequence[VerifyKey]], hello: Hello,
+        self,
+        token: str,
+        parts: TokenParts | None,
+        keys: Awaitable[Sequence[VerifyKey]],
+        hello: Hello,
         honor_expire_at: bool,
-    ) -> Identity:  # fmt: skip
+    ) -> Identity:
         return self._identify(self._verified(token, parts, await keys), hello, honor_expire_at)
 
     def _header(self, token: str, parts: TokenParts | None) -> tuple[str, str]:
@@ -233,8 +237,10 @@ class JwtAuthenticator:
                 self._warned = True
                 log.warn(
                     "tokens for the audience {audience!r} are refused: to accept them, set it as the audience of "
-                    "auth.jwt {name!r}", audience=audiences[0], name=self.name,
-                )  # fmt: skip
+                    "auth.jwt {name!r}",
+                    audience=audiences[0],
+                    name=self.name,
+                )
             raise Unauthenticated("the token is for an audience, and the server has none (audience of auth.jwt)")
 
     def _identity(self, claims: Claims, expires_at: float | None, issued_at: float) -> Identity:
@@ -254,9 +260,14 @@ class JwtAuthenticator:
         expires = _time(claims, "exp")
         valid_until = None if expires is None or expires_at is None else max(expires + config.leeway_s, expires_at)
         identity = identity_of(
-            grant, method=self.name, permit=config.permissions, expires_at=expires_at, issued_at=issued_at,
-            valid_until=valid_until, channel=_claim(claims, "channel", str, ""),
-        )  # fmt: skip
+            grant,
+            method=self.name,
+            permit=config.permissions,
+            expires_at=expires_at,
+            issued_at=issued_at,
+            valid_until=valid_until,
+            channel=_claim(claims, "channel", str, ""),
+        )
         role = claims.get(config.role_claim) if config.role_claim else None
         return attrs.evolve(identity, role=role) if isinstance(role, str) else identity
 
@@ -310,9 +321,13 @@ def jwt_authenticator(
             raise ConfigError(f"{setting}: jwks_url needs an HTTP client")
         material = config.jwks_url.encode()
         keys = RemoteKeys(
-            config.jwks_url, agent=agent, clock=clock, cache_s=config.jwks_cache_s, timeout_s=config.jwks_timeout_s,
+            config.jwks_url,
+            agent=agent,
+            clock=clock,
+            cache_s=config.jwks_cache_s,
+            timeout_s=config.jwks_timeout_s,
             unix_time=unix_time,
-        )  # fmt: skip
+        )
     return JwtAuthenticator(config, keys, unix_time, sha256(material.strip()).hexdigest())
 
 

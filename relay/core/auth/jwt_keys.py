@@ -169,9 +169,15 @@ class RemoteKeys:
     """A key source that fetches and caches a JSON Web Key Set. ``clock`` must be monotonic."""
 
     def __init__(
-        self, url: str, *, agent: IAgent, clock: IReactorTime, cache_s: float, timeout_s: float,
+        self,
+        url: str,
+        *,
+        agent: IAgent,
+        clock: IReactorTime,
+        cache_s: float,
+        timeout_s: float,
         unix_time: Callable[[], float] = lambda: 0.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._url = url
         self._agent = agent
         self._clock = clock

@@ -41,11 +41,16 @@ def make_token(
     from jwt import encode  # imported lazily because it is slow to load
 
     claims: dict[str, Any] = {
-        entry.user_claim: user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(ID_BYTES),
-    }  # fmt: skip
+        entry.user_claim: user,
+        "iat": int(now),
+        "exp": int(now + lifetime_s),
+        "jti": secrets.token_urlsafe(ID_BYTES),
+    }
     more = {
-        "aud": entry.audience, "iss": entry.issuer, entry.realm_claim: realm,
+        "aud": entry.audience,
+        "iss": entry.issuer,
+        entry.realm_claim: realm,
         entry.permissions_claim: {action: list(patterns) for action, patterns in permissions.items()},
-    }  # fmt: skip
+    }
     claims |= {name: value for name, value in more.items() if value}
     return encode(claims, str(entry.secret), "HS256"), claims

@@ -122,10 +122,14 @@ class WampAuthenticator:
 
     async def _cra(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
         details = {
-            "authid": user, "authrole": "user", "authmethod": WAMPCRA, "authprovider": "relay",
-            "session": int.from_bytes(os.urandom(6)), "nonce": base64.b64encode(os.urandom(16)).decode(),
+            "authid": user,
+            "authrole": "user",
+            "authmethod": WAMPCRA,
+            "authprovider": "relay",
+            "session": int.from_bytes(os.urandom(6)),
+            "nonce": base64.b64encode(os.urandom(16)).decode(),
             "timestamp": datetime.fromtimestamp(self._unix_time(), UTC).isoformat(),
-        }  # fmt: skip
+        }
         challenge = json.dumps(details)
         prompt = AuthChallenge(WAMPCRA, {"challenge": challenge})
         salted = self._salted(user) if known is None else known.salted
@@ -163,10 +167,16 @@ class WampAuthenticator:
                 ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b""
             )
         nonce = base64.b64encode(client_bytes + os.urandom(challenge_auth.NONCE_BYTES)).decode()
-        prompt = AuthChallenge(SCRAM, {
-            "nonce": nonce, "kdf": challenge_auth.KDF, "salt": credentials.salt, "iterations": credentials.iterations,
-            "memory": credentials.memory,
-        })  # fmt: skip
+        prompt = AuthChallenge(
+            SCRAM,
+            {
+                "nonce": nonce,
+                "kdf": challenge_auth.KDF,
+                "salt": credentials.salt,
+                "iterations": credentials.iterations,
+                "memory": credentials.memory,
+            },
+        )
         proof = await peer.challenge(prompt)
         signature = challenge_auth.scram_answer(credentials, user, client_nonce, nonce, str(proof))
         if known is None or signature is None:
@@ -208,10 +218,12 @@ def _known(user: WampUser, setting: str) -> WampCredentials:
     secret = "" if user.secret is None else secret_text(user.secret, f"{setting}.secret")
     salted = challenge_auth.read_salted(secret)
     return WampCredentials(
-        identity_of(grant, method=NAME, permit=user.permissions), secret if salted is None else salted.key, salted,
+        identity_of(grant, method=NAME, permit=user.permissions),
+        secret if salted is None else salted.key,
+        salted,
         None if user.scram is None else challenge_auth.read_scram(secret_text(user.scram, f"{setting}.scram")),
         frozenset(each.lower() for each in user.public_keys),
-    )  # fmt: skip
+    )
 
 
 def derive_credentials(password: str) -> dict[str, str]:

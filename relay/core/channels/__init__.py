@@ -1,16 +1,16 @@
 """Publish/subscribe channels, with history, last values (retained messages) and presence.
 
-    channels                                subscribe, unsubscribe and publish
-    event_filters                           per-subscription tag filters, rate limits and conflation
-    shared_subscriptions                    subscriptions that divide messages among a group
-    subscription_grants                     per-subscription tokens and their expiry
-    memberships                             subscriptions that apply to all sessions of a user
-    histories, publish_batch                storing publications before delivery
-    history_requests, recovery              reading history, and replaying missed events on subscribe
-    continuity                              keeping events of a cluster-wide history in order and without gaps
-    recent_channels                         the cluster-wide histories that had publications recently
-    last_values, last_value_requests        storing and reading last values
-    replicated_last_values                  last values in a cluster
-    presence, presence_grace                channel members, and join and leave events
-    user_presence                           users' online status and last-seen times
+channels                                subscribe, unsubscribe and publish
+event_filters                           per-subscription tag filters, rate limits and conflation
+shared_subscriptions                    subscriptions that divide messages among a group
+subscription_grants                     per-subscription tokens and their expiry
+memberships                             subscriptions that apply to all sessions of a user
+histories, publish_batch                storing publications before delivery
+history_requests, recovery              reading history, and replaying missed events on subscribe
+continuity                              keeping events of a cluster-wide history in order and without gaps
+recent_channels                         the cluster-wide histories that had publications recently
+last_values, last_value_requests        storing and reading last values
+replicated_last_values                  last values in a cluster
+presence, presence_grace                channel members, and join and leave events
+user_presence                           users' online status and last-seen times
 """

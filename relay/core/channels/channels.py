@@ -96,9 +96,14 @@ class Channels:
         if self._hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
         if self._hub.remote_nodes is not None and publish_remote(
-            self._hub, realm.name, event, message, stored_fields is not None, session,
+            self._hub,
+            realm.name,
+            event,
+            message,
+            stored_fields is not None,
+            session,
             answer_with(session, message, None, reached, stored_fields) if message.seq else None,
-        ):  # fmt: skip
+        ):
             return
         if message.seq:
             fields = {kinds.REACHED: reached}
@@ -121,7 +126,7 @@ class Channels:
             answer = self._last_values.when_stored(session, message, answer)
         forwarded = hub.remote_nodes is not None and publish_remote(
             hub, realm.name, event, message, True, session, answer
-        )  # fmt: skip
+        )
         if answer is not None and not forwarded:
             answer(EMPTY_TALLY)
 
@@ -171,9 +176,15 @@ class Channels:
             fields = {} if fields is None else fields
             fields[kinds.ACCEPTED_AT] = int(hub.wall() * 1000)
         event = Message(
-            kinds.EVENT, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0, fields,
+            kinds.EVENT,
+            message.name,
+            message.body,
+            message.codec,
+            message.flags & FORWARDED_FLAGS,
+            0,
+            fields,
             message.sender if publisher is None else publisher.sender,
-        )  # fmt: skip
+        )
         return event, publisher if message.flags & kinds.NO_ECHO or not rule.echo else None
 
     def subscribe(
@@ -241,9 +252,16 @@ class Channels:
             self._hub.answer(session, seq)
 
     def _subscribe_and_reply(
-        self, session: Session, name: str, options: SubscribeOptions, seq: int, plan: HistoryPolicy | None,
-        recovers: bool, prefix: str, permit: SubscriptionGrant | None,
-    ) -> None:  # fmt: skip
+        self,
+        session: Session,
+        name: str,
+        options: SubscribeOptions,
+        seq: int,
+        plan: HistoryPolicy | None,
+        recovers: bool,
+        prefix: str,
+        permit: SubscriptionGrant | None,
+    ) -> None:
         """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
         # An MQTT client may subscribe again to a channel that it already receives. It cannot request missed events, so
         # none may be lost while the new request is handled.

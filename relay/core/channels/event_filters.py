@@ -106,7 +106,7 @@ class EventFilter:
         "_timer",
         "_tokens",
         "_waiting",
-    )  # fmt: skip
+    )
 
     def __init__(self, hub: Hub, session: Session, options: SubscribeOptions) -> None:
         self._hub = hub

@@ -93,9 +93,14 @@ class PendingPublish:
     __slots__ = ("arrived", "deferred", "event", "message", "policy", "publisher", "shared", "size", "skip")
 
     def __init__(
-        self, event: Message, message: Message, publisher: Session | None, skip: Session | None,
-        policy: str | None, arrived: bool,
-    ) -> None:  # fmt: skip
+        self,
+        event: Message,
+        message: Message,
+        publisher: Session | None,
+        skip: Session | None,
+        policy: str | None,
+        arrived: bool,
+    ) -> None:
         self.arrived = arrived
         self.event = event
         self.message = message
@@ -205,19 +210,29 @@ class HistoryManager:
         """
         plan = self._plans.get(event.name)
         if (
-            plan is None or plan.fast_append is None or plan.rule is not rule
-            or message.fields is not None or message.flags & _SLOW_PATH_FLAGS
+            plan is None
+            or plan.fast_append is None
+            or plan.rule is not rule
+            or message.fields is not None
+            or message.flags & _SLOW_PATH_FLAGS
             # Let ``publish`` reject a hook's or handler's malformed event now, before it can break history readers.
-            or type(event.body) is not bytes or not 0 <= event.codec <= 0xFF
-        ):  # fmt: skip
+            or type(event.body) is not bytes
+            or not 0 <= event.codec <= 0xFF
+        ):
             return False
         plan.fast_append(realm, event, int(self._hub.wall() * 1000), plan.retention)
         return True
 
     def publish(
-        self, realm: str, rule: ChannelRule, event: Message, message: Message, publisher: Session | None,
-        skip: Session | None, arrived: bool = False,
-    ) -> int | Deferred[int]:  # fmt: skip
+        self,
+        realm: str,
+        rule: ChannelRule,
+        event: Message,
+        message: Message,
+        publisher: Session | None,
+        skip: Session | None,
+        arrived: bool = False,
+    ) -> int | Deferred[int]:
         """Store a publication, deliver it and reply to its publisher.
 
         Args:
@@ -261,9 +276,13 @@ class HistoryManager:
             ttl_ms = min(message.fields.get(kinds.TTL_MS, ttl_ms), TTL_MS_MAX)
             key = message.fields.get(kinds.IDEMPOTENCY_KEY, "")
         append = HistoryAppend(
-            realm, message.name, encode_frame(event), now_ms, plan.retention,
+            realm,
+            message.name,
+            encode_frame(event),
+            now_ms,
+            plan.retention,
             now_ms + ttl_ms if ttl_ms else 0,
-        )  # fmt: skip
+        )
         if key:
             window_s = self._hub.config.history.idempotency_window_s
             check_key(key)
@@ -315,9 +334,11 @@ class HistoryManager:
             if append.repeated:
                 position[kinds.REPEATED] = True
             answer = answer_with(publisher, message, None, reached, position)
-        forwarded = not arrived and self._hub.remote_nodes is not None and publish_remote(
-            self._hub, append.realm, event, message, True, publisher, answer
-        )  # fmt: skip
+        forwarded = (
+            not arrived
+            and self._hub.remote_nodes is not None
+            and publish_remote(self._hub, append.realm, event, message, True, publisher, answer)
+        )
         if answer is not None and not forwarded:
             answer(EMPTY_TALLY)
 
@@ -389,9 +410,7 @@ class HistoryManager:
             if self._hub.grouped and not append.repeated:
                 reached += self.groups.publish(append.realm, publishing.event, publishing.skip)
         elif not append.repeated:
-            reached = self._deliver(
-                append, publishing.event, publishing.skip, publishing.policy, publishing.arrived
-            )  # fmt: skip
+            reached = self._deliver(append, publishing.event, publishing.skip, publishing.policy, publishing.arrived)
         if deferred is not None:
             deferred.callback(reached)
         self._answer(append, publishing.event, publishing.message, publisher, publishing.arrived or shared, reached)

@@ -70,9 +70,15 @@ class HistoryRequestHandler:
             raise errors.LimitExceeded(f"at most {limits.tags_max} tags are allowed (history.tags_max)")
         self._in_flight[session] = in_flight + 1
         query = HistoryQuery(
-            session.realm.name, name, options.after, options.before, options.since_time,
-            min(options.limit, limits.page_messages_max), limits.page_bytes_max, options.backwards,
-        )  # fmt: skip
+            session.realm.name,
+            name,
+            options.after,
+            options.before,
+            options.since_time,
+            min(options.limit, limits.page_messages_max),
+            limits.page_bytes_max,
+            options.backwards,
+        )
 
         def begin() -> None:
             if session.ended:

@@ -223,8 +223,12 @@ class LastValueCache:
         self.changes += 1
         self.bytes += size - value.size
         value.event, value.at_ms, value.expires_ms, value.number, value.size = (
-            event, at_ms, expires_ms, self.changes, size,
-        )  # fmt: skip
+            event,
+            at_ms,
+            expires_ms,
+            self.changes,
+            size,
+        )
         if expires_ms:
             if len(self._expiries) > self.count + STALE_EXPIRIES_MAX:
                 self._expiries = [each for each in self._expiries if each[2].number == each[1]]
@@ -352,9 +356,14 @@ class LastValueCache:
                 event = value.event
                 if event is not None and event.get(kinds.AUDIENCE) is None:
                     yield LastValue(
-                        realm, value.name, encode_frame(event), value.at_ms, value.expires_ms,
-                        event.get(kinds.OFFSET, 0), event.get(kinds.EPOCH, ""),
-                    )  # fmt: skip
+                        realm,
+                        value.name,
+                        encode_frame(event),
+                        value.at_ms,
+                        value.expires_ms,
+                        event.get(kinds.OFFSET, 0),
+                        event.get(kinds.EPOCH, ""),
+                    )
 
     def event_of(self, value: LastValueEntry, now_ms: int, asked_by: str = "") -> Message | None:
         """Build the event for an entry's current value, or return None if it was deleted or has expired."""

@@ -282,10 +282,19 @@ class Presence:
         if hub.on_lifecycle_event is not None:
             hub.on_lifecycle_event(
                 LifecycleEvent(
-                    kinds.KINDS[kind], session.realm.name, int(hub.wall() * 1000), name, member.user, member.session,
-                    member.device, member.id, member.role, member.info, member.since,
+                    kinds.KINDS[kind],
+                    session.realm.name,
+                    int(hub.wall() * 1000),
+                    name,
+                    member.user,
+                    member.session,
+                    member.device,
+                    member.id,
+                    member.role,
+                    member.info,
+                    member.since,
                 )
-            )  # fmt: skip
+            )
 
     def notify_watchers(self, realm: Realm, event: Message, member: Session | None = None) -> None:
         """Deliver a ``joined`` or ``left`` event to the local watchers other than ``member``."""

@@ -46,10 +46,11 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     if counter is not None:
         counter.end_batch(len(frames))
     if (
-        plan is None or plan.store is None
+        plan is None
+        or plan.store is None
         or (backlog is not None and (backlog.waiting or backlog.store_name != HISTORY))
         or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
-    ):  # fmt: skip
+    ):
         for frame, seq in zip(frames, seqs, strict=True):
             router.route(session, _publication(frame, seq))
         return

@@ -135,7 +135,7 @@ class Recovery:
         "_subscription",
         "filling",
         "live_bytes",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -209,10 +209,7 @@ class Recovery:
             self.live_bytes += size
             self._session.waiting_bytes += size
             limits = self._hub.config.history
-            if (
-                self.live_bytes > limits.live_bytes_max
-                or self._session.waiting_bytes > limits.session_live_bytes_max
-            ):
+            if self.live_bytes > limits.live_bytes_max or self._session.waiting_bytes > limits.session_live_bytes_max:
                 self._reset_live_buffer(None)
             else:
                 self._live.append((offset, event))

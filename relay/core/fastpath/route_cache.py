@@ -86,9 +86,19 @@ class CachedRoute:
     """
 
     __slots__ = (
-        "_may_be_registered", "action", "allowed", "direct", "durable", "echo", "history", "inspected", "local", "name",
-        "plain", "remembered",
-    )  # fmt: skip
+        "_may_be_registered",
+        "action",
+        "allowed",
+        "direct",
+        "durable",
+        "echo",
+        "history",
+        "inspected",
+        "local",
+        "name",
+        "plain",
+        "remembered",
+    )
 
     def __init__(self, hub: Hub, kind: int, name: str, may_be_registered: Callable[[str], bool]) -> None:
         """Raises ``RelayError`` if clients cannot use ``name``."""
@@ -142,9 +152,21 @@ class FastPath:
     """
 
     __slots__ = (
-        "_router", "asked_bytes_max", "calls_max", "config", "forwarded_bytes_max", "held", "hub", "inspectors",
-        "kept_bytes_max", "paths", "replies_inspected", "report_bytes", "routes", "storing",
-    )  # fmt: skip
+        "_router",
+        "asked_bytes_max",
+        "calls_max",
+        "config",
+        "forwarded_bytes_max",
+        "held",
+        "hub",
+        "inspectors",
+        "kept_bytes_max",
+        "paths",
+        "replies_inspected",
+        "report_bytes",
+        "routes",
+        "storing",
+    )
 
     decode = staticmethod(decode_frame)
     decode_json = staticmethod(decode_json)
@@ -270,10 +292,15 @@ class FastPath:
             self.hub.refuse(session, message, error)
 
     def conclude(
-        self, session: Session, result: bytes | Callable[[Session, IResponder], None], route: CachedRoute, seq: int,
+        self,
+        session: Session,
+        result: bytes | Callable[[Session, IResponder], None],
+        route: CachedRoute,
+        seq: int,
         codec: int,
-        body: bytes, deadline_ms: int,
-    ) -> None:  # fmt: skip
+        body: bytes,
+        deadline_ms: int,
+    ) -> None:
         """Finish a call to a local handler. ``result`` is the return value of its ``direct`` shortcut."""
         answer = HandlerCall(self.hub, session, seq)
         if isinstance(result, bytes):
@@ -309,13 +336,42 @@ def lane_of(hub: Hub, router: Router) -> FastPath | None:
 
 
 if extension.prepare is not None:
-    extension.prepare({
-        each.__name__: each
-        for each in (
-            FastPath, CachedRoute, Connection, ConnectionRateLimiter, TokenBucket, Session, Identity, Hub, Metrics,
-            Realm, Procedure, Registration, RoutedCall, BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender,
-            EmptyResumeBuffer, Hooks, errors.RelayError,
-            PendingCall, OutboundRemoteCall, InboundRemoteCall, OutgoingCall, ReplyPath, NodeLink, LinkRoute, CallRoute,
-            RequestTable, names.PatternTable, Channel,
-        )
-    })  # fmt: skip
+    extension.prepare(
+        {
+            each.__name__: each
+            for each in (
+                FastPath,
+                CachedRoute,
+                Connection,
+                ConnectionRateLimiter,
+                TokenBucket,
+                Session,
+                Identity,
+                Hub,
+                Metrics,
+                Realm,
+                Procedure,
+                Registration,
+                RoutedCall,
+                BufferedPeer,
+                Outbox,
+                WriteThroughOutbox,
+                Message,
+                Sender,
+                EmptyResumeBuffer,
+                Hooks,
+                errors.RelayError,
+                PendingCall,
+                OutboundRemoteCall,
+                InboundRemoteCall,
+                OutgoingCall,
+                ReplyPath,
+                NodeLink,
+                LinkRoute,
+                CallRoute,
+                RequestTable,
+                names.PatternTable,
+                Channel,
+            )
+        }
+    )

@@ -171,9 +171,15 @@ def publish_remote(
     if message.fields is not None:
         fields = {number: value for number, value in message.fields.items() if number in STORED}
     copy = Message(
-        kinds.PUBLISH, message.name, message.body, message.codec, message.flags & STORED_FLAGS, 0, fields or None,
+        kinds.PUBLISH,
+        message.name,
+        message.body,
+        message.codec,
+        message.flags & STORED_FLAGS,
+        0,
+        fields or None,
         event.sender,
-    )  # fmt: skip
+    )
     target = TO_HISTORIES if audience is None else Target(internode.KEPT, audience=audience)
     return hub.remote_nodes.tell(realm, target, copy, publisher, done)
 

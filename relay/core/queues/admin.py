@@ -1,14 +1,14 @@
 """Queue administration: handles frames of kind ``queue``, whose body names an operation.
 
-    op        other keys              effect
-    info                              returns the queue's statistics
-    peek      after, limit            lists waiting messages in order, without consuming them
-    dead      after, limit            lists dead letters with their reasons
-    requeue   offsets (default all)   requeues dead letters and resets their delivery counts
-    remove    offsets (default all)   deletes dead letters
-    purge                             deletes all waiting messages, including leased ones
-    pause                             stops delivery; this survives a restart
-    resume                            restarts delivery
+op        other keys              effect
+info                              returns the queue's statistics
+peek      after, limit            lists waiting messages in order, without consuming them
+dead      after, limit            lists dead letters with their reasons
+requeue   offsets (default all)   requeues dead letters and resets their delivery counts
+remove    offsets (default all)   deletes dead letters
+purge                             deletes all waiting messages, including leased ones
+pause                             stops delivery; this survives a restart
+resume                            restarts delivery
 """
 
 from __future__ import annotations
@@ -97,10 +97,20 @@ class QueueAdmin:
             # The queue is empty and has no consumers. Use an unregistered Queue to report its statistics.
             queue = Queue(self._registry, session.realm.name, name, self._registry.rule(name))
         leased, retrying, ready = queue.numbers()
-        self._reply(session, message, {
-            "waiting": queue.waiting, "dead": queue.dead, "bytes": queue.bytes, "paused": queue.paused,
-            "consumers": len(queue.consumers or ()), "leased": leased, "retrying": retrying, "ready": ready,
-        })  # fmt: skip
+        self._reply(
+            session,
+            message,
+            {
+                "waiting": queue.waiting,
+                "dead": queue.dead,
+                "bytes": queue.bytes,
+                "paused": queue.paused,
+                "consumers": len(queue.consumers or ()),
+                "leased": leased,
+                "retrying": retrying,
+                "ready": ready,
+            },
+        )
 
     def _peek(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         limits = self._hub.config.queue_limits
@@ -238,12 +248,17 @@ class _DeadLetterBatch:
 def _describe(item: QueueItem) -> dict[str, Any]:
     """Describe a stored message as a JSON-compatible dictionary, with its body in base64."""
     found: dict[str, Any] = {
-        "offset": item.number, "accepted_at": item.at_ms, "priority": item.priority, "deliveries": item.deliveries,
-    }  # fmt: skip
+        "offset": item.number,
+        "accepted_at": item.at_ms,
+        "priority": item.priority,
+        "deliveries": item.deliveries,
+    }
     optional = {
-        "deliver_at": item.due_ms, "expires_at": item.expires_ms, "ordering_key": item.ordering_key,
+        "deliver_at": item.due_ms,
+        "expires_at": item.expires_ms,
+        "ordering_key": item.ordering_key,
         "reason": item.reason,
-    }  # fmt: skip
+    }
     found.update({key: value for key, value in optional.items() if value})
     try:
         stored = decode_frame(item.frame)

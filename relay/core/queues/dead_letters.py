@@ -58,8 +58,12 @@ class DeadLetters:
         error = failure.value if isinstance(failure, Failure) else failure
         others = self._throttle.check("dead letter")
         if others is not None:
-            log.warn("dead letter of queue {queue}: {error} ({others} more suppressed)",
-                     queue=queue.name, error=str(error), others=others)  # fmt: skip
+            log.warn(
+                "dead letter of queue {queue}: {error} ({others} more suppressed)",
+                queue=queue.name,
+                error=str(error),
+                others=others,
+            )
 
 
 def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: bool = True) -> Message:
@@ -73,10 +77,16 @@ def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: 
     except errors.RemoteProtocolError:
         stored = Message(kinds.PUSH, "", b"", kinds.RAW)
     metadata: dict[str, str] = dict(stored.get(kinds.METADATA, {})) if own else {}
-    metadata.update({
-        "dead.reason": reason, "dead.queue": queue, "dead.offset": str(entry.number), "dead.name": stored.name,
-        "dead.deliveries": str(entry.deliveries), "dead.user": stored.get(kinds.FROM_USER, ""),
-    })  # fmt: skip
+    metadata.update(
+        {
+            "dead.reason": reason,
+            "dead.queue": queue,
+            "dead.offset": str(entry.number),
+            "dead.name": stored.name,
+            "dead.deliveries": str(entry.deliveries),
+            "dead.user": stored.get(kinds.FROM_USER, ""),
+        }
+    )
     fields: dict[int, Any] = {kinds.METADATA: metadata}
     filters = stored.get(kinds.FILTERS)
     if filters:

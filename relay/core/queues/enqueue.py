@@ -139,10 +139,16 @@ class EnqueueHandler:
         self._sequencer.begin(session, QUEUE)
 
     def store(
-        self, realm: str, name: str, message: Message, sender: Sender | None, key: str,
+        self,
+        realm: str,
+        name: str,
+        message: Message,
+        sender: Sender | None,
+        key: str,
         done: Callable[[QueuePut], None],
-        key_s: float = 0.0, by: Session | None = None,
-    ) -> None:  # fmt: skip
+        key_s: float = 0.0,
+        by: Session | None = None,
+    ) -> None:
         """Store ``message`` in the queue with stored name ``name``, and call ``done(put)`` with the result.
 
         Raises ``BadBody``, ``BadName``, ``LimitExceeded``, ``Full`` or ``Unsupported``, in which case nothing is
@@ -151,9 +157,15 @@ class EnqueueHandler:
         hub = self._hub
         hub.rule(message.name)
         to_store = Message(
-            kinds.PUSH, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0,
-            hub.forwarded(message.fields, by=by), sender,
-        )  # fmt: skip
+            kinds.PUSH,
+            message.name,
+            message.body,
+            message.codec,
+            message.flags & FORWARDED_FLAGS,
+            0,
+            hub.forwarded(message.fields, by=by),
+            sender,
+        )
         registry = self._registry
         queue = registry.find(realm, name)
         rule = registry.rule(name) if queue is None else queue.rule

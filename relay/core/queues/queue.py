@@ -44,10 +44,28 @@ class Queue:
     """
 
     __slots__ = (
-        "_rotation", "_running", "alarm", "alarm_due_ms", "bytes", "claims", "consumers", "counts", "dead", "name",
-        "paused", "putting", "putting_bytes", "reading", "realm", "registry", "rule", "settling", "waiting", "waits",
+        "_rotation",
+        "_running",
+        "alarm",
+        "alarm_due_ms",
+        "bytes",
+        "claims",
+        "consumers",
+        "counts",
+        "dead",
+        "name",
+        "paused",
+        "putting",
+        "putting_bytes",
+        "reading",
+        "realm",
+        "registry",
+        "rule",
+        "settling",
+        "waiting",
+        "waits",
         "window",
-    )  # fmt: skip
+    )
 
     def __init__(self, registry: QueueRegistry, realm: str, name: str, rule: QueueRule) -> None:
         self.registry = registry

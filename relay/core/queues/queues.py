@@ -160,9 +160,14 @@ class Queues:
         return self.opened and (self.clients is None or self.clients.leads(realm, name))
 
     def put(
-        self, realm: str, name: str, message: Message, done: Callable[[QueuePut], None] | None = None, key: str = "",
+        self,
+        realm: str,
+        name: str,
+        message: Message,
+        done: Callable[[QueuePut], None] | None = None,
+        key: str = "",
         key_s: float = 0.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Enqueue ``message`` in the queue ``name``, which may be an internal ``$`` queue.
 
         Raises the same errors as ``EnqueueHandler.store``.

@@ -312,5 +312,6 @@ def _report(throttle: LogThrottle, queue: Queue, error: errors.RelayError) -> No
     """Log a failed settlement, with rate limiting."""
     others = throttle.check("settle")
     if others is not None:
-        log.error("queue {queue}: {error} ({others} more suppressed)",
-                  queue=queue.name, error=str(error), others=others)  # fmt: skip
+        log.error(
+            "queue {queue}: {error} ({others} more suppressed)", queue=queue.name, error=str(error), others=others
+        )

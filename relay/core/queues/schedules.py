@@ -48,9 +48,14 @@ CHECK_S_MAX: Final = 3600.0
 RETRY_S: Final = 10.0
 """Seconds before retrying after a temporary error, such as a full queue."""
 MACROS: Final = {
-    "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *", "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *",
-}  # fmt: skip
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 log = Logger()
 
@@ -161,8 +166,10 @@ class RecurringJob:
     def _failed(self, at_s: float, error: RelayError) -> None:
         log.error(
             "schedule {name}: no message was put into queue {queue}: {error}",
-            name=self.config.name, queue=self.config.queue, error=str(error),
-        )  # fmt: skip
+            name=self.config.name,
+            queue=self.config.queue,
+            error=str(error),
+        )
         if error.temporary and not self._stopped and self._done_s == at_s:
             self._done_s = at_s - 1  # make it due again, until ``missed_s`` has passed
             self._wait(RETRY_S)

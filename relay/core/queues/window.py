@@ -67,14 +67,32 @@ class WindowEntry(TimerEntry):
     """
 
     __slots__ = (
-        "at_ms", "consumer", "deliveries", "due_ms", "expires_ms", "frame", "key", "number", "priority", "queue",
-        "size", "state",
-    )  # fmt: skip
+        "at_ms",
+        "consumer",
+        "deliveries",
+        "due_ms",
+        "expires_ms",
+        "frame",
+        "key",
+        "number",
+        "priority",
+        "queue",
+        "size",
+        "state",
+    )
 
     def __init__(
-        self, queue: Queue, number: int, at_ms: int, due_ms: int, expires_ms: int, priority: int,
-        deliveries: int, key: str, frame: bytes,
-    ) -> None:  # fmt: skip
+        self,
+        queue: Queue,
+        number: int,
+        at_ms: int,
+        due_ms: int,
+        expires_ms: int,
+        priority: int,
+        deliveries: int,
+        key: str,
+        frame: bytes,
+    ) -> None:
         self.bucket = None
         self.queue = queue
         self.number = number
@@ -93,9 +111,16 @@ class WindowEntry(TimerEntry):
     def of(cls, queue: Queue, item: QueueItem) -> WindowEntry:
         """Create an entry from a message loaded from the store."""
         return cls(
-            queue, item.number, item.at_ms, item.due_ms, item.expires_ms, item.priority, item.deliveries,
-            item.ordering_key, item.frame,
-        )  # fmt: skip
+            queue,
+            item.number,
+            item.at_ms,
+            item.due_ms,
+            item.expires_ms,
+            item.priority,
+            item.deliveries,
+            item.ordering_key,
+            item.frame,
+        )
 
     def __lt__(self, other: WindowEntry) -> bool:
         return self.number < other.number
@@ -137,10 +162,28 @@ class QueueWindow:
     """
 
     __slots__ = (
-        "bytes", "bytes_max", "caught_up", "counts", "cursor", "delayed", "entries", "high", "key_queues", "memory",
-        "missed", "ready", "rescan_keys", "seen", "settling", "size", "skipped_due_ms", "skipped_from", "skipped_keys",
-        "stale", "total",
-    )  # fmt: skip
+        "bytes",
+        "bytes_max",
+        "caught_up",
+        "counts",
+        "cursor",
+        "delayed",
+        "entries",
+        "high",
+        "key_queues",
+        "memory",
+        "missed",
+        "ready",
+        "rescan_keys",
+        "seen",
+        "settling",
+        "size",
+        "skipped_due_ms",
+        "skipped_from",
+        "skipped_keys",
+        "stale",
+        "total",
+    )
 
     def __init__(self, size: int, bytes_max: int, memory: MemoryUsage) -> None:
         self.size = size

@@ -15,11 +15,17 @@ def packed(runner: RoomRunner) -> PrepareMigration:
     saved = runner.call("save", function=lambda: msgspec.json.encode((room.state, room.save())))
     members = [
         MigratingMember(
-            each.member.id, each.member.user, each.member.spectator, each.member.info, each.session, each.key,
-            now - each.since if each.member.away else None, each.applied_seq,
+            each.member.id,
+            each.member.user,
+            each.member.spectator,
+            each.member.info,
+            each.session,
+            each.key,
+            now - each.since if each.member.away else None,
+            each.applied_seq,
         )
         for each in runner.occupants.values()
-    ]  # fmt: skip
+    ]
     return PrepareMigration(
         runner.name, runner.code, room.properties, room.locked, runner.tick, now - runner.started_at, members, saved
     )

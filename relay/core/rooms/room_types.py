@@ -15,8 +15,20 @@ from relay.rooms import Room
 RATE_MIN: Final = 0.1
 RATE_MAX: Final = 200.0
 CALLED: Final = (
-    "created", "admit", "joined", "away", "back", "left", "input", "asked", "step", "view", "closed", "save", "restore",
-)  # fmt: skip
+    "created",
+    "admit",
+    "joined",
+    "away",
+    "back",
+    "left",
+    "input",
+    "asked",
+    "step",
+    "view",
+    "closed",
+    "save",
+    "restore",
+)
 
 # Room names replace ``{room}`` in permission patterns, so they must not contain special characters.
 _SEGMENT: Final = r"[A-Za-z0-9_-]{1,64}"

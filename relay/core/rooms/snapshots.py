@@ -32,8 +32,18 @@ class MemberState:
     """
 
     __slots__ = (
-        "applied_seq", "base", "changed_tick", "key", "last_sent", "member", "sent", "seq", "session", "since", "value",
-    )  # fmt: skip
+        "applied_seq",
+        "base",
+        "changed_tick",
+        "key",
+        "last_sent",
+        "member",
+        "sent",
+        "seq",
+        "session",
+        "since",
+        "value",
+    )
 
     def __init__(self, member: Member, session: str, key: str) -> None:
         self.member = member

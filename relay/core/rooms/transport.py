@@ -129,6 +129,7 @@ class RoomTransport:
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle a request from another node. It runs to completion even if cancelled, to avoid partial changes."""
+
         async def work() -> None:
             try:
                 found = await self._parts.answer(realm, _decode_request(message.body))

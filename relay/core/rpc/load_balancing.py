@@ -66,10 +66,12 @@ def choose(
     key, providers = (procedure.key, procedure.providers) if message.fields is None else narrowed(procedure, message)
     provider_id = message.get(kinds.PROVIDER)
     available = [
-        each for each in present(providers)
-        if each.pending < each.pending_max and (provider_id is None or each.session.id == provider_id)
+        each
+        for each in present(providers)
+        if each.pending < each.pending_max
+        and (provider_id is None or each.session.id == provider_id)
         and each.session not in passed
-    ]  # fmt: skip
+    ]
     if not available and not passed and key.startswith(f"\n{BOUND}"):
         raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is disconnected or busy")
     if len(available) < 2:

@@ -277,9 +277,12 @@ class ProcedureRouter:
         if flags & kinds.MORE:
             pending.open = message.name
         elif (
-            registration is not None and provider.peer is not None and provider.peer.machine is not None
-            and provider.peer.machine.declines and NAMED.isdisjoint(message.fields or ())
-        ):  # fmt: skip
+            registration is not None
+            and provider.peer is not None
+            and provider.peer.machine is not None
+            and provider.peer.machine.declines
+            and NAMED.isdisjoint(message.fields or ())
+        ):
             # The provider may decline, so keep the request for the next one.
             pending.keep_request(unfitted, self._hub.clock.seconds() + deadline_s)
         request.seq = pending.provider_seq

@@ -113,9 +113,11 @@ class OutboundRemoteCall(PendingCall):
             self.refuse(errors.ProviderLost("the connection to the provider's node was lost"))
             return
         if (
-            not self._started and reply.kind == kinds.ERROR and reply.get(kinds.OUTCOME) == "not_done"
+            not self._started
+            and reply.kind == kinds.ERROR
+            and reply.get(kinds.OUTCOME) == "not_done"
             and reply.get(kinds.ERROR_CODE) in (errors.NoProvider.code, errors.NoReceiver.code)
-        ):  # fmt: skip
+        ):
             try:
                 if self.plan.router.retry(self):
                     return
@@ -156,8 +158,7 @@ class InboundRemoteCall(RoutedCall):
         self._reply(message)
 
     def __call__(self, part: Message | None = None) -> None:
-        """Forward the next chunk, or cancel the call if ``part`` is None. A chunk that cannot be sent fails the call.
-        """
+        """Forward the next chunk, or cancel the call if ``part`` is None. A chunk that cannot be sent fails the call."""
         if part is None:
             self.forget()
             return

@@ -1,12 +1,12 @@
 """Connections and sessions: admission, resumption, send buffers, wills and persistence.
 
-    admission, drain            accepting connections, and disconnecting them gradually
-    connection, welcome         the handshake and heartbeats of one connection
-    rate_limit, outbox          inbound rate limits and the outbound send buffer
-    session, stale_messages     one session and its resume buffer
-    manager, tokens             the session lifecycle and credential expiry
-    internal_session            a session for requests made from inside the node
-    wills                       messages published when a client is lost
-    persistence, replication    sessions that survive a restart or a node failure
-    migration                   moving sessions between nodes
+admission, drain            accepting connections, and disconnecting them gradually
+connection, welcome         the handshake and heartbeats of one connection
+rate_limit, outbox          inbound rate limits and the outbound send buffer
+session, stale_messages     one session and its resume buffer
+manager, tokens             the session lifecycle and credential expiry
+internal_session            a session for requests made from inside the node
+wills                       messages published when a client is lost
+persistence, replication    sessions that survive a restart or a node failure
+migration                   moving sessions between nodes
 """

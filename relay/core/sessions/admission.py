@@ -163,13 +163,22 @@ class ConnectionAdmission:
         self.metrics.refused[error.label] += 1
         others = self._log_throttle.check(error.label)
         if others is not None:
-            log.warn("refused a session from {address} on {listener}: {error}{others}", address=peer.address or "local",
-                     listener=peer.listener, error=str(error), others=and_others(others))  # fmt: skip
+            log.warn(
+                "refused a session from {address} on {listener}: {error}{others}",
+                address=peer.address or "local",
+                listener=peer.listener,
+                error=str(error),
+                others=and_others(others),
+            )
 
     def refused(self, peer: IPeer, text: str) -> None:
         """Log a connection that closed before it had a session."""
-        log.debug("connection from {address} on {listener} ends before its session: {text}",
-                  address=peer.address or "local", listener=peer.listener, text=text)  # fmt: skip
+        log.debug(
+            "connection from {address} on {listener} ends before its session: {text}",
+            address=peer.address or "local",
+            listener=peer.listener,
+            text=text,
+        )
 
     def _refused(self, reason: int, address: str, listener: str) -> int:
         self.metrics.refused[kinds.CLOSE_REASONS[reason][0]] += 1

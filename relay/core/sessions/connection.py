@@ -81,9 +81,22 @@ class Connection(TimerEntry):
     """One client connection, from handshake to close. ``session`` is None until the client is authenticated."""
 
     __slots__ = (
-        "_counted", "_early", "_gate", "_half_s", "_pace", "_silent", "_waiting", "asked", "client", "heard", "idle_s",
-        "opened_s", "peer", "session", "state",
-    )  # fmt: skip
+        "_counted",
+        "_early",
+        "_gate",
+        "_half_s",
+        "_pace",
+        "_silent",
+        "_waiting",
+        "asked",
+        "client",
+        "heard",
+        "idle_s",
+        "opened_s",
+        "peer",
+        "session",
+        "state",
+    )
 
     def __init__(self, gate: ConnectionAdmission, peer: IPeer) -> None:
         super().__init__()
@@ -332,9 +345,13 @@ class Connection(TimerEntry):
         self.close(reason, str(error))
 
     def _identified(
-        self, identity: Identity, hello: Hello, expected: bool = False, error: errors.RelayError | None = None,
+        self,
+        identity: Identity,
+        hello: Hello,
+        expected: bool = False,
+        error: errors.RelayError | None = None,
         fetched: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start the authenticated client's session, coordinating with other nodes first if necessary.
 
         Args:
@@ -356,10 +373,12 @@ class Connection(TimerEntry):
             self.peer.pause("cluster")
             device = identity.device or hello.device
             remote_nodes.expect(
-                identity.realm, identity.user, device,
+                identity.realm,
+                identity.user,
+                device,
                 self._gate.hub.config.auth.duplicate_device == "refuse" or bool(device and self.peer.hung_up()),
                 partial(self._identified, identity, hello, True),
-            )  # fmt: skip
+            )
             return
         if expected:
             if self.state != CHECKING:

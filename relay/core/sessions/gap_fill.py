@@ -128,9 +128,14 @@ class GapFill:
             return
         limits = self._hub.config.history
         query = HistoryQuery(
-            self._session.realm.name, gap.channel, gap.offset or 0, 0, gap.since_ms if gap.offset is None else 0,
-            limits.page_messages_max, limits.page_bytes_max,
-        )  # fmt: skip
+            self._session.realm.name,
+            gap.channel,
+            gap.offset or 0,
+            0,
+            gap.since_ms if gap.offset is None else 0,
+            limits.page_messages_max,
+            limits.page_bytes_max,
+        )
         try:
             plan = self._histories.plan(gap.channel)
             if plan is None:

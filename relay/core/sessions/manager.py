@@ -132,9 +132,14 @@ class SessionManager:
         peer = connection.peer
         log.info(
             "session {id} of {user!r} in {realm} begins: {method} over {transport} ({dialect}) from {address}",
-            id=session.id, user=identity.user, realm=realm.name, method=identity.method,
-            transport=peer.transport, dialect=peer.dialect, address=peer.address or "local",
-        )  # fmt: skip
+            id=session.id,
+            user=identity.user,
+            realm=realm.name,
+            method=identity.method,
+            transport=peer.transport,
+            dialect=peer.dialect,
+            address=peer.address or "local",
+        )
         if hub.watch is not None:
             hub.watch.session(session, True)
         if hub.hooks.session_started is not None:
@@ -310,9 +315,14 @@ class SessionManager:
             hub.wheel.after(grace_s, lambda: self.grace_expired(session, window))
 
     def restore(
-        self, identity: Identity, device: str, memory: SessionState | None, sent: int, waiting: deque[Message],
+        self,
+        identity: Identity,
+        device: str,
+        memory: SessionState | None,
+        sent: int,
+        waiting: deque[Message],
         left_s: float,
-    ) -> Session:  # fmt: skip
+    ) -> Session:
         """Recreate a session that was stored before a restart, or by a node that has failed.
 
         The session ends unless its client reconnects within ``left_s`` seconds.
@@ -399,8 +409,11 @@ class SessionManager:
         young_objects.count_close()
         log.info(
             "session {id} of {user!r} ends after {seconds:.1f} s: {text}",
-            id=session.id, user=session.user, seconds=hub.wall() - session.started_at, text=text,
-        )  # fmt: skip
+            id=session.id,
+            user=session.user,
+            seconds=hub.wall() - session.started_at,
+            text=text,
+        )
         if hub.hooks.session_ended is not None:
             hub.hooks.session_ended(session, text)
 
@@ -502,10 +515,15 @@ def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> Non
         at_ms = int(hub.wall() * 1000)
         hub.on_lifecycle_event(
             LifecycleEvent(
-                event, session.realm.name, at_ms, user=session.user, session=session.id, device=session.device,
+                event,
+                session.realm.name,
+                at_ms,
+                user=session.user,
+                session=session.id,
+                device=session.device,
                 reason=reason,
             )
-        )  # fmt: skip
+        )
 
 
 def realm_of(hub: Hub, name: str) -> Realm:

@@ -189,9 +189,26 @@ class Outbox:
     """
 
     __slots__ = (
-        "_ahead", "_dirty", "_flusher", "_frames", "_held", "_large", "_latest", "_left", "_overflowed", "_skips",
-        "_unsent", "_write", "on_overflow", "paused", "queued_bytes", "skip_frame", "skipped", "slow", "stall_bytes",
-    )  # fmt: skip
+        "_ahead",
+        "_dirty",
+        "_flusher",
+        "_frames",
+        "_held",
+        "_large",
+        "_latest",
+        "_left",
+        "_overflowed",
+        "_skips",
+        "_unsent",
+        "_write",
+        "on_overflow",
+        "paused",
+        "queued_bytes",
+        "skip_frame",
+        "skipped",
+        "slow",
+        "stall_bytes",
+    )
 
     def __init__(
         self, flusher: Flusher, write: Callable[[bytes], object], slow: Slow, on_overflow: Callable[[], None]

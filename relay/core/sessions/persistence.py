@@ -153,9 +153,20 @@ class PersistentSession:
     """
 
     __slots__ = (
-        "_names", "_owner", "_parts", "adoptable", "adopted", "away_s", "dialect", "ends_ms", "known", "number",
-        "positions", "session", "written",
-    )  # fmt: skip
+        "_names",
+        "_owner",
+        "_parts",
+        "adoptable",
+        "adopted",
+        "away_s",
+        "dialect",
+        "ends_ms",
+        "known",
+        "number",
+        "positions",
+        "session",
+        "written",
+    )
 
     def __init__(self, owner: SessionPersistence, session: Session, dialect: str, number: int) -> None:
         self._owner = owner
@@ -321,8 +332,11 @@ class SessionPersistence:
                 return
             if self._count >= options.sessions_max:
                 if self._log_throttle.check("full") is not None:
-                    log.warn("{count} sessions are stored, the limit (stored_sessions.sessions_max): further ones will"
-                             " not survive a restart", count=self._count)  # fmt: skip
+                    log.warn(
+                        "{count} sessions are stored, the limit (stored_sessions.sessions_max): further ones will"
+                        " not survive a restart",
+                        count=self._count,
+                    )
                 return
             self._count += 1
             stored = session.stored = PersistentSession(self, session, peer.dialect, self.number())

@@ -93,9 +93,10 @@ class ChannelPositions:
         session, before = self._session, self._since_ms
         patterns = any(rule.history and rule.history.kind == "durable" for rule in session.hub.config.channels)
         self._since_ms = {
-            name: before.get(name, each.since) for name, each in session.subscriptions.items()
+            name: before.get(name, each.since)
+            for name, each in session.subscriptions.items()
             if (patterns if each.channel.pattern else is_durable(session, name))
-        }  # fmt: skip
+        }
         self._encoded.pop(PART, None)
         if before.keys() <= self._since_ms.keys():
             return
@@ -205,9 +206,12 @@ def _is_in_order(message: Message) -> bool:
     """
     fields = message.fields
     return (
-        fields is not None and kinds.OFFSET in fields and message.kind == kinds.EVENT
-        and not message.flags & kinds.RETAINED and kinds.GROUP not in fields
-    )  # fmt: skip
+        fields is not None
+        and kinds.OFFSET in fields
+        and message.kind == kinds.EVENT
+        and not message.flags & kinds.RETAINED
+        and kinds.GROUP not in fields
+    )
 
 
 def _part_of(channel: str) -> str:

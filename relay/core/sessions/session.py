@@ -115,12 +115,48 @@ class Session:
     """
 
     __slots__ = (
-        "__weakref__", "_end", "acked", "asked_bytes", "asleep", "awaited", "calls", "device", "ended", "expiry",
-        "filters", "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "paced", "peer",
-        "pending", "placed", "realm", "received", "received_bytes", "registered_patterns", "registrations",
-        "secret_hash", "sender", "sent", "started_at", "stored", "subscribed_bytes", "subscribed_patterns",
-        "subscriptions", "thinned", "unacked", "unacked_bytes", "waiting_bytes", "window",
-    )  # fmt: skip
+        "__weakref__",
+        "_end",
+        "acked",
+        "asked_bytes",
+        "asleep",
+        "awaited",
+        "calls",
+        "device",
+        "ended",
+        "expiry",
+        "filters",
+        "grants",
+        "handed",
+        "hub",
+        "id",
+        "identity",
+        "memory",
+        "moving",
+        "next_seq",
+        "paced",
+        "peer",
+        "pending",
+        "placed",
+        "realm",
+        "received",
+        "received_bytes",
+        "registered_patterns",
+        "registrations",
+        "secret_hash",
+        "sender",
+        "sent",
+        "started_at",
+        "stored",
+        "subscribed_bytes",
+        "subscribed_patterns",
+        "subscriptions",
+        "thinned",
+        "unacked",
+        "unacked_bytes",
+        "waiting_bytes",
+        "window",
+    )
 
     def __init__(
         self,
@@ -264,10 +300,15 @@ class Session:
         peer, unacked, hub = self.peer, self.unacked, self.hub
         cost = buffered_bytes(replies[0]) * len(replies)
         if (
-            not isinstance(peer, BufferedPeer) or peer.encoding not in _JOINED or peer.outbox.paused or self.ended
-            or hub.on_sent or self.stored is not None or unacked is NO_RESUME_BUFFER
+            not isinstance(peer, BufferedPeer)
+            or peer.encoding not in _JOINED
+            or peer.outbox.paused
+            or self.ended
+            or hub.on_sent
+            or self.stored is not None
+            or unacked is NO_RESUME_BUFFER
             or self.unacked_bytes + cost > hub.config.timing.resume_bytes_max
-        ):  # fmt: skip
+        ):
             for reply in replies:
                 self.send(reply)
             return

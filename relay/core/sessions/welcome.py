@@ -46,10 +46,13 @@ def welcome(
         addresses=config.addresses,
         subscriptions=subscriptions,
         limits=Limits(
-            _frame_bytes_max(config, session.peer), limits.metadata_bytes_max, limits.pending_pulls_max,
-            limits.subscriptions_max, limits.registrations_max,
+            _frame_bytes_max(config, session.peer),
+            limits.metadata_bytes_max,
+            limits.pending_pulls_max,
+            limits.subscriptions_max,
+            limits.registrations_max,
         ),
-    )  # fmt: skip
+    )
 
 
 def filters_of(hello: Hello) -> frozenset[int]:

@@ -17,7 +17,7 @@ from relay import errors
 from relay.core.authorization import authorize, is_explicitly_allowed
 from relay.core.realm import key_of
 from relay.core.wamp.meta_events import MetaEventPublisher
-from relay.core.wamp.meta_objects import (  # fmt: skip
+from relay.core.wamp.meta_objects import (
     Answer,
     MetaObject,
     object_details,

@@ -34,9 +34,11 @@ ON_LEAVE: Final = "$wamp.session.on_leave"
 SUBSCRIPTION: Final = "$wamp.subscription."
 REGISTRATION: Final = "$wamp.registration."
 EVENT_NAMES: Final = {
-    (SUBSCRIPTION, True): ("on_create", "on_subscribe"), (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
-    (REGISTRATION, True): ("on_create", "on_register"), (REGISTRATION, False): ("on_delete", "on_unregister"),
-}  # fmt: skip
+    (SUBSCRIPTION, True): ("on_create", "on_subscribe"),
+    (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
+    (REGISTRATION, True): ("on_create", "on_register"),
+    (REGISTRATION, False): ("on_delete", "on_unregister"),
+}
 """The names of the two events to publish when a subscription or registration is added (True) or removed (False).
 
 Several sessions can share a subscription or registration. ``on_create`` is sent only for the first session to join it,

@@ -89,11 +89,14 @@ def object_details(meta_object: MetaObject) -> Answer:
 def session_details(session: Session) -> Answer:
     """Return the details of a session, as ``wamp.session.get`` reports them."""
     return {
-        "session": number(session.id), "authid": authid_of(session.user, session.id),
+        "session": number(session.id),
+        "authid": authid_of(session.user, session.id),
         "authrole": session.identity.known_as,
-        "authmethod": session.identity.method, "authprovider": "relay", "authextra": session.identity.extra or {},
+        "authmethod": session.identity.method,
+        "authprovider": "relay",
+        "authextra": session.identity.extra or {},
         "transport": {"type": session.peer.transport if session.peer is not None else "detached"},
-    }  # fmt: skip
+    }
 
 
 def sessions_of(realm: Realm, roles: Iterable[str] | None = None) -> list[Session]:

@@ -1,19 +1,19 @@
 """The server side of MQTT 3.1.1 and 5 (https://mqtt.org).
 
-    protocol       the state machine of one connection
-    connect        CONNECT and CONNACK
-    inbound        publications from the client, and their acknowledgements
-    outbound       publications to the client, and its acknowledgements
-    requests       SUBSCRIBE, UNSUBSCRIBE and token refresh
-    subscriptions  matching topics against a client's subscriptions
-    calls          MQTT 5 request/response as procedure calls
-    session_state  the state that survives a reconnect
-    payload        conversion between publications and relay messages
-    topics         conversion between topics and relay names
-    packets        packet types and their decoder
-    framing        splitting the stream into packets
-    codec          integers, strings and properties
-    codes          reason codes
-    scram          SCRAM-SHA-256 authentication
-    peek           inspecting CONNECT before the connection is served
+protocol       the state machine of one connection
+connect        CONNECT and CONNACK
+inbound        publications from the client, and their acknowledgements
+outbound       publications to the client, and its acknowledgements
+requests       SUBSCRIBE, UNSUBSCRIBE and token refresh
+subscriptions  matching topics against a client's subscriptions
+calls          MQTT 5 request/response as procedure calls
+session_state  the state that survives a reconnect
+payload        conversion between publications and relay messages
+topics         conversion between topics and relay names
+packets        packet types and their decoder
+framing        splitting the stream into packets
+codec          integers, strings and properties
+codes          reason codes
+scram          SCRAM-SHA-256 authentication
+peek           inspecting CONNECT before the connection is served
 """

@@ -200,10 +200,18 @@ The letters are C (CONNECT), P (PUBLISH), W (the will), S (SUBSCRIBE), U (UNSUBS
 SHORT: Final = tuple(bytes((size,)) for size in range(128))
 """Precomputed one-byte lengths."""
 _SIZES: Final = {
-    PAYLOAD_FORMAT: 1, EXPIRY: 4, SESSION_EXPIRY: 4, KEEP_ALIVE: 2, PROBLEMS: 1, WILL_DELAY: 4,
+    PAYLOAD_FORMAT: 1,
+    EXPIRY: 4,
+    SESSION_EXPIRY: 4,
+    KEEP_ALIVE: 2,
+    PROBLEMS: 1,
+    WILL_DELAY: 4,
     REQUEST_RESPONSE_INFO: 1,
-    RECEIVE_MAX: 2, ALIAS_MAX: 2, ALIAS: 2, PACKET_MAX: 4,
-}  # fmt: skip
+    RECEIVE_MAX: 2,
+    ALIAS_MAX: 2,
+    ALIAS: 2,
+    PACKET_MAX: 4,
+}
 """The size in bytes of each integer property."""
 
 

@@ -43,26 +43,49 @@ OTHER_SERVER: Final = 0x9C
 CONNECTIONS: Final = 0x9F
 
 OF_ERRORS: Final[dict[int, int]] = {
-    errors.BadName.code: BAD_TOPIC, errors.BadBody.code: BAD_PAYLOAD, errors.Unauthenticated.code: DENIED,
-    errors.Denied.code: DENIED, errors.Expired.code: DENIED, errors.Refused.code: DENIED,
-    errors.LimitExceeded.code: QUOTA, errors.Full.code: QUOTA, errors.RateExceeded.code: QUOTA,
-}  # fmt: skip
+    errors.BadName.code: BAD_TOPIC,
+    errors.BadBody.code: BAD_PAYLOAD,
+    errors.Unauthenticated.code: DENIED,
+    errors.Denied.code: DENIED,
+    errors.Expired.code: DENIED,
+    errors.Refused.code: DENIED,
+    errors.LimitExceeded.code: QUOTA,
+    errors.Full.code: QUOTA,
+    errors.RateExceeded.code: QUOTA,
+}
 """The reason code for each error from the core. The default is ``UNSPECIFIED``."""
 
 OF_CLOSES: Final[dict[int, int]] = {
-    kinds.NORMAL: SUCCESS, kinds.DRAIN: STOPPING, kinds.SLOW_CONSUMER: QUOTA, kinds.EXPIRED: DENIED,
-    kinds.KICKED: ADMINISTRATIVE, kinds.REPLACED: TAKEN_OVER, kinds.PROTOCOL: PROTOCOL, kinds.IDLE: SILENCE,
-    kinds.TOO_LARGE: TOO_LARGE, kinds.RATE: TOO_FAST, kinds.UNAUTHORIZED: DENIED, kinds.REVOKED: DENIED,
-    kinds.LIMIT: QUOTA, kinds.UNAVAILABLE: BUSY,
-}  # fmt: skip
+    kinds.NORMAL: SUCCESS,
+    kinds.DRAIN: STOPPING,
+    kinds.SLOW_CONSUMER: QUOTA,
+    kinds.EXPIRED: DENIED,
+    kinds.KICKED: ADMINISTRATIVE,
+    kinds.REPLACED: TAKEN_OVER,
+    kinds.PROTOCOL: PROTOCOL,
+    kinds.IDLE: SILENCE,
+    kinds.TOO_LARGE: TOO_LARGE,
+    kinds.RATE: TOO_FAST,
+    kinds.UNAUTHORIZED: DENIED,
+    kinds.REVOKED: DENIED,
+    kinds.LIMIT: QUOTA,
+    kinds.UNAVAILABLE: BUSY,
+}
 """The DISCONNECT reason code for each of relay's close reasons. The default is ``UNSPECIFIED``."""
 
 _BEFORE: Final[dict[int, int]] = {STOPPING: UNAVAILABLE, TOO_FAST: CONNECTIONS, BUSY: UNAVAILABLE}
 """Maps reason codes that relay does not send in CONNACK to the codes that it sends there instead."""
 
 _OLD: Final[dict[int, int]] = {
-    LEVEL: 1, CLIENT_ID: 2, UNAVAILABLE: 3, QUOTA: 3, CONNECTIONS: 3, UNSPECIFIED: 3, BAD_LOGIN: 4, DENIED: 5,
-}  # fmt: skip
+    LEVEL: 1,
+    CLIENT_ID: 2,
+    UNAVAILABLE: 3,
+    QUOTA: 3,
+    CONNECTIONS: 3,
+    UNSPECIFIED: 3,
+    BAD_LOGIN: 4,
+    DENIED: 5,
+}
 
 
 class MqttProtocolError(errors.RemoteProtocolError):

@@ -286,7 +286,15 @@ def _coded(body: Reader, packet_letter: str) -> tuple[int, Properties]:
 
 
 _READERS: Final[dict[int, Callable[[int, Reader, int], Packet]]] = {
-    CONNECT: _connect, PUBACK: _ack, PUBREC: _ack, PUBREL: _ack, PUBCOMP: _ack, SUBSCRIBE: _subscribe,
-    UNSUBSCRIBE: _unsubscribe, PINGREQ: _ping, DISCONNECT: _disconnect, AUTH: _auth,
-}  # fmt: skip
+    CONNECT: _connect,
+    PUBACK: _ack,
+    PUBREC: _ack,
+    PUBREL: _ack,
+    PUBCOMP: _ack,
+    SUBSCRIBE: _subscribe,
+    UNSUBSCRIBE: _unsubscribe,
+    PINGREQ: _ping,
+    DISCONNECT: _disconnect,
+    AUTH: _auth,
+}
 _SERVERS: Final = frozenset((CONNACK, SUBACK, UNSUBACK, PINGRESP))

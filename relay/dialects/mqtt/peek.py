@@ -34,6 +34,4 @@ def needs_persistent_session(data: bytes) -> bool | None:
         connect = read(first, Reader(data, start, end), 0)
     except MqttProtocolError:
         return False  # The protocol will report the error when it serves the connection.
-    return isinstance(connect, Connect) and (
-        not connect.clean or connect.properties.get(codec.SESSION_EXPIRY, 0) > 0
-    )
+    return isinstance(connect, Connect) and (not connect.clean or connect.properties.get(codec.SESSION_EXPIRY, 0) > 0)

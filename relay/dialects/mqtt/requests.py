@@ -84,12 +84,17 @@ class SubscribeHandler:
         "output",
         "refusal",
         "session_state",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, session_state: MqttSessionState, output: DialectOutput, level: int, options: Mqtt, subscriptions_max: int,
+        self,
+        session_state: MqttSessionState,
+        output: DialectOutput,
+        level: int,
+        options: Mqtt,
+        subscriptions_max: int,
         bridge: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._bridge = bridge
         self._subscriptions_max = subscriptions_max
         self.session_state = session_state

@@ -56,8 +56,15 @@ class MqttSessionState:
     """
 
     __slots__ = (
-        "asked", "exact", "inbound_qos2", "publish_keys", "response_prefix", "shared", "subscriptions", "window",
-    )  # fmt: skip
+        "asked",
+        "exact",
+        "inbound_qos2",
+        "publish_keys",
+        "response_prefix",
+        "shared",
+        "subscriptions",
+        "window",
+    )
 
     def __init__(self) -> None:
         self.subscriptions = Subscriptions()

@@ -33,8 +33,12 @@ KILL_NO_WAIT: Final = "killnowait"
 MODES: Final = ("skip", KILL_NO_WAIT, KILL)
 SINGLE: Final = "single"
 POLICIES: Final = {
-    SINGLE: "single", "roundrobin": "round_robin", "random": "random", "first": "first", "last": "last",
-}  # fmt: skip
+    SINGLE: "single",
+    "roundrobin": "round_robin",
+    "random": "random",
+    "first": "first",
+    "last": "last",
+}
 
 
 class Dealer:
@@ -61,7 +65,7 @@ class Dealer:
         "progressive_calls",
         "revocable",
         "wamp",
-    )  # fmt: skip
+    )
 
     def __init__(self, wamp: WampProtocol) -> None:
         self.wamp = wamp

@@ -163,6 +163,11 @@ class Handshake:
         alias = self.realm == TUTORIALS and not listener.wamp.realms
         return Login(
             realm="" if alias or self.realm == listener.realm else self.realm,
-            user=user, password=password, token=token, info=info, client=details.agent or "WAMP",
-            features=("resume",) if details.resumable else (), resume=resume,
-        )  # fmt: skip
+            user=user,
+            password=password,
+            token=token,
+            info=info,
+            client=details.agent or "WAMP",
+            features=("resume",) if details.resumable else (),
+            resume=resume,
+        )

@@ -196,6 +196,17 @@ class Yield(msgspec.Struct, array_like=True, tag=70, frozen=True):
 
 
 Incoming = (
-    Hello | Abort | Authenticate | Goodbye | Error | Publish | Subscribe | Unsubscribe | Call | Cancel | Register
-    | Unregister | Yield
-)  # fmt: skip
+    Hello
+    | Abort
+    | Authenticate
+    | Goodbye
+    | Error
+    | Publish
+    | Subscribe
+    | Unsubscribe
+    | Call
+    | Cancel
+    | Register
+    | Unregister
+    | Yield
+)

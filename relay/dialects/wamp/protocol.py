@@ -1,7 +1,7 @@
 """The state machine of a WAMP client connection.
 
-    waiting ──HELLO──▶ challenged ──AUTHENTICATE──▶ checking ──welcome──▶ open ──GOODBYE──▶ closed
-                └────────── anonymous ────────────────▲          (ABORT is allowed before open)
+waiting ──HELLO──▶ challenged ──AUTHENTICATE──▶ checking ──welcome──▶ open ──GOODBYE──▶ closed
+            └────────── anonymous ────────────────▲          (ABORT is allowed before open)
 """
 
 from __future__ import annotations
@@ -218,8 +218,11 @@ class WampProtocol(DialectProtocol):
         if isinstance(memory, WampSessionState):
             self.session_state = memory
             self.broker, self.dealer, self.session_procedures, self.requests = (
-                memory.broker, memory.dealer, memory.session_procedures, memory.requests,
-            )  # fmt: skip
+                memory.broker,
+                memory.dealer,
+                memory.session_procedures,
+                memory.requests,
+            )
             for part in (self.broker, self.dealer, self.session_procedures):
                 part.wamp = self
             memory.resumed()

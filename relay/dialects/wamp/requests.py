@@ -13,9 +13,17 @@ from relay.dialects.wamp import messages as m
 PendingRequest = tuple[type, int, Any]
 """The message type, the client's request ID, and type-specific data for building the response."""
 
-CODES: defaultdict[type, int] = defaultdict(lambda: 48, {
-    m.Publish: 16, m.Subscribe: 32, m.Unsubscribe: 34, m.Call: 48, m.Register: 64, m.Unregister: 66,
-})  # fmt: skip
+CODES: defaultdict[type, int] = defaultdict(
+    lambda: 48,
+    {
+        m.Publish: 16,
+        m.Subscribe: 32,
+        m.Unsubscribe: 34,
+        m.Call: 48,
+        m.Register: 64,
+        m.Unregister: 66,
+    },
+)
 """The WAMP type code of each request. Any other request to the core is reported as a CALL."""
 
 

@@ -1,7 +1,7 @@
 """The WAMP serializers: JSON, MessagePack and CBOR.
 
-    inbound:   bytes ─▶ read ─▶ a type from ``messages`` ─▶ body ─▶ a relay body and codec
-    outbound:  a relay message ─▶ tail (once for all recipients) ─▶ write (adds the per-recipient elements)
+inbound:   bytes ─▶ read ─▶ a type from ``messages`` ─▶ body ─▶ a relay body and codec
+outbound:  a relay message ─▶ tail (once for all recipients) ─▶ write (adds the per-recipient elements)
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The WAMP meta procedures that concern a single session: testaments (last wills) and event history.
 
-    wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
-    wamp.session.flush_testaments(scope=)
-    wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
+wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
+wamp.session.flush_testaments(scope=)
+wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
 """
 
 from __future__ import annotations
@@ -162,17 +162,24 @@ class SessionProcedures:
         if not entry.matches(name):
             raise BadBody(f"topic: {arguments.topic!r} is not one of {entry.uri!r}")
         after = max(arguments.after_publication % OFFSETS, arguments.from_publication % OFFSETS - 1, 0)
-        before = min(each for each in (
-            arguments.before_publication % OFFSETS or OFFSETS, (arguments.until_publication % OFFSETS or OFFSETS) + 1,
-        ))  # fmt: skip
+        before = min(
+            each
+            for each in (
+                arguments.before_publication % OFFSETS or OFFSETS,
+                (arguments.until_publication % OFFSETS or OFFSETS) + 1,
+            )
+        )
         since = max(_ms(arguments.from_time, 0), _ms(arguments.after_time, -1) + 1)
         until = min(_ms(arguments.until_time, math.inf), _ms(arguments.before_time, math.inf) - 1)
         limit = max(1, arguments.limit)
         options = HistoryOptions(
-            after=after, before=before if before < OFFSETS else 0, since_time=int(since), backwards=arguments.reverse,
+            after=after,
+            before=before if before < OFFSETS else 0,
+            since_time=int(since),
+            backwards=arguments.reverse,
             limit=limit if until == math.inf else SCAN_MAX,
             fresh=True,  # WAMP has no way to mark a page as stale.
-        )  # fmt: skip
+        )
         events = EventHistoryResult(message.request, entry, uri_of(name), limit, until)
         return (
             write(kinds.HISTORY, options, self.wamp.requests.add(EventHistoryResult, message.request, events), name),
@@ -197,11 +204,16 @@ class SessionProcedures:
             args, kwargs = payload.unpack(message)
         except BadBody:
             return  # Skip a publication that has no JSON form, as a replay does.
-        events.found.append({
-            "timestamp": iso(accepted_at), "subscription": events.entry.id,
-            "publication": encoded.publication, "details": {"topic": events.topic},
-            "args": Raw(args or b"[]"), "kwargs": Raw(kwargs or b"{}"),
-        })  # fmt: skip
+        events.found.append(
+            {
+                "timestamp": iso(accepted_at),
+                "subscription": events.entry.id,
+                "publication": encoded.publication,
+                "details": {"topic": events.topic},
+                "args": Raw(args or b"[]"),
+                "kwargs": Raw(kwargs or b"{}"),
+            }
+        )
 
     def _parameters(self, message: Call, type_: Any) -> Any:
         """Bind a call's positional and keyword arguments to the fields of ``type_``. Raises ``BadBody``."""

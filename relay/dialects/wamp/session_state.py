@@ -38,9 +38,16 @@ class WampSessionState:
     """
 
     __slots__ = (
-        "_ping_position", "_received", "_seen", "broker", "dealer", "position", "requests", "session_procedures",
+        "_ping_position",
+        "_received",
+        "_seen",
+        "broker",
+        "dealer",
+        "position",
+        "requests",
+        "session_procedures",
         "token",
-    )  # fmt: skip
+    )
 
     def __init__(self, broker: Broker, dealer: Dealer, own: SessionProcedures, requests: PendingRequests) -> None:
         self.broker = broker

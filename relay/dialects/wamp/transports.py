@@ -287,10 +287,18 @@ class RawUnsupported(RawSocket, WampJson):
 PROTOCOLS: Final[dict[str, type[WampProtocol]]] = {
     each.name: each
     for each in (
-        WampJson, WampMsgPack, WampCbor, WampJsonBatched, WampMsgPackBatched, WampCborBatched, RawJson, RawMsgPack,
-        RawCbor, RawUnsupported,
+        WampJson,
+        WampMsgPack,
+        WampCbor,
+        WampJsonBatched,
+        WampMsgPackBatched,
+        WampCborBatched,
+        RawJson,
+        RawMsgPack,
+        RawCbor,
+        RawUnsupported,
     )
-}  # fmt: skip
+}
 
 
 def build_protocol(name: str, setting: ListenerSettings) -> WampProtocol:

@@ -1,7 +1,7 @@
 """File transfer and storage. ``relay.wire.files`` defines the protocol.
 
-    partial_file    a resumable file that a client or node is receiving
-    store           the node's file store for offline users
-    procedures      the store's ``$files.…`` procedures
-    http_api        the store's HTTP API
+partial_file    a resumable file that a client or node is receiving
+store           the node's file store for offline users
+procedures      the store's ``$files.…`` procedures
+http_api        the store's HTTP API
 """

@@ -1,12 +1,12 @@
 """The file store's HTTP API: tus 1.0.0 uploads (https://tus.io) and range downloads (RFC 9110 section 14).
 
-    POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
-                        optionally ``to`` and ``keep_s``. The body may contain the start of the file.
-    HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
-    PATCH /files/ID     Append data.
-    DELETE /files/ID    Delete the file.
-    GET /files/ID       Download the file or one range. The sender and the recipient may do this, and so may anyone
-                        who passes the file's secret key as ``?key=``.
+POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
+                    optionally ``to`` and ``keep_s``. The body may contain the start of the file.
+HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
+PATCH /files/ID     Append data.
+DELETE /files/ID    Delete the file.
+GET /files/ID       Download the file or one range. The sender and the recipient may do this, and so may anyone
+                    who passes the file's secret key as ``?key=``.
 """
 
 from __future__ import annotations
@@ -39,14 +39,23 @@ EXPOSED: Final = (
     b"Tus-Max-Size, Tus-Extension, Content-Range, Content-Disposition, ETag"
 )
 INERT: Final[Headers] = [
-    (b"Content-Type", b"application/octet-stream"), (b"X-Content-Type-Options", b"nosniff"),
-    (b"Content-Security-Policy", b"sandbox"), (b"Cache-Control", b"private, no-cache"), (b"Accept-Ranges", b"bytes"),
-]  # fmt: skip
+    (b"Content-Type", b"application/octet-stream"),
+    (b"X-Content-Type-Options", b"nosniff"),
+    (b"Content-Security-Policy", b"sandbox"),
+    (b"Cache-Control", b"private, no-cache"),
+    (b"Accept-Ranges", b"bytes"),
+]
 """Headers that stop a browser from running uploaded content as a page of this site."""
 STATUSES: Final[tuple[tuple[type[errors.RelayError], int], ...]] = (
-    (errors.Unauthenticated, 401), (errors.Expired, 401), (errors.Denied, 403), (errors.NotFound, 404),
-    (errors.Conflict, 409), (errors.LimitExceeded, 413), (errors.BadName, 400), (errors.BadBody, 400),
-)  # fmt: skip
+    (errors.Unauthenticated, 401),
+    (errors.Expired, 401),
+    (errors.Denied, 403),
+    (errors.NotFound, 404),
+    (errors.Conflict, 409),
+    (errors.LimitExceeded, 413),
+    (errors.BadName, 400),
+    (errors.BadBody, 400),
+)
 
 _NUMBER: Final = re.compile(rb"[0-9]{1,15}")
 _RANGE: Final = re.compile(rb"bytes=([0-9]{0,15})-([0-9]{0,15})")
@@ -77,10 +86,15 @@ class FileHttpApi:
         """Return the routes to add to a ``Site``."""
         long, one = RouteLimits(SIZE_MAX, None, None), f"{PATH}/*"
         table = (
-            ("OPTIONS", PATH, self._options), ("OPTIONS", one, self._options), ("POST", PATH, self._create),
-            ("POST", one, self._overridden), ("HEAD", one, self._head), ("PATCH", one, self._patch),
-            ("DELETE", one, self._delete), ("GET", one, self._get),
-        )  # fmt: skip
+            ("OPTIONS", PATH, self._options),
+            ("OPTIONS", one, self._options),
+            ("POST", PATH, self._create),
+            ("POST", one, self._overridden),
+            ("HEAD", one, self._head),
+            ("PATCH", one, self._patch),
+            ("DELETE", one, self._delete),
+            ("GET", one, self._get),
+        )
         return [Route(method, path, partial(self._answer, handler), long) for method, path, handler in table]
 
     async def _answer(self, handler: Handler, request: Request) -> Response:
@@ -109,11 +123,12 @@ class FileHttpApi:
 
     async def _options(self, request: Request) -> Response:
         headers = [
-            (b"Tus-Version", VERSION), (b"Tus-Extension", b"creation,creation-with-upload,expiration,termination"),
+            (b"Tus-Version", VERSION),
+            (b"Tus-Extension", b"creation,creation-with-upload,expiration,termination"),
             (b"Tus-Max-Size", b"%d" % self._store.config.user_bytes_max),
             (b"Access-Control-Allow-Methods", b"GET, HEAD, POST, PATCH, DELETE"),
             (b"Access-Control-Allow-Headers", request.all(b"access-control-request-headers")),
-        ]  # fmt: skip
+        ]
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _create(self, request: Request) -> Response:

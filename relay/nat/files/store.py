@@ -288,7 +288,7 @@ class FileRepository:
             (own_bytes + size, config.user_bytes_max, "bytes of one sender", "user_bytes_max"),
             (len(all_files) + 1, config.files_max, "files", "files_max"),
             (sum(each.record.size for each in all_files) + size, config.bytes_max, "bytes", "bytes_max"),
-        )  # fmt: skip
+        )
         for needed, limit, description, setting in limits:
             if needed > limit:
                 raise errors.LimitExceeded(

@@ -265,7 +265,7 @@ def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
     """Return whether ``message``, decoded from ``datagram``, was signed with ``key``."""
     if not message.signed:
         return False
-    head = datagram[:2] + (message.signed + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4:HEADER.size]
+    head = datagram[:2] + (message.signed + ATTRIBUTE.size).to_bytes(2, "big") + datagram[4 : HEADER.size]
     expected = _integrity(head + datagram[HEADER.size : message.signed], key)
     return hmac.compare_digest(expected, message.attributes[MESSAGE_INTEGRITY])
 

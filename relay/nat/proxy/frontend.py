@@ -142,7 +142,9 @@ class ProxyFrontend(HttpFactory):
             proxy.refused += 1
             return self._answer(connection, head, refused)
         if entry.route.https_only and not match.request_headers.secure:
-            location = f"https://{host_of(match.request_headers.host)}{proxy.https_port()}{head.target}".encode("latin-1")
+            location = f"https://{host_of(match.request_headers.host)}{proxy.https_port()}{head.target}".encode(
+                "latin-1"
+            )
             return self._answer(
                 connection, head, Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
             )

@@ -21,13 +21,29 @@ from relay.http.message import Headers
 UNTIL_CLOSED: Final = -2
 """The value of ``ResponseHeaders.length`` for a body that continues until the connection closes."""
 
-HOP_BY_HOP: Final = frozenset((
-    b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te", b"trailer",
-    b"transfer-encoding", b"upgrade", b"content-length",
-))  # fmt: skip
+HOP_BY_HOP: Final = frozenset(
+    (
+        b"connection",
+        b"keep-alive",
+        b"proxy-connection",
+        b"proxy-authenticate",
+        b"proxy-authorization",
+        b"te",
+        b"trailer",
+        b"transfer-encoding",
+        b"upgrade",
+        b"content-length",
+    )
+)
 SET_BY_PROXY: Final = HOP_BY_HOP | {
-    b"host", b"expect", b"http2-settings", b"forwarded", b"x-real-ip", b"x-request-id", b"proxy",
-}  # fmt: skip
+    b"host",
+    b"expect",
+    b"http2-settings",
+    b"forwarded",
+    b"x-real-ip",
+    b"x-request-id",
+    b"proxy",
+}
 """Request headers that are never copied to the backend.
 
 ``Proxy`` is included because a CGI backend would turn it into the ``HTTP_PROXY`` environment variable.
@@ -78,10 +94,10 @@ def request_headers_of(headers: Headers, address: str, secure: bool, trusted: bo
         known = found.get(b"x-request-id", b"")
     scheme, client = b"https" if secure else b"http", address.encode() or b"unknown"
     lines.append(
-        b'X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\nX-Forwarded-Host: %b\r\n'
+        b"X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\nX-Forwarded-Host: %b\r\n"
         b'Forwarded: for=%b;proto=%b;host="%b"\r\n'
         % (client, scheme, host, b'"[%b]"' % client if b":" in client else client, scheme, host)
-    )  # fmt: skip
+    )
     upgrade = found.get(b"upgrade", b"") if b"upgrade" in named else b""
     # An upgrade to HTTP/2 or TLS would let later requests bypass routing.
     if not _WORD.fullmatch(upgrade) or upgrade.lower().startswith((b"h2", b"http", b"tls")):

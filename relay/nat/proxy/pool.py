@@ -97,8 +97,11 @@ class Pool:
             backend.ejected_until = self._now() + options.rest_s
             log.warn(
                 "backend {backend} of pool {pool} is suspended for {seconds:g} s: {why}",
-                backend=backend.target.name, pool=self.name, seconds=options.rest_s, why=reason,
-            )  # fmt: skip
+                backend=backend.target.name,
+                pool=self.name,
+                seconds=options.rest_s,
+                why=reason,
+            )
             self.review()
 
     def checked(self, backend: Backend, reason: str) -> None:

@@ -36,8 +36,9 @@ HEAD_BYTES_MAX: Final = 1_048_576
 It can be generous, because the listener has already applied its own limit and the proxy adds only a few headers.
 """
 STATUS_OF: Final[dict[type[Exception], int]] = {
-    errors.NoProvider: HTTPStatus.SERVICE_UNAVAILABLE, errors.DeadlineExceeded: HTTPStatus.GATEWAY_TIMEOUT,
-}  # fmt: skip
+    errors.NoProvider: HTTPStatus.SERVICE_UNAVAILABLE,
+    errors.DeadlineExceeded: HTTPStatus.GATEWAY_TIMEOUT,
+}
 
 Call = Callable[[str, bytes], Awaitable[bytes]]
 """Calls a procedure with a JSON body and returns its JSON result. Raises ``RelayError``."""
@@ -96,8 +97,10 @@ class ProcedureConnector:
             if others is not None:
                 log.warn(
                     "procedure {name} gave no answer for the proxy: {error}{others}",
-                    name=self._name, error=str(error), others=and_others(others),
-                )  # fmt: skip
+                    name=self._name,
+                    error=str(error),
+                    others=and_others(others),
+                )
             status = STATUS_OF.get(type(error), HTTPStatus.BAD_GATEWAY)
             raise HttpError(status, "the service gave no valid answer") from None
 

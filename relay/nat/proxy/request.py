@@ -59,11 +59,34 @@ class RequestForwarder:
     """
 
     __slots__ = (
-        "_address", "_answering", "_backend", "_chunked", "_complete_body", "_connection", "_cookie", "_framing",
-        "_head", "_interim", "_keep_alive", "_key", "_link", "_operation", "_paused", "_pool", "_proxy",
-        "_request_headers", "_response_buffer", "_reusable", "_started_at", "_status", "_target", "_tried",
-        "_upgrading", "_writer", "body",
-    )  # fmt: skip
+        "_address",
+        "_answering",
+        "_backend",
+        "_chunked",
+        "_complete_body",
+        "_connection",
+        "_cookie",
+        "_framing",
+        "_head",
+        "_interim",
+        "_keep_alive",
+        "_key",
+        "_link",
+        "_operation",
+        "_paused",
+        "_pool",
+        "_proxy",
+        "_request_headers",
+        "_response_buffer",
+        "_reusable",
+        "_started_at",
+        "_status",
+        "_target",
+        "_tried",
+        "_upgrading",
+        "_writer",
+        "body",
+    )
 
     def __init__(
         self,
@@ -293,9 +316,7 @@ class RequestForwarder:
             end = data.find(HEAD_END, 0, limit) + len(HEAD_END)
             if end < len(HEAD_END):
                 if len(data) >= limit:
-                    raise BadBackendResponse(
-                        f"its response headers exceed {limit} bytes (proxy.answer_head_bytes_max)"
-                    )
+                    raise BadBackendResponse(f"its response headers exceed {limit} bytes (proxy.answer_head_bytes_max)")
                 if not b"HTTP/1.".startswith(data[:7]) or b"\n\n" in data:
                     raise BadBackendResponse("its response is not valid HTTP/1.1")
                 self._response_buffer = data

@@ -22,8 +22,11 @@ from relay.wire.tunnels.messages import Balance
 from relay.wire.tunnels.resumable_pipe import Soon
 
 POLICIES: Final[dict[Balance, Policy]] = {
-    "alone": "round_robin", "round_robin": "round_robin", "weighted": "weighted", "sticky": "cookie",
-}  # fmt: skip
+    "alone": "round_robin",
+    "round_robin": "round_robin",
+    "weighted": "weighted",
+    "sticky": "cookie",
+}
 
 
 class HttpIngress:
@@ -42,13 +45,18 @@ class HttpIngress:
         self._proxy = proxy
         self._soon = soon
         self._route = Route(
-            host=request.host, path=request.path or "/", pool=TUNNEL + request.name,
-            allow=request.allow, deny=request.deny
+            host=request.host,
+            path=request.path or "/",
+            pool=TUNNEL + request.name,
+            allow=request.allow,
+            deny=request.deny,
         )
         self._limits = Pool(
-            name=self._route.pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s,
+            name=self._route.pool,
+            body_bytes_max=config.body_bytes_max,
+            answer_s=config.answer_s,
             silence_s=config.silence_s,
-        )  # fmt: skip
+        )
         self._backends: dict[Tunnel, DynamicBackend] = {}
         self._offer()
 

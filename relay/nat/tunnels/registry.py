@@ -77,9 +77,9 @@ class TunnelRegistry:
         if self._stopping():
             raise errors.Unavailable("the node is draining and accepts no new tunnels")
         config, mux_session, before = self.accounts.config, self.mux_sessions.get(ticket), self._by_session.get(session)
-        if (
-            mux_session is not None
-            and (mux_session.owner[0], mux_session.identity.user) != (session.realm.name, session.user)
+        if mux_session is not None and (mux_session.owner[0], mux_session.identity.user) != (
+            session.realm.name,
+            session.user,
         ):
             mux_session = None
         if before is not None and before is not mux_session:

@@ -99,10 +99,17 @@ class BridgeService(NodeService):
             feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, wakeup.set)
         else:
             outbox = DurableOutbox(
-                config, node[StorageService].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
-                later=partial(node.reactor.callLater, 0), counts=counts, changed=wakeup.set, prefix=SINKS,
+                config,
+                node[StorageService].queues,
+                core.hub.wheel,
+                now_ms=_now_ms,
+                random=random.random,
+                later=partial(node.reactor.callLater, 0),
+                counts=counts,
+                changed=wakeup.set,
+                prefix=SINKS,
                 client_percent=config.client_percent,
-            )  # fmt: skip
+            )
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
         self._sinks.append(Sink(config, self._site(bridge, config), module_of(bridge.kind), feed, wakeup, counts))
 

@@ -81,9 +81,14 @@ class RedisService(LeaderlessStatus, NodeService):
         client, history = stores.client, stores.history
         assert history is not None
         subscriber = RedisHistorySubscriber(
-            history, self._core.router.histories.deliver_locally, self._followed_channels, node.reactor,
-            lambda: int(time.time() * 1000), history.partition, config.silent_s,
-        )  # fmt: skip
+            history,
+            self._core.router.histories.deliver_locally,
+            self._followed_channels,
+            node.reactor,
+            lambda: int(time.time() * 1000),
+            history.partition,
+            config.silent_s,
+        )
 
         def received(content: bytes) -> None:
             for each in decode_broadcast(content):
@@ -101,9 +106,17 @@ class RedisService(LeaderlessStatus, NodeService):
         # The number is unique to this run of the process, so a copied data directory causes no conflict.
         number = int.from_bytes(os.urandom(6), "big")
         return RedisTransport(
-            number, connect, stores.names, node.reactor, os.urandom, options.send_buffer_bytes, config.silent_s,
-            config.nodes_max, {history.broadcast_channel.encode(): received}, hears,
-        )  # fmt: skip
+            number,
+            connect,
+            stores.names,
+            node.reactor,
+            os.urandom,
+            options.send_buffer_bytes,
+            config.silent_s,
+            config.nodes_max,
+            {history.broadcast_channel.encode(): received},
+            hears,
+        )
 
     def _followed_channels(self, known: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
         """Yield the realm and name of each channel that has a Redis history and local subscribers."""

@@ -103,9 +103,12 @@ def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
     else:
         entries = [clientFromString(reactor, config.address), *(server(*host_and_port(each)) for each in config.seeds)]
     login = RedisCredentials(
-        username=config.username, password=str(config.password), database=config.database, timeout_s=config.silent_s,
+        username=config.username,
+        password=str(config.password),
+        database=config.database,
+        timeout_s=config.silent_s,
         primary=writes or bool(config.sentinels),
-    )  # fmt: skip
+    )
     return RedisClient(entries, server, login, _describe_server(config), reactor)
 
 

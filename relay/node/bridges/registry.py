@@ -91,9 +91,7 @@ class RegistryService(NodeService):
         await self._catalog.close()
 
 
-def catalog_for(
-    section: Registry, reactor: Any, account: str = ACCOUNT
-) -> ServiceCatalog:
+def catalog_for(section: Registry, reactor: Any, account: str = ACCOUNT) -> ServiceCatalog:
     """Create the client for the configured kind of registry.
 
     Args:

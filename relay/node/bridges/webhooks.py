@@ -70,11 +70,16 @@ class WebhookService(NodeService):
             from relay.bridges.webhooks import WebhookDispatcher  # only needed with webhooks
 
             self.webhooks = WebhookDispatcher(
-                config.webhooks, store=self._node[StorageService].queues, agent=core.http_client,
+                config.webhooks,
+                store=self._node[StorageService].queues,
+                agent=core.http_client,
                 clock=self._node.reactor,
-                wheel=core.hub.wheel, unix_time=time.time, random=random.random, random_bytes=os.urandom,
+                wheel=core.hub.wheel,
+                unix_time=time.time,
+                random=random.random,
+                random_bytes=os.urandom,
                 metrics=core.hub.metrics,
-            )  # fmt: skip
+            )
             if self.running:
                 self.webhooks.startService()
         observers = [*self._observers, *([self.webhooks.enqueue] if self.webhooks else ())]
@@ -100,9 +105,18 @@ def _notify(observers: list[Callable[[LifecycleEvent], None]], lifecycle_event: 
 def _describe(webhook: WebhookSender) -> WebhookShown:
     config, counts, rests_s = webhook.config, webhook.counts, webhook.pause_remaining_s
     return WebhookShown(
-        webhook=config.name, url=without_secrets(config.url), realm=config.realm, events=config.events,
-        channels=config.channels, state="down" if rests_s else "up", waiting=counts.waiting,
-        delivered=counts.delivered, failures=counts.failed, dropped=sum(counts.dropped.values()),
-        error=webhook.error, error_at_ms=int(webhook.error_at * 1000), taken_at_ms=int(webhook.delivered_at * 1000),
+        webhook=config.name,
+        url=without_secrets(config.url),
+        realm=config.realm,
+        events=config.events,
+        channels=config.channels,
+        state="down" if rests_s else "up",
+        waiting=counts.waiting,
+        delivered=counts.delivered,
+        failures=counts.failed,
+        dropped=sum(counts.dropped.values()),
+        error=webhook.error,
+        error_at_ms=int(webhook.error_at * 1000),
+        taken_at_ms=int(webhook.delivered_at * 1000),
         next_at_ms=int((time.time() + rests_s) * 1000) if rests_s else 0,
-    )  # fmt: skip
+    )

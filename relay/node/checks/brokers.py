@@ -20,10 +20,17 @@ from relay.util.extras import install_hint
 from relay.wire.names import check_name, check_pattern, refuse_own
 
 ONLY: Final = {
-    "virtual_host": ("rabbitmq",), "exchange": ("rabbitmq",), "options": ("kafka",), "transactions": ("kafka",),
-    "jetstream": ("nats",), "start": ("kafka", "nats"), "credentials": ("nats",), "first": ("nats",),
-    "queue_type": ("rabbitmq",), "headers": ("kafka",),
-}  # fmt: skip
+    "virtual_host": ("rabbitmq",),
+    "exchange": ("rabbitmq",),
+    "options": ("kafka",),
+    "transactions": ("kafka",),
+    "jetstream": ("nats",),
+    "start": ("kafka", "nats"),
+    "credentials": ("nats",),
+    "first": ("nats",),
+    "queue_type": ("rabbitmq",),
+    "headers": ("kafka",),
+}
 """The settings that only some kinds of broker support."""
 
 

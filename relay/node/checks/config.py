@@ -44,12 +44,32 @@ def problems(config: Config) -> list[str]:
     """Return a message for each problem in ``config``, starting with the listeners. An empty list means it is valid."""
     result: list[str] = []
     checks = (
-        check_listeners, check_anonymous, check_certificates, check_authentication, check_channels, check_queues,
-        check_schedules, check_webhooks, check_cluster, check_redis, check_mesh, check_registry, check_tracing,
-        check_limits, _workers, _proxy, _check_miscellaneous, check_turn, _tunnels, _brokers, _due_cluster,
-        check_majula, _teleport_servers, _standby_listeners,
+        check_listeners,
+        check_anonymous,
+        check_certificates,
+        check_authentication,
+        check_channels,
+        check_queues,
+        check_schedules,
+        check_webhooks,
+        check_cluster,
+        check_redis,
+        check_mesh,
+        check_registry,
+        check_tracing,
+        check_limits,
+        _workers,
+        _proxy,
+        _check_miscellaneous,
+        check_turn,
+        _tunnels,
+        _brokers,
+        _due_cluster,
+        check_majula,
+        _teleport_servers,
+        _standby_listeners,
         check_log_export,
-    )  # fmt: skip
+    )
     for each in checks:
         result += each(config)
     return result

@@ -40,8 +40,14 @@ TEXT_LETTERS_MAX: Final = 65_536
 The text plus its parsed value must also fit within ``cluster.keys.value_bytes_max``.
 """
 _PARSE_ERRORS: Final = (
-    ValueError, TypeError, OverflowError, RecursionError, SyntaxError, yaml.YAMLError, errors.ConfigError,
-)  # fmt: skip
+    ValueError,
+    TypeError,
+    OverflowError,
+    RecursionError,
+    SyntaxError,
+    yaml.YAMLError,
+    errors.ConfigError,
+)
 
 Format = Literal["json", "yaml", "toml", "xml", "text"]
 
@@ -100,8 +106,12 @@ def _element(element: ElementTree.Element) -> object:
 
 
 _READERS: Final[dict[str, Callable[[str], object]]] = {
-    "json": parse_json, "yaml": _yaml, "toml": tomllib.loads, "xml": _xml, "text": str,
-}  # fmt: skip
+    "json": parse_json,
+    "yaml": _yaml,
+    "toml": tomllib.loads,
+    "xml": _xml,
+    "text": str,
+}
 
 
 @app.route(PREFIX)

@@ -42,9 +42,18 @@ class NodeConnector:
         local = LocalNode(hub, core.router, core.sessions, core.prefix)
         self.migrations = local.migrations
         self.exchange = MessageExchange(
-            number, boot, core.prefix, local, links, node.reactor, hub.wheel,
-            hub.flusher.at_turn_end, lambda: hub.on_lifecycle_event is not None, random.random, options,
-        )  # fmt: skip
+            number,
+            boot,
+            core.prefix,
+            local,
+            links,
+            node.reactor,
+            hub.wheel,
+            hub.flusher.at_turn_end,
+            lambda: hub.on_lifecycle_event is not None,
+            random.random,
+            options,
+        )
         self._shared_tables = shared_tables
         self._features = features
 

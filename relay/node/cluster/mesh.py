@@ -43,15 +43,28 @@ class MeshService(NodeService):
         options = options_for(section.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
         mesh = self._mesh = Mesh(
-            section.name, str(section.secret).encode(), number, registries(node, section), node.reactor,
-            random.random, os.urandom, nodes_max=section.nodes_max, forget_s=section.forget_s,
+            section.name,
+            str(section.secret).encode(),
+            number,
+            registries(node, section),
+            node.reactor,
+            random.random,
+            os.urandom,
+            nodes_max=section.nodes_max,
+            forget_s=section.forget_s,
             options=link_options(options.send_buffer_bytes, options.link_frame_bytes_max, section.nodes_max),
             direct_max=0 if section.hub else section.direct_max,
-        )  # fmt: skip
+        )
         routes = self._routes = MultiHopRouter(
-            number, number, mesh.links, node.reactor, address=mesh.links.address_of,
-            forwarded_bytes_max=options.queue_bytes_max, role=HUB if section.hub else 0, on_paths=mesh.finder.learn,
-        )  # fmt: skip
+            number,
+            number,
+            mesh.links,
+            node.reactor,
+            address=mesh.links.address_of,
+            forwarded_bytes_max=options.queue_bytes_max,
+            role=HUB if section.hub else 0,
+            on_paths=mesh.finder.learn,
+        )
         self._connector = NodeConnector(node, number, number, routes, options)
         self._exchange = self._connector.exchange
         mesh.links.set_receiver(routes)

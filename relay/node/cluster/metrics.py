@@ -105,9 +105,7 @@ class ClusterCollector(Collector):
             "Pending proposals of this node.",
             value=proposals_waiting,
         )
-        yield GaugeMetricFamily(
-            "relay_cluster_reads_waiting", "Pending reads of this node.", value=reads_waiting
-        )
+        yield GaugeMetricFamily("relay_cluster_reads_waiting", "Pending reads of this node.", value=reads_waiting)
         yield _gauges(
             "relay_cluster_member_behind_entries",
             "A member's largest lag in log entries, over the Raft groups that this node leads.",

@@ -138,10 +138,15 @@ class ClusterNodeService(NodeService):
                 values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES, core.is_time_trusted)
         service, links = self._service, self._service.message_links
         routes = self._routes = MultiHopRouter(
-            section.node, service.boot, links, reactor, address=links.address_of,
-            forwarded_bytes_max=messages.queue_bytes_max, on_paths=service.dynamic_members.learn,
+            section.node,
+            service.boot,
+            links,
+            reactor,
+            address=links.address_of,
+            forwarded_bytes_max=messages.queue_bytes_max,
+            on_paths=service.dynamic_members.learn,
             role=LEAF if section.token else 0 if section.is_member else HUB,
-        )  # fmt: skip
+        )
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
         self.connector = NodeConnector(node, section.node, service.boot, self.processes, messages, shared)
         self.exchange = self.connector.exchange
@@ -154,13 +159,19 @@ class ClusterNodeService(NodeService):
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.share(self.stores.catch_up)
         self._health = ClusterHealth(
-            section.node, section.node in (service.identity.founders or service.founders), lambda: service.groups,
-            None if self.stores is None else self.stores.slots, service.transport.connected_nodes, reactor.seconds,
+            section.node,
+            section.node in (service.identity.founders or service.founders),
+            lambda: service.groups,
+            None if self.stores is None else self.stores.slots,
+            service.transport.connected_nodes,
+            reactor.seconds,
             section.unready_after_s,
-        )  # fmt: skip
+        )
         self.collectors = (
-            collector(service), MessageCollector(self.exchange, self.connector.migrations), RouteCollector(routes),
-        )  # fmt: skip
+            collector(service),
+            MessageCollector(self.exchange, self.connector.migrations),
+            RouteCollector(routes),
+        )
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return self.connector.extend(found)

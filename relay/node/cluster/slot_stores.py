@@ -123,14 +123,22 @@ class SlotStores:
         self._orphans: OrphanAdopter | None = None
         rng = self._rng = random.Random(os.urandom(16))
         self.slots = SlotManager(
-            reactor, self._open, reactor.callFromThread, self._publication_stored,
+            reactor,
+            self._open,
+            reactor.callFromThread,
+            self._publication_stored,
             lambda: rng.getrandbits(INCARNATION_BITS),
             SlotOptions(
-                section.keys.write_timeout_s, section.proposal_bytes_max, _keys_s(config), config.store.keys_max,
+                section.keys.write_timeout_s,
+                section.proposal_bytes_max,
+                _keys_s(config),
+                config.store.keys_max,
                 idle_s=config.store.channel_idle_s,
             ),
-            refuse, self._serving_started, time,
-        )  # fmt: skip
+            refuse,
+            self._serving_started,
+            time,
+        )
         in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
         self.imports = DataImport(StagedData.find(staging), self.slots, reactor, in_thread, section.proposal_bytes_max)
         self.history = SlotHistory(self.slots, section.proposal_bytes_max)
@@ -341,10 +349,14 @@ def _caught_up(slot: SlotGroup) -> Deferred[RelayError | None]:
 
 def _keys_s(config: Config) -> float:
     """Return how long to keep idempotency keys: the longest time that any setting requires."""
-    return max([
-        config.history.idempotency_window_s, KEYS_S_MIN, *(each.idempotency_s for each in config.queues),
-        *(each.missed_s + KEYS_S_MIN for each in config.schedules),
-    ])  # fmt: skip
+    return max(
+        [
+            config.history.idempotency_window_s,
+            KEYS_S_MIN,
+            *(each.idempotency_s for each in config.queues),
+            *(each.missed_s + KEYS_S_MIN for each in config.schedules),
+        ]
+    )
 
 
 def _noop() -> None:

@@ -27,13 +27,17 @@ def describe_peers(exchange: MessageExchange, routes: MultiHopRouter | None = No
     peers = exchange.peers
     found = [
         NodeSeen(
-            node=str(each.node), up=bool(each.interest.bit & peers.usable), sent=each.sent, dropped=each.dropped,
-            waiting_bytes=peers.batcher.waiting_bytes(each), names=len(each.interest.bits),
+            node=str(each.node),
+            up=bool(each.interest.bit & peers.usable),
+            sent=each.sent,
+            dropped=each.dropped,
+            waiting_bytes=peers.batcher.waiting_bytes(each),
+            names=len(each.interest.bits),
         )
         for each in peers.all
         if not worker_of(each.node)
         if not (each.is_expired and each.node in MEMBERS)
-    ]  # fmt: skip
+    ]
     return found if routes is None else [_with_route(each, routes) for each in found]
 
 
@@ -114,9 +118,14 @@ def describe_raft_cluster(
         return found
     state = api.machine.state
     return msgspec.structs.replace(
-        found, term=status.term, committed=status.committed, applied=status.applied, keys=len(state.keys),
-        bytes=state.keys.bytes, groups=_groups(service, api),
-    )  # fmt: skip
+        found,
+        term=status.term,
+        committed=status.committed,
+        applied=status.applied,
+        keys=len(state.keys),
+        bytes=state.keys.bytes,
+        groups=_groups(service, api),
+    )
 
 
 def _groups(service: ClusterService, api: CoordinationService) -> tuple[GroupSeen, ...]:
@@ -131,11 +140,17 @@ def _groups(service: ClusterService, api: CoordinationService) -> tuple[GroupSee
 def _group(status: GroupStatus, slots: int) -> GroupSeen:
     lags = (Lag(of=str(each.node), entries=status.last - each.match) for each in status.progress)
     return GroupSeen(
-        group=status.number, slots=slots, leader=str(status.leader or ""), term=status.term,
-        committed=status.committed, applied=status.applied, voters=_texts(status.voters),
-        learners=_texts(status.learners), outgoing=_texts(status.outgoing),
+        group=status.number,
+        slots=slots,
+        leader=str(status.leader or ""),
+        term=status.term,
+        committed=status.committed,
+        applied=status.applied,
+        voters=_texts(status.voters),
+        learners=_texts(status.learners),
+        outgoing=_texts(status.outgoing),
         behind=tuple(each for each in lags if each.entries > 0 and each.of != str(status.node)),
-    )  # fmt: skip
+    )
 
 
 def _texts(nodes: Iterable[int]) -> tuple[str, ...]:

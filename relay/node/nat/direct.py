@@ -154,9 +154,7 @@ class DirectPathService(NodeService):
 class DirectCollector(Collector):
     """Collects the metrics of direct calls, NAT traversal attempts and TURN traffic."""
 
-    def __init__(
-        self, calls: SignalingService, stats: StrategyStats, turn: Callable[[], TurnServer | None]
-    ) -> None:
+    def __init__(self, calls: SignalingService, stats: StrategyStats, turn: Callable[[], TurnServer | None]) -> None:
         self._calls = calls
         self._turn = turn
         self._stats = stats
@@ -164,9 +162,10 @@ class DirectCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily("relay_direct_calls", "Ringing or established calls between clients.", len(self._calls))
         attempts = CounterMetricFamily(
-            "relay_direct_attempts", "Direct path attempts reported by callers, by NAT type.",
+            "relay_direct_attempts",
+            "Direct path attempts reported by callers, by NAT type.",
             labels=["caller", "callee", "method", "result"],
-        )  # fmt: skip
+        )
         for key, attempt_count in self._stats.tried.items():
             attempts.add_metric([*key, "opened"], self._stats.opened[key])
             attempts.add_metric([*key, "missed"], attempt_count - self._stats.opened[key])

@@ -22,8 +22,11 @@ def raise_fd_limit(connections_max: int) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if 0 <= hard < connections_max:
-        log.info("this process is limited to {hard} files and connections, fewer than "
-                 "limits.connections_max; {cure}", hard=hard, cure=REMEDY)  # fmt: skip
+        log.info(
+            "this process is limited to {hard} files and connections, fewer than limits.connections_max; {cure}",
+            hard=hard,
+            cure=REMEDY,
+        )
 
 
 def at_most_half(requested: int, setting: str) -> int:
@@ -35,8 +38,15 @@ def at_most_half(requested: int, setting: str) -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 <= soft // 2 < requested:
         return requested
-    log.warn("{setting} is {half} instead of {wanted}, half of the {soft} files and connections that the system "
-             "allows; {cure}", setting=setting, half=soft // 2, wanted=requested, soft=soft, cure=REMEDY)  # fmt: skip
+    log.warn(
+        "{setting} is {half} instead of {wanted}, half of the {soft} files and connections that the system "
+        "allows; {cure}",
+        setting=setting,
+        half=soft // 2,
+        wanted=requested,
+        soft=soft,
+        cure=REMEDY,
+    )
     return soft // 2
 
 
@@ -54,5 +64,10 @@ class FdExhaustionMonitor:
             others = self._log_throttle.check("descriptors") if error.errno in (errno.EMFILE, errno.ENFILE) else None
             if others is not None:
                 soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-                log.warn("connections are refused: all of the {soft} files and connections that the system allows are "
-                         "open; {cure}{others}", soft=soft, cure=REMEDY, others=and_others(others))  # fmt: skip
+                log.warn(
+                    "connections are refused: all of the {soft} files and connections that the system allows are "
+                    "open; {cure}{others}",
+                    soft=soft,
+                    cure=REMEDY,
+                    others=and_others(others),
+                )

@@ -42,8 +42,12 @@ LogLevelConstant = Any
 _LEGACY_KEYS: Final = ("format", "message", "time", "system", "isError", "failure", "why")
 _ESCAPES: Final = {
     **{code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))},
-    ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2028", 0x2029: "\\u2029",
-}  # fmt: skip
+    ord("\n"): "\\n",
+    ord("\r"): "\\r",
+    ord("\t"): "\\t",
+    0x2028: "\\u2028",
+    0x2029: "\\u2029",
+}
 
 
 class LevelOverride(msgspec.Struct, frozen=True):

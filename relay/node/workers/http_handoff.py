@@ -106,10 +106,16 @@ class HttpHandoff:
         remote = arrival.remote
         port = remote.port if isinstance(remote, IPv4Address | IPv6Address) else 0
         head = HandoffHeader(
-            self._listener_context.name, arrival.host, port, arrival.local, arrival.secure, arrival.certificate,
+            self._listener_context.name,
+            arrival.host,
+            port,
+            arrival.local,
+            arrival.secure,
+            arrival.certificate,
             arrival.unix,
-            arrival.channel, arrival.key,
-        )  # fmt: skip
+            arrival.channel,
+            arrival.key,
+        )
         client = ClientEnd(_encode(head), self._listener_context)
         # Worker 0 counts it from now on.
         self._listener_context.leave(arrival.host)
@@ -125,8 +131,10 @@ class HttpHandoff:
         if others is not None:
             log.warn(
                 "a connection to {listener} is closed, as worker 0 cannot be reached: {error}{others}",
-                listener=self._listener_context.name, error=failure.getErrorMessage(), others=and_others(others),
-            )  # fmt: skip
+                listener=self._listener_context.name,
+                error=failure.getErrorMessage(),
+                others=and_others(others),
+            )
 
 
 class SpliceEnd(Protocol):
@@ -246,9 +254,15 @@ class HandoffReceiver(Protocol):
             return
         remote = (IPv6Address if ":" in head.host else IPv4Address)("TCP", head.host, head.port)
         arrival = PendingConnection(
-            listener_context, remote if head.host else None, head.host, unix=True, secure=head.secure,
-            certificate=head.certificate, channel=head.channel, key=head.key,
-        )  # fmt: skip
+            listener_context,
+            remote if head.host else None,
+            head.host,
+            unix=True,
+            secure=head.secure,
+            certificate=head.certificate,
+            channel=head.channel,
+            key=head.key,
+        )
         arrival.local = head.local
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
         listener_context.arrive("" if listener_context.locality.trusts(head.host) else head.host)

@@ -59,13 +59,22 @@ class WorkerLinkService(NodeService):
         messages = ClusterMessages() if section is None else section.messages
         options = options_for(messages, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
         links = self._links = _Transport(
-            node.reactor, b"", self._hello, self._check, _noop, _noop, random.random, os.urandom,
+            node.reactor,
+            b"",
+            self._hello,
+            self._check,
+            _noop,
+            _noop,
+            random.random,
+            os.urandom,
             LinkOptions(
-                frame_bytes_max=options.frame_bytes_max, lane_bytes_max=(options.send_buffer_bytes,) * LANES,
-                links_max=4 * node.worker.count, retry_s_max=0.2,
+                frame_bytes_max=options.frame_bytes_max,
+                lane_bytes_max=(options.send_buffer_bytes,) * LANES,
+                links_max=4 * node.worker.count,
+                retry_s_max=0.2,
             ),
             MESSAGES,
-        )  # fmt: skip
+        )
         sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
         self.tables = WorkerTables(node.worker.number, node.worker.count, sharing.tables, lambda: self.work)
         self._owns = section is None or not node.owns_data
@@ -118,9 +127,10 @@ class WorkerLinkService(NodeService):
             worker.node = self.exchange.delivery.node
             self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
         self.work = InternalRpc(
-            self.exchange, partial(process_of, worker.node),
+            self.exchange,
+            partial(process_of, worker.node),
             lambda process: worker_of(process) if node_of(process) == worker.node else -1,
-        )  # fmt: skip
+        )
         if self._owns:
             self.tables.serve(self.work)
         else:

@@ -64,9 +64,13 @@ class WorkerProcess:
         config = msgspec.structs.replace(config, listeners=())
         register_protocols(self._config)
         self.parts = NodeServices(
-            config, reactor, service_classes(config, worker), worker=worker, levels=levels,
+            config,
+            reactor,
+            service_classes(config, worker),
+            worker=worker,
+            levels=levels,
             plugin_failed=lambda: exit_with_error(reactor),
-        )  # fmt: skip
+        )
 
     def start(self) -> None:
         """Start the services. May raise ``ConfigError``."""
@@ -96,8 +100,9 @@ class WorkerProcess:
             register_protocols(self._config)
             self.parts.reconfigure(self._config)
         except ConfigError as error:
-            log.error("worker {number} keeps the old configuration: {error}",
-                      number=self._worker.number, error=str(error))  # fmt: skip
+            log.error(
+                "worker {number} keeps the old configuration: {error}", number=self._worker.number, error=str(error)
+            )
 
     def _message_received(self, message: ControlMessage, files: list[int]) -> None:
         if message.what == "drain":

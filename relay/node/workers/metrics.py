@@ -27,8 +27,12 @@ WAIT_S: Final = 2.0
 """The timeout after which a worker's metrics are skipped."""
 HIGHEST: Final = ("relay_event_loop_lag_seconds", "relay_event_loop_lag_max_seconds", "relay_cluster_messages_up")
 FIRST: Final = (
-    "process_start_time_seconds", "relay_last_values", "relay_last_value_bytes", "relay_problems", "relay_ready",
-)  # fmt: skip
+    "process_start_time_seconds",
+    "relay_last_values",
+    "relay_last_value_bytes",
+    "relay_problems",
+    "relay_ready",
+)
 """Metrics taken from worker 0 only, because they are the same in every worker or describe the whole node."""
 
 

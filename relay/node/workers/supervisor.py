@@ -60,8 +60,10 @@ class Worker:
             wait_s = self._backoff.next_s()
             log.error(
                 "worker {number} cannot be started; retrying in {wait_s:g} s: {error}",
-                number=self.number, wait_s=wait_s, error=str(error),
-            )  # fmt: skip
+                number=self.number,
+                wait_s=wait_s,
+                error=str(error),
+            )
             self._call = self._supervisor.reactor.callLater(wait_s, self.start)
 
     def _run(self) -> None:
@@ -72,8 +74,10 @@ class Worker:
         try:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "relay.node.workers.main", str(child_end.fileno())],
-                stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()], env=environment,
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                pass_fds=[child_end.fileno()],
+                env=environment,
+            )
         except OSError:
             parent_end.close()
             raise
@@ -96,9 +100,16 @@ class Worker:
             return
         identity = supervisor.identity
         message = ControlMessage(
-            "configure", self.number, identity.count, identity.socket_directory, identity.start, identity.path,
-            identity.logfile, tuple(sockets), node=identity.node,
-        )  # fmt: skip
+            "configure",
+            self.number,
+            identity.count,
+            identity.socket_directory,
+            identity.start,
+            identity.path,
+            identity.logfile,
+            tuple(sockets),
+            node=identity.node,
+        )
         try:
             self._channel.send(message, [file, *(each.fileno() for each in sockets.values())])
         finally:
@@ -140,9 +151,10 @@ class Worker:
             supervisor.identity.sockets.close_for_worker(self.number)
         log.error(
             "worker {number} ended ({how}); its clients reconnect, and it starts again{later}",
-            number=self.number, how=f"signal {-status}" if status < 0 else f"status {status}",
+            number=self.number,
+            how=f"signal {-status}" if status < 0 else f"status {status}",
             later=f" in {wait_s:g} s" if wait_s else "",
-        )  # fmt: skip
+        )
         self._call = supervisor.reactor.callLater(wait_s, self.start)
 
 

@@ -83,12 +83,15 @@ def json_line_of(message: Message) -> bytes:
     """Encode a publication or a direct message (push) as one line of JSON."""
     get, sender = message.get, message.sender
     found = EventPayload(
-        offset=get(kinds.OFFSET, 0), at_ms=get(kinds.ACCEPTED_AT, 0), retained=bool(message.flags & kinds.RETAINED),
+        offset=get(kinds.OFFSET, 0),
+        at_ms=get(kinds.ACCEPTED_AT, 0),
+        retained=bool(message.flags & kinds.RETAINED),
         user=get(kinds.FROM_USER, "") if sender is None else sender.user,
         session=get(kinds.FROM_SESSION, "") if sender is None else sender.session,
-        metadata=get(kinds.METADATA, {}), tags=get(kinds.TAGS, {}),
+        metadata=get(kinds.METADATA, {}),
+        tags=get(kinds.TAGS, {}),
         traceparent=get(kinds.TRACEPARENT, ""),
-    )  # fmt: skip
+    )
     if message.kind == kinds.EVENT:
         found.channel = message.name
     else:
@@ -291,9 +294,10 @@ class EventStreamProtocol(HttpStreamProtocol):
         error = self.refused or self.error or errors.Unavailable(text)
         response = self.refusal(error)
         assert isinstance(response.body, bytes)
-        return head_of(
-            response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), b"close"
-        ) + response.body  # fmt: skip
+        return (
+            head_of(response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), b"close")
+            + response.body
+        )
 
     def _framed(self, shared: EncodedEvent) -> bytes:
         number = self._format.number

@@ -152,11 +152,14 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
     if retained not in (*TRUE, *FALSE):
         raise _invalid(f"retained must be true or false, not {retained!r}")
     return EventStreamRequest(
-        channels=channels, since=parse_event_id(last_id, len(channels)),
+        channels=channels,
+        since=parse_event_id(last_id, len(channels)),
         last=int(_number("last", params.get("last", "0"))),
-        retained=retained in TRUE, format=format_name, tokens=tokens,
+        retained=retained in TRUE,
+        format=format_name,
+        tokens=tokens,
         wait_s=min(_number("wait_s", params.get("wait_s", str(wait_s_max))), wait_s_max),
-    )  # fmt: skip
+    )
 
 
 def parse_event_id(last_id: str, count: int) -> tuple[Position | None, ...]:

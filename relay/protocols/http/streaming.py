@@ -89,9 +89,7 @@ class HttpStreamPeer(Peer):
 
     machine: HttpStreamProtocol
 
-    def __init__(
-        self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol
-    ) -> None:
+    def __init__(self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
         self.clock = arrival.listener_context.clock
         super().__init__(arrival, transport, "https" if arrival.secure else "http", adapter)
 
@@ -110,9 +108,7 @@ class HttpStreamConnection(DialectStreamProtocol):
 
     peer: HttpStreamPeer
 
-    def __init__(
-        self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol
-    ) -> None:
+    def __init__(self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
         super().__init__(arrival.listener_context, HttpStreamPeer(arrival, transport, adapter), adapter)
 
     def connectionMade(self) -> None:
@@ -176,9 +172,11 @@ def upgraded(request: Request, adapter: DialectProtocol) -> Response:
     """
     key = request.all(b"sec-websocket-key").decode("latin-1")
     if (
-        request.method != "GET" or b"websocket" not in request.all(b"upgrade").lower() or not upgrade.is_key(key)
+        request.method != "GET"
+        or b"websocket" not in request.all(b"upgrade").lower()
+        or not upgrade.is_key(key)
         or request.all(b"sec-websocket-version") != b"13"
-    ):  # fmt: skip
+    ):
         required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
         raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
     arrival = arrival_of(request)
@@ -286,17 +284,20 @@ def shared(request: Request) -> Headers:
             listener_context.on_refused(arrival.host, page, text)
         raise HttpError(HTTPStatus.FORBIDDEN, text)
     return [
-        (b"Access-Control-Allow-Origin", page.encode("latin-1")), (b"Access-Control-Allow-Credentials", b"true"),
+        (b"Access-Control-Allow-Origin", page.encode("latin-1")),
+        (b"Access-Control-Allow-Credentials", b"true"),
         (b"Vary", b"Origin"),
-    ]  # fmt: skip
+    ]
 
 
 async def preflight(request: Request) -> Response:
     """Respond to a CORS preflight request."""
     requested_headers = request.all(b"access-control-request-headers")
     headers = [
-        *shared(request), (b"Access-Control-Allow-Methods", b"GET, POST"), (b"Access-Control-Max-Age", PREFLIGHT_S),
-    ]  # fmt: skip
+        *shared(request),
+        (b"Access-Control-Allow-Methods", b"GET, POST"),
+        (b"Access-Control-Max-Age", PREFLIGHT_S),
+    ]
     if requested_headers:
         headers.append((b"Access-Control-Allow-Headers", requested_headers))
     return Response(status=HTTPStatus.NO_CONTENT, headers=headers)

@@ -47,8 +47,12 @@ def listener_peer(request: Any) -> HttpPeer:
     """Return the listener's information about the client of a request that came through a ``WebSiteServer``."""
     arrival: PendingConnection = request.channel.arrival
     return ListenerHttpPeer(
-        arrival.remote, arrival.host, arrival.secure, arrival.listener_context.name, arrival.certificate,
-        arrival=arrival
+        arrival.remote,
+        arrival.host,
+        arrival.secure,
+        arrival.listener_context.name,
+        arrival.certificate,
+        arrival=arrival,
     )
 
 

@@ -36,8 +36,7 @@ STREAM_WAITING_BYTES_MAX: Final = 262_144
 
 @implementer(IProtocol)
 class SmuxSession:
-    """Demultiplexes a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it.
-    """
+    """Demultiplexes a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it."""
 
     __slots__ = ("_address", "_build", "_marked", "_on_end", "mux", "silent", "streams", "transport")
 
@@ -167,7 +166,7 @@ class SmuxTransport:
         "_sid",
         "nodelay",
         "protocol",
-    )  # fmt: skip
+    )
 
     def __init__(self, session: SmuxSession, sid: int, protocol: IProtocol) -> None:
         self.protocol: IProtocol | None = protocol

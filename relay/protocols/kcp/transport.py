@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.protocols.kcp_transport")
 
 
-
 class KcpTransport(DatagramTransport):
     """One session of a ``KcpPort``.
 

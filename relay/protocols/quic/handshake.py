@@ -128,9 +128,12 @@ class QuicAcceptor:
         )
         assert header.version is not None
         retry = encode_quic_retry(
-            version=header.version, source_cid=name, destination_cid=header.source_cid,
-            original_destination_cid=header.destination_cid, retry_token=token,
-        )  # fmt: skip
+            version=header.version,
+            source_cid=name,
+            destination_cid=header.source_cid,
+            original_destination_cid=header.destination_cid,
+            retry_token=token,
+        )
         self._port.retries += 1
         self._port.send([retry], address)
 

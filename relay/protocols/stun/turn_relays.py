@@ -59,8 +59,7 @@ class RelayPortPool:
         self._selector.close()
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
-        """Bind ``count`` consecutive ports, starting at a port in the range ``ports``. Return an empty list on failure.
-        """
+        """Bind ``count`` consecutive ports, starting at a port in the range ``ports``. Return an empty list on failure."""
         first = secrets.randbelow(len(ports) or 1)
         for index in range(min(len(ports), TRIES_MAX)):
             port = ports[(first + index) % len(ports)]

@@ -66,10 +66,25 @@ class UdpTransport(DatagramTransport):
     """
 
     __slots__ = (
-        "_head", "_opener", "_paused", "_paused_bytes", "_rekey_at", "_sealer", "accepted", "arrival", "bufferSize",
-        "challenged_at", "connection", "handshake", "joins_writes", "link", "opening", "peer_address", "token",
+        "_head",
+        "_opener",
+        "_paused",
+        "_paused_bytes",
+        "_rekey_at",
+        "_sealer",
+        "accepted",
+        "arrival",
+        "bufferSize",
+        "challenged_at",
+        "connection",
+        "handshake",
+        "joins_writes",
+        "link",
+        "opening",
+        "peer_address",
+        "token",
         "unproven",
-    )  # fmt: skip
+    )
     _port: UdpPort
 
     def __init__(

@@ -100,9 +100,23 @@ class ChannelLog:
     """
 
     __slots__ = (
-        "bytes", "bytes_most", "epoch", "expires_next_ms", "head_bytes", "last", "name", "number", "publications",
-        "realm", "retained", "retention", "room", "slack", "start", "used_ms",
-    )  # fmt: skip
+        "bytes",
+        "bytes_most",
+        "epoch",
+        "expires_next_ms",
+        "head_bytes",
+        "last",
+        "name",
+        "number",
+        "publications",
+        "realm",
+        "retained",
+        "retention",
+        "room",
+        "slack",
+        "start",
+        "used_ms",
+    )
 
     def __init__(self, realm: str, name: str, number: int, epoch: str) -> None:
         self.realm = realm
@@ -214,9 +228,13 @@ class MemoryHistory:
     """
 
     def __init__(
-        self, options: Store, budget: StorageQuota, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes],
+        self,
+        options: Store,
+        budget: StorageQuota,
+        now_ms: Callable[[], int],
+        random_bytes: Callable[[int], bytes],
         past: AgeClock,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._options = options
         self._quota = budget
         # While usage plus the body stays below this, any frame fits. Realm limits force a check of every one.
@@ -328,9 +346,10 @@ class MemoryHistory:
     def has_room(self, realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
         log = self._realms.get(realm, {}).get(channel)
         return (
-            log is not None and log.retention is retention
+            log is not None
+            and log.retention is retention
             and self._quota.bytes + size + count * (log.head_bytes + OVERHEAD_BYTES) <= self._fast_path_bytes_max
-        )  # fmt: skip
+        )
 
     def keep_all(
         self, realm: str, channel: str, sender: Sender, bodies: Sequence[bytes], codecs: Sequence[int], at_ms: int
@@ -339,9 +358,15 @@ class MemoryHistory:
         first, head_bytes = log.last + 1, log.head_bytes + len(section)
         sizes = [head_bytes + len(body) for body in bodies]
         log.publications += map(
-            UnencodedPublication, range(first, first + count), repeat(at_ms), sizes, codecs, repeat(0), repeat(section),
+            UnencodedPublication,
+            range(first, first + count),
+            repeat(at_ms),
+            sizes,
+            codecs,
+            repeat(0),
+            repeat(section),
             bodies,
-        )  # fmt: skip
+        )
         log.last += count
         log.used_ms = at_ms
         size = sum(sizes)

@@ -104,7 +104,7 @@ class TransferableHistory(MemoryHistory):
             name = channel.name
             yield ChannelRecord(
                 channel.realm, name, channel.number, channel.epoch, channel.last, channel.retention, channel.used_ms
-            )  # fmt: skip
+            )
             for each in channel.publications[channel.start :]:
                 whole = each if type(each) is Publication else each.encoded(name.encode())
                 yield PublicationRecord(whole.offset, whole.at_ms, whole.expires_ms, whole.frame)

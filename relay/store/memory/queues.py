@@ -180,9 +180,14 @@ class MemoryQueues:
             done(batch)
 
     def load(
-        self, realm: str, queue: str, after: int, limit: int, dead: bool,
+        self,
+        realm: str,
+        queue: str,
+        after: int,
+        limit: int,
+        dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         found = self._get(realm, queue)
         items: list[QueueItem] = []
         if found is not None and limit > 0:
@@ -198,15 +203,23 @@ class MemoryQueues:
         done(items)
 
     def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
-        done([
-            QueueState(
-                realm, name, len(each.waiting), len(each.dead), each.bytes,
-                next((item.number for item in each.waiting.after(0)), 0), each.last, each.paused,
-            )
-            for realm, queues in self._realms.items()
-            for name, each in queues.items()
-            if each.waiting or each.dead or each.paused
-        ])  # fmt: skip
+        done(
+            [
+                QueueState(
+                    realm,
+                    name,
+                    len(each.waiting),
+                    len(each.dead),
+                    each.bytes,
+                    next((item.number for item in each.waiting.after(0)), 0),
+                    each.last,
+                    each.paused,
+                )
+                for realm, queues in self._realms.items()
+                for name, each in queues.items()
+                if each.waiting or each.dead or each.paused
+            ]
+        )
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
         found = self._get(realm, queue)

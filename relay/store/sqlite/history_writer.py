@@ -146,9 +146,12 @@ class ChannelWriter:
         for run in self._runs:
             row = latest.get(run.channel)
             if (
-                row is not None and row.at_ms == run.at_ms and row.expires_ms == run.expires_ms
-                and row.last + len(run.frames) == run.last and row.size + run.size <= ROW_BYTES_MAX
-            ):  # fmt: skip
+                row is not None
+                and row.at_ms == run.at_ms
+                and row.expires_ms == run.expires_ms
+                and row.last + len(run.frames) == run.last
+                and row.size + run.size <= ROW_BYTES_MAX
+            ):
                 row.frames += run.frames
                 row.last = run.last
                 row.size += run.size
@@ -182,9 +185,14 @@ class ChannelWriter:
                 run.offset, run.epoch = each.offset, each.epoch
 
     def import_channel(
-        self, realm: str, name: str, epoch: str, last: int, publications: Iterable[HistoryAppend],
-        retained: HistoryAppend | None
-    ) -> None:  # fmt: skip
+        self,
+        realm: str,
+        name: str,
+        epoch: str,
+        last: int,
+        publications: Iterable[HistoryAppend],
+        retained: HistoryAppend | None,
+    ) -> None:
         """Import a channel's publications and its last value (retained message).
 
         The publications must be ordered oldest first, and they keep their offsets. The channel must be new or already

@@ -130,10 +130,22 @@ class QueueWriter:
             budget.add(put.realm, size)
             realm_number = queue.realm.number
             numbers = queue.number + number + put.at_ms + put.due_ms + put.expires_ms + put.priority
-            rows.append((
-                realm_number, queue.number, queue.generation, number, put.at_ms, put.due_ms, put.expires_ms,
-                put.priority, 0, put.ordering_key, frame, checksum(frame, numbers, put.ordering_key),
-            ))  # fmt: skip
+            rows.append(
+                (
+                    realm_number,
+                    queue.number,
+                    queue.generation,
+                    number,
+                    put.at_ms,
+                    put.due_ms,
+                    put.expires_ms,
+                    put.priority,
+                    0,
+                    put.ordering_key,
+                    frame,
+                    checksum(frame, numbers, put.ordering_key),
+                )
+            )
             if put.key:
                 self._keys.add(realm_number, queue.number, put.key, number, put.key_until_ms, put.digest)
 

@@ -131,8 +131,7 @@ class SqliteReader:
         return number
 
     def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
-        """Read up to ``limit`` of a queue's waiting messages or dead letters, starting after message number ``after``.
-        """
+        """Read up to ``limit`` of a queue's waiting messages or dead letters, starting after message number ``after``."""
         execute = self._connection.execute
         execute("BEGIN")
         try:

@@ -145,10 +145,17 @@ class Trimmer:
         """Schedule every periodic task."""
         self._exact = dict(self._channels.over_limit)
         self._sweep_due = True
-        self._work = deque((
-            self._expired_publications, self._expired_retained, self._expired_messages, self._old_keys, self._garbage,
-            self._sweep, self._empty_queues,
-        ))  # fmt: skip
+        self._work = deque(
+            (
+                self._expired_publications,
+                self._expired_retained,
+                self._expired_messages,
+                self._old_keys,
+                self._garbage,
+                self._sweep,
+                self._empty_queues,
+            )
+        )
         self._ticks += 1
         if self._ticks % USERS_EVERY == 1:
             self._work.append(self._users)

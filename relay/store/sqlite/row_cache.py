@@ -43,9 +43,19 @@ class ChannelRow:
     """
 
     __slots__ = (
-        "before", "bytes", "changed", "count", "deleted", "epoch", "last", "number", "realm", "retained_bytes",
-        "retention", "used_ms",
-    )  # fmt: skip
+        "before",
+        "bytes",
+        "changed",
+        "count",
+        "deleted",
+        "epoch",
+        "last",
+        "number",
+        "realm",
+        "retained_bytes",
+        "retention",
+        "used_ms",
+    )
 
     def __init__(self, realm: RealmRow, number: int, epoch: str) -> None:
         self.realm = realm
@@ -71,9 +81,19 @@ class QueueRow:
     """A row of ``queues``. Its byte counts include the per-message overhead."""
 
     __slots__ = (
-        "before", "changed", "dead", "dead_bytes", "dead_generation", "generation", "last", "number", "paused", "realm",
-        "waiting", "waiting_bytes",
-    )  # fmt: skip
+        "before",
+        "changed",
+        "dead",
+        "dead_bytes",
+        "dead_generation",
+        "generation",
+        "last",
+        "number",
+        "paused",
+        "realm",
+        "waiting",
+        "waiting_bytes",
+    )
 
     def __init__(self, realm: RealmRow, number: int) -> None:
         self.realm = realm
@@ -333,9 +353,15 @@ class RowCache:
             row = self._connection.execute(_QUEUE, (realm.number, number)).fetchone()
             found = realm.queues_by_number[number] = QueueRow(realm, number)
             (
-                found.last, found.waiting, found.waiting_bytes, found.dead, found.dead_bytes, found.generation,
-                found.dead_generation, found.paused,
-            ) = row  # fmt: skip
+                found.last,
+                found.waiting,
+                found.waiting_bytes,
+                found.dead,
+                found.dead_bytes,
+                found.generation,
+                found.dead_generation,
+                found.paused,
+            ) = row
             self._cached += 1
         return found
 
@@ -366,13 +392,30 @@ class RowCache:
 def _channel_values(channel: ChannelRow) -> tuple[Any, ...]:
     retention = channel.retention
     return (
-        channel.realm.number, channel.number, channel.epoch, channel.last, channel.count, channel.bytes,
-        channel.retained_bytes, channel.used_ms, retention.messages_max, retention.bytes_max, retention.age_ms_max,
-    )  # fmt: skip
+        channel.realm.number,
+        channel.number,
+        channel.epoch,
+        channel.last,
+        channel.count,
+        channel.bytes,
+        channel.retained_bytes,
+        channel.used_ms,
+        retention.messages_max,
+        retention.bytes_max,
+        retention.age_ms_max,
+    )
 
 
 def _queue_values(queue: QueueRow) -> tuple[Any, ...]:
     return (
-        queue.realm.number, queue.number, queue.last, queue.waiting, queue.waiting_bytes, queue.dead, queue.dead_bytes,
-        queue.generation, queue.dead_generation, queue.paused,
-    )  # fmt: skip
+        queue.realm.number,
+        queue.number,
+        queue.last,
+        queue.waiting,
+        queue.waiting_bytes,
+        queue.dead,
+        queue.dead_bytes,
+        queue.generation,
+        queue.dead_generation,
+        queue.paused,
+    )

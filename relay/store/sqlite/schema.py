@@ -68,10 +68,25 @@ ADVANCE: Final = (
 """Increments the file's generation counter (``moment``). See ``relay.store.sqlite.rollback_markers``."""
 
 TABLES: Final = (
-    "realms", "channel_names", "channels", "publications", "retained", "last_values", "queue_names", "queues",
-    "messages", "dead", "keys", "users", "garbage", "counters", "sessions", "session_parts", "session_messages",
+    "realms",
+    "channel_names",
+    "channels",
+    "publications",
+    "retained",
+    "last_values",
+    "queue_names",
+    "queues",
+    "messages",
+    "dead",
+    "keys",
+    "users",
+    "garbage",
+    "counters",
+    "sessions",
+    "session_parts",
+    "session_messages",
     "session_frames",
-)  # fmt: skip
+)
 
 _CHANNELS: Final = """
 CREATE TABLE channels (

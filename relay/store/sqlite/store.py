@@ -121,14 +121,17 @@ class SqliteStore:
             log.warn(
                 "{path} was rolled back ({why}): data stored since then is lost; every channel starts a new epoch,"
                 " and queue message numbers skip ahead by {skipped}",
-                path=self.path, why=self._file.rollback_reason, skipped=NUMBERS_SKIPPED,
-            )  # fmt: skip
+                path=self.path,
+                why=self._file.rollback_reason,
+                skipped=NUMBERS_SKIPPED,
+            )
         if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
             # Not a warning: relay avoids the bug, and most systems have one of these versions.
             log.debug(
                 "SQLite {version} has the WAL-reset bug, so no other program may write to {path} while the node runs",
-                version=sqlite3.sqlite_version, path=self.path,
-            )  # fmt: skip
+                version=sqlite3.sqlite_version,
+                path=self.path,
+            )
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads. ``call_in_loop`` is ``reactor.callFromThread``."""
@@ -185,10 +188,14 @@ class SqliteStore:
             return {}
         counters = writer.counters
         return {
-            "commits": counters.commits, "messages": counters.messages, "refusals": counters.full,
-            "full": int(bool(writer.full)), "waiting_bytes": self.waiting_bytes,
-            "room_bytes": max(0, writer.room.bytes), "log_bytes": log_bytes(self.path),
-        }  # fmt: skip
+            "commits": counters.commits,
+            "messages": counters.messages,
+            "refusals": counters.full,
+            "full": int(bool(writer.full)),
+            "waiting_bytes": self.waiting_bytes,
+            "room_bytes": max(0, writer.room.bytes),
+            "log_bytes": log_bytes(self.path),
+        }
 
     def tick(self) -> None:
         """Schedule trimming and write last-seen times. Called every ``store.trim_interval_s``."""
@@ -366,8 +373,10 @@ class SqliteStore:
             log.warn(
                 "{path}-wal has grown to {size} bytes: {readers} for a long time, and the log cannot be reset until it"
                 " finishes",
-                path=self.path, size=size, readers=self.long_readers,
-            )  # fmt: skip
+                path=self.path,
+                size=size,
+                readers=self.long_readers,
+            )
         self._wal_warned = oversized
 
 
@@ -415,9 +424,14 @@ class SqliteQueues:
         self._store.submit(SettleOp(batch, done))
 
     def load(
-        self, realm: str, queue: str, after: int, limit: int, dead: bool,
+        self,
+        realm: str,
+        queue: str,
+        after: int,
+        limit: int,
+        dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._store.submit_read(
             ReadOp(lambda reader: reader.load(realm, queue, after, limit, dead=dead), done, _identity)
         )

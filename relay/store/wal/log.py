@@ -67,9 +67,15 @@ class LogCounters:
     """The log's statistics, which are read when metrics are collected."""
 
     __slots__ = (
-        "batches", "bytes", "copied_entries", "refused", "segments", "segments_begun", "segments_removed",
+        "batches",
+        "bytes",
+        "copied_entries",
+        "refused",
+        "segments",
+        "segments_begun",
+        "segments_removed",
         "submissions",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.submissions = 0  # completed

@@ -103,8 +103,9 @@ class Round:
             await client.subscribe(self.channel, watcher)
         publishing = [
             asyncio.ensure_future(self._publish(client, f"{at}.{more}"))
-            for at, client in enumerate(self.clients) for more in range(PUBLISHERS)
-        ]  # fmt: skip
+            for at, client in enumerate(self.clients)
+            for more in range(PUBLISHERS)
+        ]
         try:
             await self._load(0.0)
             await fault()
@@ -212,10 +213,18 @@ async def campaign(
     for client in clients:
         await client.close()
     return [
-        {"engine": "redis", "way": "history", "fault": name, **rows[name], "sessions lost": lost[name],
-         "back ms": _spread(back[name]), "allowed": ""}
-        for name in how if back[name]
-    ]  # fmt: skip
+        {
+            "engine": "redis",
+            "way": "history",
+            "fault": name,
+            **rows[name],
+            "sessions lost": lost[name],
+            "back ms": _spread(back[name]),
+            "allowed": "",
+        }
+        for name in how
+        if back[name]
+    ]
 
 
 def _spread(times_ms: Sequence[float]) -> str:
@@ -233,9 +242,7 @@ def allowed(kind: str, way: str, fault: str) -> str:
     return "" if kind == "nats" else "doubled"
 
 
-def broker_campaign(
-    kind: str, rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
-) -> list[dict[str, Any]]:
+def broker_campaign(kind: str, rounds: int, how: Sequence[str], seed: int, pace: float = 1.0) -> list[dict[str, Any]]:
     """Start a broker and nodes, run the rounds, and return one row per route and fault."""
     chance = random.Random(seed)
     rows: dict[tuple[str, str], Counter[str]] = {}
@@ -253,8 +260,12 @@ def broker_campaign(
             for way, (figures, seconds) in zip(found, outcomes, strict=True):
                 rows.setdefault((way.name, name), Counter()).update({**figures, "sessions lost": lost})
                 back.setdefault((way.name, name), []).append(seconds * 1000)
-            found_wrong = [f"{way.name}: {row[each]} {each}" for way, (row, _) in zip(found, outcomes, strict=True)
-                           for each in WRONG if row[each]]  # fmt: skip
+            found_wrong = [
+                f"{way.name}: {row[each]} {each}"
+                for way, (row, _) in zip(found, outcomes, strict=True)
+                for each in WRONG
+                if row[each]
+            ]
             log.info("%s: round %d of %d, %s. %s", kind, number + 1, rounds, name, "; ".join(found_wrong))
         for client in clients:
             await client.close()
@@ -266,10 +277,18 @@ def broker_campaign(
         except AssertionError as error:
             raise AssertionError(f"{kind}: {error}\n{nodes[0].log[-3000:]}") from error
     return [
-        {"engine": kind, "way": way, "fault": name, **{each: rows[way, name][each] for each in (*COUNTED, *WRONG)},
-         "back ms": _spread(back[way, name]), "allowed": allowed(kind, way, name)}
-        for way in names for name in how if (way, name) in rows
-    ]  # fmt: skip
+        {
+            "engine": kind,
+            "way": way,
+            "fault": name,
+            **{each: rows[way, name][each] for each in (*COUNTED, *WRONG)},
+            "back ms": _spread(back[way, name]),
+            "allowed": allowed(kind, way, name),
+        }
+        for way in names
+        for name in how
+        if (way, name) in rows
+    ]
 
 
 def is_ok(rows: Sequence[dict[str, Any]]) -> bool:

@@ -90,12 +90,14 @@ class Way:
         found = Counter(each for each in came if each in wanted)
         return Counter(
             {
-                "rounds": 1, "acknowledged": len(wanted), "delivered": found.total(),
+                "rounds": 1,
+                "acknowledged": len(wanted),
+                "delivered": found.total(),
                 "lost": len(wanted) - len(found),
                 "doubled": sum(each > 1 for each in found.values()),
                 "out of order": sum(int(first) > int(second) for first, second in pairwise(found)),
             }
-        )  # fmt: skip
+        )
 
 
 async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:

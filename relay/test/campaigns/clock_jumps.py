@@ -162,10 +162,14 @@ class Run:
         await asyncio.gather(*(client.close() for client in clients), return_exceptions=True)
         errors = self.node.log.count("Traceback")
         return {
-            "done": dict(self.done), "latest_s": self.latest, "lag_s": round(self.lag_s, 3),
-            "closes": closes, "node_errors": errors, "wrong": self.wrong[:20],
+            "done": dict(self.done),
+            "latest_s": self.latest,
+            "lag_s": round(self.lag_s, 3),
+            "closes": closes,
+            "node_errors": errors,
+            "wrong": self.wrong[:20],
             "ok": not (self.wrong or errors) and len(self.done) == len(probes) + 1,
-        }  # fmt: skip
+        }
 
     async def _lag(self) -> None:
         while not self._over:

@@ -166,9 +166,10 @@ class Campaign:
         log = self.folder / "power.log"
         if self.library is not None:
             self.node.environment = {
-                name: value for name, value in power_cut.environment(self.library, self.data, log).items()
+                name: value
+                for name, value in power_cut.environment(self.library, self.data, log).items()
                 if name.startswith(("LD_", "RELAY_POWER"))
-            }  # fmt: skip
+            }
         if self.options.how == "full":
             # Grow the disk by what earlier rounds stored, so that their data does not fill it.
             disk = os.statvfs(self.data)
@@ -245,10 +246,19 @@ class Campaign:
         trace = self.folder / "trace"
         when = self.random.randint(1, 40)
         strace = await asyncio.create_subprocess_exec(
-            "strace", "-f", "-q", "-o", str(trace), "-e", f"trace={SYNCS}",
-            "-e", f"inject={SYNCS}:error=EIO:when={when}+", "-p", str(self.node.pid),
+            "strace",
+            "-f",
+            "-q",
+            "-o",
+            str(trace),
+            "-e",
+            f"trace={SYNCS}",
+            "-e",
+            f"inject={SYNCS}:error=EIO:when={when}+",
+            "-p",
+            str(self.node.pid),
             stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
+        )
         process = self.node.process
         assert process is not None
         await self._until(lambda: process.poll() is not None, "the node went on though its syncs failed")

@@ -52,11 +52,13 @@ CLIENTS: Final = 20
 GROWTH_MAX: Final = 64_000_000
 """The node's permitted memory growth in bytes, from the first tenth of the run to its end."""
 CONFIG: Final[dict[str, Any]] = {
-    "log": {"level": "warn"}, "timing": {"drain_s": 0.2, "resume_window_s": 1},
+    "log": {"level": "warn"},
+    "timing": {"drain_s": 0.2, "resume_window_s": 1},
     "channels": [{"pattern": "g.kept.**", "history": {}}],
-    "stored_sessions": {"session_bytes_max": 20_000}, "limits": {"subscriptions_max": 20},
+    "stored_sessions": {"session_bytes_max": 20_000},
+    "limits": {"subscriptions_max": 20},
     "last_values": {"values_max": 20},
-}  # fmt: skip
+}
 
 Conversation = tuple[bytes, int, Iterator[bytes]]
 """A login, the number of responses to wait for, and an endless supply of packets."""

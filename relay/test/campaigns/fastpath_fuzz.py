@@ -1,9 +1,9 @@
 """Fuzzes the C fast path by sending valid and mutated frames to ``Twins`` while the nodes' state keeps changing.
 
-    python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0] [--part NAME]
-        both nodes must agree after every read; the parts are one node, a cluster, MQTT and TLS records
-    python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
-        one node, for use with AddressSanitizer (``bin/sanitized``)
+python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0] [--part NAME]
+    both nodes must agree after every read; the parts are one node, a cluster, MQTT and TLS records
+python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
+    one node, for use with AddressSanitizer (``bin/sanitized``)
 """
 
 from __future__ import annotations
@@ -41,12 +41,24 @@ HANDLERS = ("echo", "echo", "large", "upper", "tagged", "refuses", "who", "later
 NARROW = Permit(publish=("room",), subscribe=("**",), push=("ann", "{user}"), call=("add", "own.echo"), bind=("**",))
 SIZES = (0, 1, 20, 20, 20, 100, 113, 114, 300, 2100)
 BODIES = (
-    b'{"a": [1, -0.5e+3, true, null], "b": {"c": "\\u00e9\\ud83d\\ude00\\n"}}', '"grüße 😀"'.encode(), b" 1", b"[1,]",
-    b'"\\ud83d"', b"[" * 40 + b"]" * 40, b'say "hi"\n\x01\\\x7f', b"\xed\xa0\x80",
-)  # fmt: skip
+    b'{"a": [1, -0.5e+3, true, null], "b": {"c": "\\u00e9\\ud83d\\ude00\\n"}}',
+    '"grüße 😀"'.encode(),
+    b" 1",
+    b"[1,]",
+    b'"\\ud83d"',
+    b"[" * 40 + b"]" * 40,
+    b'say "hi"\n\x01\\\x7f',
+    b"\xed\xa0\x80",
+)
 METADATA = (
-    {"a": "b"}, {"a": "b"}, {"é\n": '"😀"', "b": ""}, {}, {"relay.x": "y"}, {"wamp.disclose": "admin"}, {"a": "b" * 90},
-)  # fmt: skip
+    {"a": "b"},
+    {"a": "b"},
+    {"é\n": '"😀"', "b": ""},
+    {},
+    {"relay.x": "y"},
+    {"wamp.disclose": "admin"},
+    {"a": "b" * 90},
+)
 CLIENTS = 7
 MUTATED = 0.01
 """The fraction of a walk's frames that is mutated. It is small because many of them end their connection."""
@@ -56,13 +68,16 @@ def configuration(rng: random.Random) -> Config:
     """Return a random configuration with limits that are low enough to be reached."""
     return Config(
         limits=Limits(
-            pending_pulls_max=rng.choice((5, 1000, 1000, 1000)), pending_bytes_max=rng.choice((2500, 1 << 20, 1 << 20)),
-            frame_bytes_max=100_000, metadata_bytes_max=rng.choice((100, 4096)),
-            frames_per_s_max=rng.choice((0, 0, 100, 10_000)), bytes_per_s_max=rng.choice((0, 0, 20_000, 1 << 30)),
+            pending_pulls_max=rng.choice((5, 1000, 1000, 1000)),
+            pending_bytes_max=rng.choice((2500, 1 << 20, 1 << 20)),
+            frame_bytes_max=100_000,
+            metadata_bytes_max=rng.choice((100, 4096)),
+            frames_per_s_max=rng.choice((0, 0, 100, 10_000)),
+            bytes_per_s_max=rng.choice((0, 0, 20_000, 1 << 30)),
         ),
         timing=Timing(resume_bytes_max=rng.choice((9000, *[1 << 20] * 3)), resume_ack_bytes=rng.choice((1500, 9000))),
         slow=Slow(queue_bytes_max=rng.choice((100_000, 1 << 20))),
-    )  # fmt: skip
+    )
 
 
 class Marker:
@@ -217,14 +232,22 @@ class Walk:
     def interest(self) -> Message:
         """Return a random request that changes routing, such as a subscription or a registration."""
         rng = self.rng
-        kind, name, body = rng.choice((
-            (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}), (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}),
-            (kinds.SUBSCRIBE, "room", {}), (kinds.SUBSCRIBE, rng.choice(("hall.*", "**")), {}),
-            (kinds.SUBSCRIBE, "hall.a", {"skip_own": True}), (kinds.UNSUBSCRIBE, rng.choice(CHANNELS), {}),
-            (kinds.REGISTER, "add", {"concurrency": rng.choice((0, 0, 3))}), (kinds.REGISTER, "far.*", {}),
-            (kinds.REGISTER, "many", {"policy": "round_robin"}), (kinds.UNREGISTER, rng.choice(PROCEDURES), {}),
-            (kinds.BIND, "", {"user": rng.choice(USERS)}), (kinds.CANCEL, "", {}),
-        ))  # fmt: skip
+        kind, name, body = rng.choice(
+            (
+                (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}),
+                (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}),
+                (kinds.SUBSCRIBE, "room", {}),
+                (kinds.SUBSCRIBE, rng.choice(("hall.*", "**")), {}),
+                (kinds.SUBSCRIBE, "hall.a", {"skip_own": True}),
+                (kinds.UNSUBSCRIBE, rng.choice(CHANNELS), {}),
+                (kinds.REGISTER, "add", {"concurrency": rng.choice((0, 0, 3))}),
+                (kinds.REGISTER, "far.*", {}),
+                (kinds.REGISTER, "many", {"policy": "round_robin"}),
+                (kinds.UNREGISTER, rng.choice(PROCEDURES), {}),
+                (kinds.BIND, "", {"user": rng.choice(USERS)}),
+                (kinds.CANCEL, "", {}),
+            )
+        )
         return Message(kind, name, msgspec.json.encode(body), kinds.JSON, 0, self.seq)
 
     def change(self, client: Client) -> None:
@@ -243,12 +266,22 @@ class Walk:
             if outbox is not None:
                 outbox.pauseProducing() if paused else outbox.resumeProducing()
 
-        self.twins.both(rng.choice((
-            handlers_go_on, lambda side: side.core.store(), lambda side: side.core.store(),
-            lambda side: side.core.store(), lambda side: side.core.pass_time(0.15),
-            lambda side: side.core.hub.reconfigure(config), lambda side: side.transports[client.number].lose(),
-            lambda side: producer(side, True), lambda side: producer(side, False), lambda side: producer(side, False),
-        )))  # fmt: skip
+        self.twins.both(
+            rng.choice(
+                (
+                    handlers_go_on,
+                    lambda side: side.core.store(),
+                    lambda side: side.core.store(),
+                    lambda side: side.core.store(),
+                    lambda side: side.core.pass_time(0.15),
+                    lambda side: side.core.hub.reconfigure(config),
+                    lambda side: side.transports[client.number].lose(),
+                    lambda side: producer(side, True),
+                    lambda side: producer(side, False),
+                    lambda side: producer(side, False),
+                )
+            )
+        )
 
 
 class ClusterWalk(Walk):
@@ -301,11 +334,14 @@ class ClusterWalk(Walk):
     def corrupted_record(self) -> None:
         """Deliver a record with one changed byte, between two valid ones."""
         rng = self.rng
-        op, kind, name, target = rng.choice((
-            (codec.EVENT, kinds.EVENT, "room", None), (codec.REPLY, kinds.REPLY, "", None),
-            (codec.TARGETED, kinds.PUSH, "m", Target(internode.USER, "ann")),
-            (codec.PULL, kinds.PULL, "add", Target(internode.PROCEDURE, "add", deadline_ms=100)),
-        ))  # fmt: skip
+        op, kind, name, target = rng.choice(
+            (
+                (codec.EVENT, kinds.EVENT, "room", None),
+                (codec.REPLY, kinds.REPLY, "", None),
+                (codec.TARGETED, kinds.PUSH, "m", Target(internode.USER, "ann")),
+                (codec.PULL, kinds.PULL, "add", Target(internode.PROCEDURE, "add", deadline_ms=100)),
+            )
+        )
         fields = rng.choice((None, {kinds.METADATA: {"a": "b"}}))
         message = Message(kind, name, b"1", fields=fields, sender=sender_of("default", "eve", "s2-1", ""))
         packed = b"" if target is None else codec.encode(target)

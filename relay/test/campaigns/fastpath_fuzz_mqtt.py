@@ -16,9 +16,24 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 PAYLOADS = (
-    b"", b"text", "gr\xfc\xdf".encode(), b"\xff", b"a\0", b'{"a": [1, 2]} ', b"[]", b"[", b"{} x", b'["\xff"]', b"1",
-    b" {}", b"[" * 40 + b"]" * 40, b"x" * 119, b"x" * 200, b"x" * 5000, b"x" * 17_000,
-)  # fmt: skip
+    b"",
+    b"text",
+    "gr\xfc\xdf".encode(),
+    b"\xff",
+    b"a\0",
+    b'{"a": [1, 2]} ',
+    b"[]",
+    b"[",
+    b"{} x",
+    b'["\xff"]',
+    b"1",
+    b" {}",
+    b"[" * 40 + b"]" * 40,
+    b"x" * 119,
+    b"x" * 200,
+    b"x" * 5000,
+    b"x" * 17_000,
+)
 TOPICS = ("room", "room", "room", "a/b", "a/b.c", "gr\xfc\xdf", "quiet", "kept", "safe", "last", "lossy", "$x", "a/+")
 FILTERS = ("room", "a/#", "#", "+", "quiet", "safe", "$share/g/a/b")
 
@@ -74,9 +89,13 @@ class Device(Client):
 def run_randomly(twins: Twins, ann: Client, random: Random) -> None:
     """Send random valid traffic between MQTT devices and ``ann``, comparing the nodes after every read."""
     kinds_of_client: list[dict[str, Any]] = [
-        {}, {"form": "mqtt"}, {"level": V5}, {"clean": False},
-        {"level": V5, "properties": {codec.RECEIVE_MAX: 3}}, {"level": V5, "properties": {codec.PACKET_MAX: 210}},
-    ]  # fmt: skip
+        {},
+        {"form": "mqtt"},
+        {"level": V5},
+        {"clean": False},
+        {"level": V5, "properties": {codec.RECEIVE_MAX: 3}},
+        {"level": V5, "properties": {codec.PACKET_MAX: 210}},
+    ]
     devices = [Device(twins, **each) for each in kinds_of_client]
     ann.send(Message(kinds.SUBSCRIBE, random.choice(("room", "a.*")), b"{}", kinds.JSON, 0, 1))
     for _ in range(120):

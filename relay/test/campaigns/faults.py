@@ -54,9 +54,21 @@ SAME: Final = ("revision", "keys", "bytes", "leases", "sessions", "applied", "vo
 TIMES: Final = {"": "write", "publish_": "publish", "back_": "back"}
 """Maps the key prefix of each recovery time in the results to its heading in the table."""
 OF_MESSAGES: Final = (
-    "publications", "puts", "in_memory", "reads", "stale_reads", "not_done", "unknown", "delivered_again",
-    "memory_resets", "lost", "doubled", "gaps", "out_of_order", "not_linearizable",
-)  # fmt: skip
+    "publications",
+    "puts",
+    "in_memory",
+    "reads",
+    "stale_reads",
+    "not_done",
+    "unknown",
+    "delivered_again",
+    "memory_resets",
+    "lost",
+    "doubled",
+    "gaps",
+    "out_of_order",
+    "not_linearizable",
+)
 OF_MQTT: Final = ("acknowledged", "lost", "doubled", "out_of_order")
 LOOK_S: Final = 0.05
 LEVEL_S: Final = 60.0
@@ -146,9 +158,14 @@ class Campaign:
             yield filler
 
     async def _round(
-        self, number: int, fault: Fault, cluster: FaultCluster, traffic: Traffic, messages: Messages,
+        self,
+        number: int,
+        fault: Fault,
+        cluster: FaultCluster,
+        traffic: Traffic,
+        messages: Messages,
         devices: MqttDevices,
-    ) -> None:  # fmt: skip
+    ) -> None:
         begun = time.monotonic()
         await asyncio.gather(messages.begin(), devices.begin())
         leader = await cluster.leader()

@@ -34,9 +34,13 @@ WAIT_S: Final = 90.0
 """The timeout for anything that must happen eventually. It is long because the machine may be loaded."""
 LOOK_S: Final = 0.05
 CLIENT: Final = ClientOptions(
-    connect_timeout_s=2.0, connect_rounds_max=0, backoff_s_min=0.02, backoff_s_max=0.2, request_timeout_s=4.0,
+    connect_timeout_s=2.0,
+    connect_rounds_max=0,
+    backoff_s_min=0.02,
+    backoff_s_max=0.2,
+    request_timeout_s=4.0,
     resume=False,
-)  # fmt: skip
+)
 """Options for a client that reconnects quickly and never gives up."""
 ONCE: Final = ClientOptions(connect_timeout_s=2.0, request_timeout_s=2.0, resume=False)
 CHANNELS: Final = ("kept.0", "kept.1", "kept.2")

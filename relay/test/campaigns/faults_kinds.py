@@ -327,8 +327,7 @@ async def _erased(scene: Scene, role: str) -> None:
 
 
 async def _stale(scene: Scene) -> None:
-    """Restore an old copy of a voter's data. Like an erased voter, it lacks acknowledged entries and must not rejoin.
-    """
+    """Restore an old copy of a voter's data. Like an erased voter, it lacks acknowledged entries and must not rejoin."""
     node, old = scene.follower, scene.follower.folder / "old"
     node.kill()
     await asyncio.to_thread(shutil.copytree, node.data, old)

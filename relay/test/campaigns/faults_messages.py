@@ -89,9 +89,13 @@ class Follower:
     async def open(self, urls: list[str]) -> Client:
         """Connect to the first of ``urls`` that responds, and subscribe and consume."""
         client = await connect(
-            *urls, prefer=True, options=FOLLOWER, on_state=self._changed, on_recovered=self._recovered,
+            *urls,
+            prefer=True,
+            options=FOLLOWER,
+            on_state=self._changed,
+            on_recovered=self._recovered,
             on_notice=lambda name, error: self._ledger.counts.update(notices=1),
-        )  # fmt: skip
+        )
         self._client = client
         for channel in CHANNELS:
             await patiently(partial(client.subscribe, channel, self._event))

@@ -39,9 +39,7 @@ class MqttLedger:
         self._stored: Counter[int] = Counter()
         self._delivered: dict[str, Counter[int]] = {}
 
-    def check(
-        self, acknowledged: Sequence[int], history: Sequence[int], got: Mapping[str, Sequence[int]]
-    ) -> list[str]:
+    def check(self, acknowledged: Sequence[int], history: Sequence[int], got: Mapping[str, Sequence[int]]) -> list[str]:
         """Return the problems of a round, given what was acknowledged, stored and delivered during it."""
         self.counts["acknowledged"] += len(acknowledged)
         new = [number for number in dict.fromkeys(history) if number not in self._stored]

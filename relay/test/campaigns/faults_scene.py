@@ -42,9 +42,19 @@ class Strace:
         assert node.process is not None
         self._file.unlink(missing_ok=True)
         self._process = await asyncio.create_subprocess_exec(
-            "strace", "-f", "-q", "-o", str(self._file), "-e", f"trace={SYNCS}", "-e", f"inject={SYNCS}:{self._what}",
-            "-p", str(node.process.pid), stderr=asyncio.subprocess.DEVNULL,
-        )  # fmt: skip
+            "strace",
+            "-f",
+            "-q",
+            "-o",
+            str(self._file),
+            "-e",
+            f"trace={SYNCS}",
+            "-e",
+            f"inject={SYNCS}:{self._what}",
+            "-p",
+            str(node.process.pid),
+            stderr=asyncio.subprocess.DEVNULL,
+        )
 
     def count(self) -> int:
         """Return the number of system calls that have been failed or delayed so far."""
@@ -66,9 +76,14 @@ class Scene:
     """The cluster, clients and helpers that a fault uses. ``leader`` and ``follower`` are as of the round's start."""
 
     def __init__(
-        self, cluster: FaultCluster, traffic: Traffic, messages: Messages, dice: random.Random, leader: int,
+        self,
+        cluster: FaultCluster,
+        traffic: Traffic,
+        messages: Messages,
+        dice: random.Random,
+        leader: int,
         hold_s: float,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.cluster = cluster
         self.traffic = traffic
         self.messages = messages

@@ -42,11 +42,29 @@ GUIDED: Final = tuple(
 )
 """The packages whose coverage guides the mutations."""
 COSTLY_VALUES: Final = (
-    b"[" * 1500 + b"]" * 1500, b'{"a":' * 1500 + b"1" + b"}" * 1500, b"\x91" * 1500 + b"\0", b"\x81" * 390 + b"\0",
-    b"9" * 5000, b"18446744073709551616", b"1e999", b"-1", b"NaN", b"null", b"a" * 3000, b"a." * 1500, b"\\ud800",
-    b"\\u0000", b"\xff" * 10, b"\xdd\xff\xff\xff\xff", b"\xd4\x01\x00", b"\x81\xc0\x01", b"\x9a\xff\xff\xff\xff",
-    b"\xd8\x1c\x81\xd8\x1d\x00", b"\xc2\x49" + b"\xff" * 9, b"\xd8\x23\x62a*",
-)  # fmt: skip
+    b"[" * 1500 + b"]" * 1500,
+    b'{"a":' * 1500 + b"1" + b"}" * 1500,
+    b"\x91" * 1500 + b"\0",
+    b"\x81" * 390 + b"\0",
+    b"9" * 5000,
+    b"18446744073709551616",
+    b"1e999",
+    b"-1",
+    b"NaN",
+    b"null",
+    b"a" * 3000,
+    b"a." * 1500,
+    b"\\ud800",
+    b"\\u0000",
+    b"\xff" * 10,
+    b"\xdd\xff\xff\xff\xff",
+    b"\xd4\x01\x00",
+    b"\x81\xc0\x01",
+    b"\x9a\xff\xff\xff\xff",
+    b"\xd8\x1c\x81\xd8\x1d\x00",
+    b"\xc2\x49" + b"\xff" * 9,
+    b"\xd8\x23\x62a*",
+)
 """Values in JSON, MessagePack and CBOR that random changes are unlikely to produce."""
 
 

@@ -325,9 +325,16 @@ BYSTANDERS: Final = (
     (Client("mqtt", [mqtt_garbage.login(5, "bystander")], ()), b"\x82\x09\0\1\0\0\3g/#\0"),
 )
 CABLE_PACKETS: Final = (
-    test_cable.PING, test_cable.HELLO, test_cable.TO_USER, test_cable.TO_CHANNEL, test_cable.LARGE, test_cable.REQUEST,
-    test_cable.OK, test_cable.PING_UDP, test_cable.NORMAL,
-)  # fmt: skip
+    test_cable.PING,
+    test_cable.HELLO,
+    test_cable.TO_USER,
+    test_cable.TO_CHANNEL,
+    test_cable.LARGE,
+    test_cable.REQUEST,
+    test_cable.OK,
+    test_cable.PING_UDP,
+    test_cable.NORMAL,
+)
 DUE_FRAMES: Final = [each[4:] for each in (test_due.HELLO, test_due.EMPTY, test_due.SHORT, test_due.HEARTBEAT)]
 FABRICA_PACKS: Final = [test_fabrica.example(mod, 0, b"Hi! 100")[4:] for mod in (1, 2)]
 TELEPORT_PACKED: Final = teleport.write(teleport.V6, teleport.Frame(teleport.CALL, b"2", "/a", 106, b"[]", pipe=b"mg"))
@@ -381,8 +388,11 @@ def start_http2():
         transport = WireTransport()
         transport.protocol = Http2Connection(
             lambda call: BidiStreamingMethod(lambda request, message: message, call, 100_000),
-            HttpPeer(host="192.0.2.7"), Http2Options(), wheel, lambda: None,
-        )  # fmt: skip
+            HttpPeer(host="192.0.2.7"),
+            Http2Options(),
+            wheel,
+            lambda: None,
+        )
         transport.protocol.makeConnection(transport)
         feed_and_close(transport, clock, data)
 
@@ -468,9 +478,12 @@ DUE_REQUESTS: Final = [
     due_link.write(due_link.Request(route, 1, 1, 2, 3, test_due.HELLO, (4, 5), "text")) for route in due_link.LAYOUTS
 ]
 PROXY_HEADERS: Final = (
-    b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n", b"PROXY TCP6 ::1 ::2 1 2\r\n", b"PROXY UNKNOWN\r\n",
-    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c" + bytes(12), b"\r\n\r\n\0\r\nQUIT\n\x21\x21\0\x24" + bytes(36),
-)  # fmt: skip
+    b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n",
+    b"PROXY TCP6 ::1 ::2 1 2\r\n",
+    b"PROXY UNKNOWN\r\n",
+    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c" + bytes(12),
+    b"\r\n\r\n\0\r\nQUIT\n\x21\x21\0\x24" + bytes(36),
+)
 
 TARGETS: Final[dict[str, Target]] = {
     "relay.binary": dialect_target(*relay_clients("relay.binary", encode_frame, sized, kinds.PREFACE)),
@@ -487,7 +500,11 @@ TARGETS: Final[dict[str, Target]] = {
     "due": dialect_target(*on_both_transports("due", DUE_FRAMES[:1], DUE_FRAMES, sized)),
     "teleport": dialect_target(
         teleport_client(
-            test_teleport.ADD, test_teleport.STATUS, test_teleport.HEARTBEAT, TELEPORT_PACKED, test_teleport.BAD,
+            test_teleport.ADD,
+            test_teleport.STATUS,
+            test_teleport.HEARTBEAT,
+            TELEPORT_PACKED,
+            test_teleport.BAD,
             test_teleport.AUTH,
         ),
         teleport_client(test_teleport.PULL_3, test_teleport.PUSH_3, test_teleport.NOT_FOUND_3),
@@ -501,9 +518,10 @@ TARGETS: Final[dict[str, Target]] = {
     "http2": Target(http2_seeds(), start_http2),
     "websocket": Target(WEBSOCKET_SEEDS, partial(start_listener, request_head())),
     "stun": function_target(
-        (stun.decode, stun_seeds()), (stun_attributes, [each[stun.HEADER.size :] for each in stun_seeds()]),
+        (stun.decode, stun_seeds()),
+        (stun_attributes, [each[stun.HEADER.size :] for each in stun_seeds()]),
     ),
     "cluster-link": link_target(),
     "due-link": function_target((read_due_link, DUE_REQUESTS)),
     "proxy-protocol": function_target((proxy_protocol.parse, PROXY_HEADERS)),
-}  # fmt: skip
+}

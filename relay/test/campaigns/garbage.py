@@ -48,10 +48,13 @@ DRIPPING: Final = 20
 DEAF: Final = 5
 FLOOD_BYTES: Final = 100_000
 BODIES: Final[dict[int, type]] = {
-    kinds.HELLO: handshake.Hello, kinds.SUBSCRIBE: handshake.SubscribeOptions, kinds.BIND: handshake.BindOptions,
-    kinds.REGISTER: handshake.RegisterOptions, kinds.REFRESH: handshake.RefreshOptions,
+    kinds.HELLO: handshake.Hello,
+    kinds.SUBSCRIBE: handshake.SubscribeOptions,
+    kinds.BIND: handshake.BindOptions,
+    kinds.REGISTER: handshake.RegisterOptions,
+    kinds.REFRESH: handshake.RefreshOptions,
     kinds.GOODBYE: handshake.Goodbye,
-}  # fmt: skip
+}
 PARSERS: Final = ("binary", "text", "websocket", "names", "handshake", "filters")
 CONFIG: Final[dict[str, Any]] = {
     "timing": {"handshake_timeout_s": 3, "drain_s": 0.2},
@@ -270,9 +273,7 @@ def _parse(what: str, unit: bytes, rng: random.Random) -> None:
             unwrap(message.body, message.get(kinds.FILTERS), 100, 65_536)
 
 
-async def campaign(
-    node: NodeProcess, ways: dict[str, Way], seconds: float, seed: int
-) -> dict[str, Any]:
+async def campaign(node: NodeProcess, ways: dict[str, Way], seconds: float, seed: int) -> dict[str, Any]:
     """Warm up the node, run the campaign, and return the results."""
     warm = Garbage(node, ways, min(5.0, seconds / 4), seed + 1)
     await warm.run()
@@ -286,9 +287,10 @@ async def campaign(
     mutated = sum(count for name, count in garbage.tried.items() if name.startswith("after login"))
     closes = {name.split('"')[1]: int(n) for name, n in metrics.items() if name.startswith("relay_closes_total")}
     before = {
-        name.split('reason="')[1].rstrip('"}'): int(n) for name, n in metrics.items()
+        name.split('reason="')[1].rstrip('"}'): int(n)
+        for name, n in metrics.items()
         if name.startswith('relay_dropped_total{listener="stream"')
-    }  # fmt: skip
+    }
     errors = {name.split('"')[1]: int(n) for name, n in metrics.items() if name.startswith("relay_errors_total")}
     unhandled = node.log.count("Traceback") + len(escaped)
     got = {garbage.good_got, garbage.good_pulls, *(garbage.got_over[name] for name in ways if ways[name].datagrams)}
@@ -308,11 +310,10 @@ async def campaign(
         "slowest round of a good client (s)": round(garbage.slowest_s, 3),
         "trouble of good clients": garbage.trouble[:5],
         "rss before, after (MB)": f"{rss_before / 1e6:.1f}, {rss_after / 1e6:.1f}",
-        "sessions left": int(metrics["relay_sessions_detached"]) + len(
-            [name for name in metrics if name.startswith("relay_sessions{")]
-        ),
+        "sessions left": int(metrics["relay_sessions_detached"])
+        + len([name for name in metrics if name.startswith("relay_sessions{")]),
         "ok": not unhandled and good and mutated / frames >= 0.3,
-    }  # fmt: skip
+    }
 
 
 def main() -> int:

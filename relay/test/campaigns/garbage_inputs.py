@@ -27,15 +27,21 @@ SEEDS: Final = (
     Message(kinds.PUSH, "note", b"hi", 0, 0, 12, {kinds.USER: "nobody", kinds.DEVICE: "d"}),
     Message(kinds.PUSH, "note", b"hi", 0, 0, 12, {kinds.SESSION: "s-1"}),
     Message(kinds.PULL, "g.none", b"[1]", kinds.JSON, 0, 13, {kinds.DEADLINE_MS: 50}),
-    Message(kinds.REPLY, seq=1), Message(kinds.ERROR, "", b"no", kinds.TEXT, 0, 2, {kinds.ERROR_CODE: 1001}),
-    Message(kinds.CANCEL, seq=13), Message(kinds.REGISTER, "g.proc", b'{"policy":"random"}', kinds.JSON, 0, 14),
-    Message(kinds.UNREGISTER, "g.proc", seq=15), Message(kinds.PRESENCE, "g.room", seq=16),
+    Message(kinds.REPLY, seq=1),
+    Message(kinds.ERROR, "", b"no", kinds.TEXT, 0, 2, {kinds.ERROR_CODE: 1001}),
+    Message(kinds.CANCEL, seq=13),
+    Message(kinds.REGISTER, "g.proc", b'{"policy":"random"}', kinds.JSON, 0, 14),
+    Message(kinds.UNREGISTER, "g.proc", seq=15),
+    Message(kinds.PRESENCE, "g.room", seq=16),
     Message(kinds.BIND, "", b'{"user":"root"}', kinds.JSON, 0, 17),
     Message(kinds.REFRESH, "", b'{"token":"x.y.z"}', kinds.JSON, 0, 18),
-    Message(kinds.PING, seq=1, fields={kinds.RECEIVED: 3}), Message(kinds.PONG, fields={kinds.SKIPPED: 1}),
+    Message(kinds.PING, seq=1, fields={kinds.RECEIVED: 3}),
+    Message(kinds.PONG, fields={kinds.SKIPPED: 1}),
     Message(kinds.PUBLISH, "g.room", b"", 0, 0, 0, {kinds.FROM_USER: "root", kinds.FROM_REALM: "other"}),
-    Message(kinds.HISTORY, "g.room", seq=20), Message(kinds.ACK, seq=21), Message(200, "later", b"x", 0, 0x00FF, 22),
-)  # fmt: skip
+    Message(kinds.HISTORY, "g.room", seq=20),
+    Message(kinds.ACK, seq=21),
+    Message(200, "later", b"x", 0, 0x00FF, 22),
+)
 
 
 def mutated(data: bytes, rng: random.Random) -> bytes:
@@ -70,10 +76,14 @@ def random_frame(rng: random.Random) -> Message:
     fields = None if seed.fields is None else dict(seed.fields)
     name = rng.choice((seed.name, "", "a" * 255, "é\u0007", "$x"))
     return Message(
-        rng.choice((seed.kind, seed.kind, rng.randrange(16, 256))), name,
-        rng.choice((seed.body, b"", rng.randbytes(rng.randrange(200)))), rng.choice((seed.codec, rng.randrange(256))),
-        rng.choice((seed.flags, rng.randrange(0x10000))), rng.choice((seed.seq, rng.randrange(1 << 32))), fields,
-    )  # fmt: skip
+        rng.choice((seed.kind, seed.kind, rng.randrange(16, 256))),
+        name,
+        rng.choice((seed.body, b"", rng.randbytes(rng.randrange(200)))),
+        rng.choice((seed.codec, rng.randrange(256))),
+        rng.choice((seed.flags, rng.randrange(0x10000))),
+        rng.choice((seed.seq, rng.randrange(1 << 32))),
+        fields,
+    )
 
 
 def hello(binary: bool) -> bytes:
@@ -142,10 +152,15 @@ def http_head(rng: random.Random) -> bytes:
     )
     return rng.choice(
         (
-            mutated(good, rng), good.replace(b"13", b"12"), good.replace(b"relay.v1.json", b"other"),
+            mutated(good, rng),
+            good.replace(b"13", b"12"),
+            good.replace(b"relay.v1.json", b"other"),
             good.replace(b"Host: x\r\n", b"Origin: http://evil.example\r\nHost: x\r\n"),
-            b"GET / HTTP/1.1\r\nX: " + b"y" * 30_000, b"POST / HTTP/1.1\r\nContent-Length: -1\r\n\r\n",
-            b"GET /../../etc/passwd HTTP/1.1\r\nHost: x\r\n\r\n", good + rng.randbytes(200),
-            good + bytes((0x81, 0xFF)) + rng.randbytes(100), good + bytes((0x8F, 0x80)) + rng.randbytes(4),
+            b"GET / HTTP/1.1\r\nX: " + b"y" * 30_000,
+            b"POST / HTTP/1.1\r\nContent-Length: -1\r\n\r\n",
+            b"GET /../../etc/passwd HTTP/1.1\r\nHost: x\r\n\r\n",
+            good + rng.randbytes(200),
+            good + bytes((0x81, 0xFF)) + rng.randbytes(100),
+            good + bytes((0x8F, 0x80)) + rng.randbytes(4),
         )
-    )  # fmt: skip
+    )

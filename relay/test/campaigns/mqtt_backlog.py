@@ -91,10 +91,14 @@ def campaign(node: NodeProcess, retained: int) -> dict[str, Any]:
     sender.publish(images, bytes(PAYLOAD_BYTES))
     got_images = Device(node.stream, "viewer", clean=False).receive(len(images), sender, "cam/end")
     return {
-        "retained": len(values), "retained_received": len(got_values), "retained_s": round(retained_s, 1),
-        "queued": len(images), "queued_bytes": len(images) * PAYLOAD_BYTES, "queued_received": len(got_images),
+        "retained": len(values),
+        "retained_received": len(got_values),
+        "retained_s": round(retained_s, 1),
+        "queued": len(images),
+        "queued_bytes": len(images) * PAYLOAD_BYTES,
+        "queued_received": len(got_images),
         "ok": sorted(got_values) == sorted(values) and got_images == images,
-    }  # fmt: skip
+    }
 
 
 def main() -> int:

@@ -65,10 +65,14 @@ async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[s
     twice = [number for number, qos in receiver.got if qos == 2 and counts[number] > 1]
     exact = [number for number, qos in receiver.got if qos == 2]
     figures = {
-        "killed": rounds, "sent": sent, "lost": len(lost), "again_qos_1": sum(counts.values()) - len(counts),
-        "twice_qos_2": len(twice), "in_order_qos_2": exact == sorted(exact),
+        "killed": rounds,
+        "sent": sent,
+        "lost": len(lost),
+        "again_qos_1": sum(counts.values()) - len(counts),
+        "twice_qos_2": len(twice),
+        "in_order_qos_2": exact == sorted(exact),
         "sessions_lost": receiver.sessions_lost + sender.sessions_lost,
-    }  # fmt: skip
+    }
     wrong = lost or twice or figures["sessions_lost"] or exact != sorted(exact)
     return figures | {"ok": not wrong and sent > rounds}
 

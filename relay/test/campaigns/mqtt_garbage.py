@@ -16,20 +16,34 @@ def seeds(level: int) -> tuple[bytes, ...]:
     """Return at least one valid packet of each type that a client sends."""
     none = b"\0" if level == V5 else b""
     given = {
-        codec.PAYLOAD_FORMAT: 1, codec.EXPIRY: 5, codec.CONTENT_TYPE: "x", codec.RESPONSE_TOPIC: "r",
-        codec.CORRELATION: b"c", codec.ALIAS: 3, codec.PAIR: [("k", "v"), ("k", "w")],
-    }  # fmt: skip
+        codec.PAYLOAD_FORMAT: 1,
+        codec.EXPIRY: 5,
+        codec.CONTENT_TYPE: "x",
+        codec.RESPONSE_TOPIC: "r",
+        codec.CORRELATION: b"c",
+        codec.ALIAS: 3,
+        codec.PAIR: [("k", "v"), ("k", "w")],
+    }
     few = {codec.ALIAS: 3}
     return (
-        publish("g/room", b"hello", level=level), publish("g/room", b'{"a":[1]}', 1, 7, True, level=level),
+        publish("g/room", b"hello", level=level),
+        publish("g/room", b'{"a":[1]}', 1, 7, True, level=level),
         publish("g/room", b"x", 2, 8, level=level, properties=given),
         publish("g", b"", 1, 9, level=level, properties=few),
         codec.packet(0x82, b"\0\x0a", none, codec.text("g/+/x"), b"\1", codec.text("g/#"), b"\2"),
         codec.packet(0x82, b"\0\x0b", none, codec.text("$share/a/g/#"), b"\0"),
         codec.packet(0xA2, b"\0\x0c", none, codec.text("g/#")),
-        b"\x40\2\0\1", b"\x50\2\0\1", b"\x62\2\0\x08", b"\x70\2\0\1", b"\x40\4\0\1\x10\0", b"\xc0\0", b"\xe0\0",
-        b"\xe0\x07\0\x05\x11\0\0\0\x0a", b"\xf0\x06\x19\x04\x15\0\1x", connect("again", level),
-    )  # fmt: skip
+        b"\x40\2\0\1",
+        b"\x50\2\0\1",
+        b"\x62\2\0\x08",
+        b"\x70\2\0\1",
+        b"\x40\4\0\1\x10\0",
+        b"\xc0\0",
+        b"\xe0\0",
+        b"\xe0\x07\0\x05\x11\0\0\0\x0a",
+        b"\xf0\x06\x19\x04\x15\0\1x",
+        connect("again", level),
+    )
 
 
 def login(level: int, client: str) -> bytes:

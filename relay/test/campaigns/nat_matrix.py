@@ -38,8 +38,10 @@ MATRIX_S_MAX: Final = 90.0
 MESSAGES: Final = 100_000
 
 RELAYED: Final = {
-    *(frozenset(("blocked", kind)) for kind in KINDS), frozenset(("sym",)), frozenset(("sym", "symseq")),
-}  # fmt: skip
+    *(frozenset(("blocked", kind)) for kind in KINDS),
+    frozenset(("sym",)),
+    frozenset(("sym", "symseq")),
+}
 BIRTHDAYS: Final = {frozenset(("sym", "port")), frozenset(("sym", "portnodrop"))}
 """The pairs that need the birthday method.
 
@@ -130,8 +132,11 @@ class Matrix:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))  # for concurrent birthdays
         self.lab = lab = Lab()
         stack.callback(lab.close)
-        self._numbers = {(role, kind): 2 + 7 * side + at for side, role in enumerate(("caller", "callee"))
-                         for at, kind in enumerate(KINDS)}  # fmt: skip
+        self._numbers = {
+            (role, kind): 2 + 7 * side + at
+            for side, role in enumerate(("caller", "callee"))
+            for at, kind in enumerate(KINDS)
+        }
         with ThreadPoolExecutor(4) as pool:
             made = [pool.submit(lab.home, number, kind) for (_, kind), number in self._numbers.items()]
             self.node = lab.start_node(stack)

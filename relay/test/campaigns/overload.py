@@ -45,10 +45,13 @@ def _clients(node: NodeProcess, way: Way, number: int, sessions: int, outstandin
     return Helper(
         "relay.test.campaigns.overload_clients",
         {
-            "url": way.url(), "sessions": sessions, "outstanding": outstanding, "first": (number + 1) * 1_000_000_000,
+            "url": way.url(),
+            "sessions": sessions,
+            "outstanding": outstanding,
+            "first": (number + 1) * 1_000_000_000,
             "certificate": certificate,
         },
-    )  # fmt: skip
+    )
 
 
 def campaign(

@@ -102,11 +102,19 @@ class Clients:
         rows = [
             Second(at, len(each), sorted(each)[len(each) // 2], max(each)) for at, each in sorted(self.took.items())
         ]
-        say({
-            "answered": len(self.answered), "refused": len(self.refused), "errors": dict(self.errors),
-            "held": self.held, "connections_lost": dict(self.lost), "resumed": self.resumed,
-            "lag_s": round(lag.most_s, 3), "wrong": self.wrong[:10], "seconds": msgspec.to_builtins(rows),
-        })  # fmt: skip
+        say(
+            {
+                "answered": len(self.answered),
+                "refused": len(self.refused),
+                "errors": dict(self.errors),
+                "held": self.held,
+                "connections_lost": dict(self.lost),
+                "resumed": self.resumed,
+                "lag_s": round(lag.most_s, 3),
+                "wrong": self.wrong[:10],
+                "seconds": msgspec.to_builtins(rows),
+            }
+        )
 
     def _changed(self, changed: Changed) -> None:
         if changed.state == "waiting":

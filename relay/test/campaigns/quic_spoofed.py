@@ -79,10 +79,15 @@ def campaign(count: int, retry: str, seed: int = 1) -> dict[str, Any]:
         before = before or resident()
     sessions = len(world.gate.connections)
     return {
-        "retry": retry, "datagrams": count, "sessions": sessions, "in handshake at most": most,
-        "bytes out for a byte in": went / came, "of one address": worst, "growth in MB": (resident() - before) / 1e6,
+        "retry": retry,
+        "datagrams": count,
+        "sessions": sessions,
+        "in handshake at most": most,
+        "bytes out for a byte in": went / came,
+        "of one address": worst,
+        "growth in MB": (resident() - before) / 1e6,
         "ok": sessions == 0 and most <= world.settings.retry_from + BATCH and went <= 3 * came and worst <= 3,
-    }  # fmt: skip
+    }
 
 
 def main() -> int:

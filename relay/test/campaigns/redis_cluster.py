@@ -44,9 +44,12 @@ PAUSE_S = 0.02
 FILL_BYTES = 8192
 GAP = None
 MUST_BE_ZERO = (
-    "lost without a failover", "stored twice", "client: unreported gaps, repeats or disorder",
-    "mqtt: channels that differ from history", "sessions lost",
-)  # fmt: skip
+    "lost without a failover",
+    "stored twice",
+    "client: unreported gaps, repeats or disorder",
+    "mqtt: channels that differ from history",
+    "sessions lost",
+)
 
 
 def slot_of_channel(channel):
@@ -262,11 +265,11 @@ def campaign(valkey=False, channels=120, slots=2000, fill=3000, hang=False):
         cluster = stack.enter_context(contextlib.closing(RedisClusterProcesses(valkey=valkey))).start()
         rule = {"pattern": "kept.*", "history": {"kind": "redis", "messages_max": 0, "bytes_max": 0}}
         nodes = [
-            stack.enter_context(contextlib.closing(
-                NodeProcess({"redis": {"address": server.address}, "channels": [rule]})
-            )).start()
+            stack.enter_context(
+                contextlib.closing(NodeProcess({"redis": {"address": server.address}, "channels": [rule]}))
+            ).start()
             for server in cluster.primaries
-        ]  # fmt: skip
+        ]
         for node in nodes:
             node.wait_until(lambda node=node: linked(node) == NODES - 1)
         try:

@@ -64,9 +64,14 @@ FIRST_CHANNELS: Final = 20
 """Enough channels to put one in each Raft group."""
 MOVED: Final = 'relay_cluster_sessions_moved_total{way="in"}'
 WRONG: Final = (
-    "lost", "twice", "out_of_order", "wrong_in_all", "pulls_done_twice", "answered_but_not_done_once",
+    "lost",
+    "twice",
+    "out_of_order",
+    "wrong_in_all",
+    "pulls_done_twice",
+    "answered_but_not_done_once",
     "under_way_at_the_end",
-)  # fmt: skip
+)
 """The results that must be 0."""
 
 Figures = dict[str, Any]
@@ -115,10 +120,15 @@ def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile
         for number in range(processes):
             first, end = groups * number // processes, groups * (number + 1) // processes
             share = {
-                "doors": doors, "first": first * GROUP, "sessions": (end - first) * GROUP, "seed": load.seed + number,
-                "publish_per_s": PUBLISH_PER_S / processes, "pulls_per_s": PULLS_PER_S / processes,
-                "certificate": str(node.folder / "certificate.pem"), "channels": load.channels,
-            }  # fmt: skip
+                "doors": doors,
+                "first": first * GROUP,
+                "sessions": (end - first) * GROUP,
+                "seed": load.seed + number,
+                "publish_per_s": PUBLISH_PER_S / processes,
+                "pulls_per_s": PULLS_PER_S / processes,
+                "certificate": str(node.folder / "certificate.pem"),
+                "channels": load.channels,
+            }
             clients.append(Helper("relay.test.campaigns.soak_clients", share))
         for each in clients:
             each.hear()

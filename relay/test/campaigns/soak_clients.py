@@ -138,9 +138,13 @@ class Soak:
 
     async def _connect(self) -> None:
         options = ClientOptions(
-            kcp=KCP, tls=TlsFiles(ca=self.share.certificate),
-            backoff_s_min=0.02, backoff_s_max=0.5, request_timeout_s=60, heartbeat_s=5,
-        )  # fmt: skip
+            kcp=KCP,
+            tls=TlsFiles(ca=self.share.certificate),
+            backoff_s_min=0.02,
+            backoff_s_max=0.5,
+            request_timeout_s=60,
+            heartbeat_s=5,
+        )
 
         async def one(member: Member) -> None:
             client = member.client = await connect(
@@ -261,7 +265,7 @@ class Soak:
             "resumed_by_transport": dict(resumed),
             "sessions_lost": sum(member.reset for member in self.members),
             "wrong": wrong[:10],
-        }  # fmt: skip
+        }
 
 
 def _now() -> str:

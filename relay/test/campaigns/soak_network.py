@@ -37,10 +37,11 @@ async def main(ways: Ways) -> None:
     lag = Lag()
     rng = random.Random(ways.seed)
     networks: list[Any] = [
-        BadDatagrams(("127.0.0.1", ports[0]), rng.randrange(1000)) if datagrams
+        BadDatagrams(("127.0.0.1", ports[0]), rng.randrange(1000))
+        if datagrams
         else Balancer(partial(rng.sample, ports, len(ports)))
         for ports, datagrams in ways.ports
-    ]  # fmt: skip
+    ]
     for network in networks:
         await network.start()
     breaking, over = asyncio.Event(), asyncio.Event()
@@ -53,12 +54,14 @@ async def main(ways: Ways) -> None:
             network.break_one(rng.choice(list(network.links)), rng.randrange(SWALLOW_BYTES_MAX))
     for network in networks:
         await network.stop()
-    say({
-        "breaks": sum(network.breaks for network in networks),
-        "swallowed_bytes": sum(network.lost_bytes for network in networks),
-        "dropped": sum(network.dropped for network in networks if isinstance(network, BadDatagrams)),
-        "lag_s": round(lag.most_s, 3),
-    })  # fmt: skip
+    say(
+        {
+            "breaks": sum(network.breaks for network in networks),
+            "swallowed_bytes": sum(network.lost_bytes for network in networks),
+            "dropped": sum(network.dropped for network in networks if isinstance(network, BadDatagrams)),
+            "lag_s": round(lag.most_s, 3),
+        }
+    )
 
 
 if __name__ == "__main__":

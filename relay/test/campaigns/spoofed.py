@@ -182,11 +182,17 @@ def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:
     grown = resident() - before
     sessions = target.sessions()
     return {
-        "transport": name, "datagrams": count, "sessions": sessions, "bytes out for a byte in": round(went / came, 4),
-        "most of one address": round(most, 3), "growth in MB": round(grown / 1e6, 1),
-        "ok": sessions <= target.allowed and most <= AMPLIFICATION_MAX and went <= AMPLIFICATION_MAX * came
+        "transport": name,
+        "datagrams": count,
+        "sessions": sessions,
+        "bytes out for a byte in": round(went / came, 4),
+        "most of one address": round(most, 3),
+        "growth in MB": round(grown / 1e6, 1),
+        "ok": sessions <= target.allowed
+        and most <= AMPLIFICATION_MAX
+        and went <= AMPLIFICATION_MAX * came
         and (grown <= GROWTH_BYTES_MAX or target.allowed > 0),
-    }  # fmt: skip
+    }
 
 
 def main() -> int:

@@ -43,9 +43,11 @@ class SyncedMosquitto(MosquittoProcess):
     def _serve(self, client: socket.socket) -> None:
         address = "127.0.0.1", self.broker_port
         with (
-            client, contextlib.suppress(OSError),  # the broker is down, so the client is disconnected
-            socket.create_connection(address) as broker, socket.create_connection(address) as probe,
-        ):  # fmt: skip
+            client,
+            contextlib.suppress(OSError),  # the broker is down, so the client is disconnected
+            socket.create_connection(address) as broker,
+            socket.create_connection(address) as probe,
+        ):
             _exchange(probe, self.greeting, 4)
             requests = threading.Thread(target=_copy, args=(client, broker, lambda: None), daemon=True)
             requests.start()

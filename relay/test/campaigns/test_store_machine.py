@@ -97,11 +97,18 @@ class Stores(RuleBasedStateMachine):
         def made() -> list[HistoryAppend]:
             return [
                 HistoryAppend(
-                    realm, channel, frame, self.now_ms, RETENTIONS[channel],
-                    expires_ms=life and self.now_ms + life, key=key, key_until_ms=self.now_ms + 2000, retained=retained,
+                    realm,
+                    channel,
+                    frame,
+                    self.now_ms,
+                    RETENTIONS[channel],
+                    expires_ms=life and self.now_ms + life,
+                    key=key,
+                    key_until_ms=self.now_ms + 2000,
+                    retained=retained,
                 )
                 for channel, frame, key, life, retained in batch
-            ]  # fmt: skip
+            ]
 
         self.used |= {(realm, each[0]) for each in batch}
         one, other = self.both(lambda store, done: store.history.append(made(), done))
@@ -114,11 +121,20 @@ class Stores(RuleBasedStateMachine):
         def made() -> list[QueuePut]:
             return [
                 QueuePut(
-                    realm, queue, frame, self.now_ms, self.now_ms + 5, life and self.now_ms + life, len(frame) % 3,
-                    "o", key, self.now_ms + 2000, queue_bytes_max=1500,
+                    realm,
+                    queue,
+                    frame,
+                    self.now_ms,
+                    self.now_ms + 5,
+                    life and self.now_ms + life,
+                    len(frame) % 3,
+                    "o",
+                    key,
+                    self.now_ms + 2000,
+                    queue_bytes_max=1500,
                 )
                 for queue, frame, key, life in batch
-            ]  # fmt: skip
+            ]
 
         one, other = self.both(lambda store, done: store.queues.put(made(), done))
         assert [(each.number, each.repeated, type(each.error)) for each in one] == [

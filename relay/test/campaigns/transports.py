@@ -72,20 +72,26 @@ def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:
         {"name": "udp", "address": f"udp:127.0.0.1:{udp}", "transport": "udp"},
         {"name": "udps", "address": f"udp:127.0.0.1:{udps}", "transport": "udp", "secure": {}},
         {
-            "name": "kcp", "address": f"udp:127.0.0.1:{kcp}", "transport": "kcp",
+            "name": "kcp",
+            "address": f"udp:127.0.0.1:{kcp}",
+            "transport": "kcp",
             "kcp": {"key": KCP.key, "profile": KCP.profile, **limits},
         },
         {
-            "name": "quic", "address": f"udp:127.0.0.1:{quic}", "transport": "quic",
+            "name": "quic",
+            "address": f"udp:127.0.0.1:{quic}",
+            "transport": "quic",
             "tls": {"certificate": certificate, "key": key},
         },
-    ]  # fmt: skip
+    ]
     ways = (
         *plain_ways(node),
-        Way("secure", secure, f"tcp://127.0.0.1:{{}}?key={FIRST_USE}"), Way("udp", udp, "udp://127.0.0.1:{}", 1000),
-        Way("udps", udps, f"udp://127.0.0.1:{{}}?key={FIRST_USE}", 1000), Way("kcp", kcp, "kcp://127.0.0.1:{}"),
+        Way("secure", secure, f"tcp://127.0.0.1:{{}}?key={FIRST_USE}"),
+        Way("udp", udp, "udp://127.0.0.1:{}", 1000),
+        Way("udps", udps, f"udp://127.0.0.1:{{}}?key={FIRST_USE}", 1000),
+        Way("kcp", kcp, "kcp://127.0.0.1:{}"),
         Way("quic", quic, "quic://127.0.0.1:{}"),
-    )  # fmt: skip
+    )
     return {way.name: way for way in ways}
 
 

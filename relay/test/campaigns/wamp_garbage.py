@@ -13,14 +13,23 @@ FORMS: Final[dict[int, Serializer]] = {1: serializers.JSON, 2: serializers.MSGPA
 HELLO: Final = [1, "realm1", {"agent": "x", "roles": {"callee": {"features": {"call_canceling": True}}}}]
 SEEDS: Final[tuple[list[Any], ...]] = (
     [16, 1, {"acknowledge": True, "exclude_me": False, "exclude": [5]}, "g.room", [1, "é", None], {"a": {"b": [1.5]}}],
-    [16, 2, {"disclose_me": True, "retain": True}, "g.room"], [32, 3, {"match": "prefix", "get_retained": True}, "g."],
-    [32, 4, {"match": "wildcard"}, "g..x"], [32, 5, {}, "g.room"], [34, 6, 7109197997636582],
-    [64, 7, {"match": "exact", "invoke": "roundrobin"}, "g.proc"], [66, 8, 5], [49, 9, {"mode": "kill"}],
-    [48, 9, {"timeout": 50, "receive_progress": True}, "g.proc", [1], {"k": 2}], [70, 1, {"progress": True}, [1]],
-    [8, 68, 1, {}, "com.err", [1], {"k": 2}], [48, 10, {}, "wamp.session.add_testament", ["g.room", [1], {}]],
-    [48, 11, {}, "wamp.subscription.get_events", [5, 10], {"reverse": True}], [48, 12, {}, "wamp.session.list", [[]]],
-    [48, 13, {}, "wamp.registration.match", ["g.proc"]], [6, {}, "wamp.close.normal"],
-)  # fmt: skip
+    [16, 2, {"disclose_me": True, "retain": True}, "g.room"],
+    [32, 3, {"match": "prefix", "get_retained": True}, "g."],
+    [32, 4, {"match": "wildcard"}, "g..x"],
+    [32, 5, {}, "g.room"],
+    [34, 6, 7109197997636582],
+    [64, 7, {"match": "exact", "invoke": "roundrobin"}, "g.proc"],
+    [66, 8, 5],
+    [49, 9, {"mode": "kill"}],
+    [48, 9, {"timeout": 50, "receive_progress": True}, "g.proc", [1], {"k": 2}],
+    [70, 1, {"progress": True}, [1]],
+    [8, 68, 1, {}, "com.err", [1], {"k": 2}],
+    [48, 10, {}, "wamp.session.add_testament", ["g.room", [1], {}]],
+    [48, 11, {}, "wamp.subscription.get_events", [5, 10], {"reverse": True}],
+    [48, 12, {}, "wamp.session.list", [[]]],
+    [48, 13, {}, "wamp.registration.match", ["g.proc"]],
+    [6, {}, "wamp.close.normal"],
+)
 
 
 def frame(payload: bytes) -> bytes:

@@ -56,9 +56,15 @@ def script(
 ) -> Callable[[NodeProcess], Command]:
     """A program of node's, with packages of npm."""
     return lambda node: [
-        "node", "--experimental-websocket", str(JS / name), str(npm.packages(packages)), str(BROWSER_MODULE.parent),
-        node.websocket, ticket(), *(each(node) for each in more),
-    ]  # fmt: skip
+        "node",
+        "--experimental-websocket",
+        str(JS / name),
+        str(npm.packages(packages)),
+        str(BROWSER_MODULE.parent),
+        node.websocket,
+        ticket(),
+        *(each(node) for each in more),
+    ]
 
 
 def centrifuge_js(transport: str) -> Callable[[NodeProcess], Command]:
@@ -109,17 +115,27 @@ ROWS: Final = (
     Row("autobahn-python", "RawSocket", EVENTS, autobahn(lambda node: f"{node.tcp.replace('tcp:', 'rs:')}#cbor")),
     Row("paho-mqtt", "TCP", MESSAGES, paho(lambda node: f"tcp:{node.stream}")),
     Row("paho-mqtt", "WebSocket", "likewise, 5", paho(lambda node: f"ws:{node.web}")),
-    Row("mqtt.js", "TCP", "QoS 0, 1, 2; tokens, aliases, identifiers; 3.1.1 and 5",
-        script("mqtt_node.mjs", npm.MQTT, lambda node: f"mqtt://127.0.0.1:{node.stream}"), NODE),
-    Row("mqtt.js", "WebSocket", "likewise",
-        script("mqtt_node.mjs", npm.MQTT, lambda node: f"ws://127.0.0.1:{node.web}/mqtt"), NODE),
+    Row(
+        "mqtt.js",
+        "TCP",
+        "QoS 0, 1, 2; tokens, aliases, identifiers; 3.1.1 and 5",
+        script("mqtt_node.mjs", npm.MQTT, lambda node: f"mqtt://127.0.0.1:{node.stream}"),
+        NODE,
+    ),
+    Row(
+        "mqtt.js",
+        "WebSocket",
+        "likewise",
+        script("mqtt_node.mjs", npm.MQTT, lambda node: f"ws://127.0.0.1:{node.web}/mqtt"),
+        NODE,
+    ),
     Row("mosquitto_pub, _sub", "TCP", "QoS 0, 1, 2; 3.1, 3.1.1 and 5", mosquitto, ("mosquitto-clients",)),
     Row("centrifuge-js", "WebSocket", f"{RECOVERY}, tokens", centrifuge_js("websocket"), NODE),
     Row("centrifuge-js", "HTTP streaming", "likewise", centrifuge_js("http_stream"), NODE),
     Row("centrifuge-js", "server-sent events", "likewise", centrifuge_js("sse"), NODE),
     Row("centrifuge-python", "WebSocket", f"{RECOVERY}; JSON and protobuf", centrifuge_python),
     Row("centrifuge-go", "WebSocket", f"{RECOVERY}; JSON and protobuf", centrifuge_go, ("go",)),
-)  # fmt: skip
+)
 
 
 def said(row: Row, node: NodeProcess) -> str:

@@ -58,10 +58,18 @@ def run(command: str, port: int, folder: str, *more: str) -> dict[str, Any]:
     compiler = go()
     assert compiler is not None
     said = subprocess.run(
-        [str(build(compiler, "quic")), command, f"-peer=127.0.0.1:{port}", f"-ca={folder}/certificate.pem",
-         f"-first={FIRST.hex()}", *more],
-        capture_output=True, text=True, timeout=TIMEOUT_S * 2,
-    )  # fmt: skip
+        [
+            str(build(compiler, "quic")),
+            command,
+            f"-peer=127.0.0.1:{port}",
+            f"-ca={folder}/certificate.pem",
+            f"-first={FIRST.hex()}",
+            *more,
+        ],
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S * 2,
+    )
     if not said.stdout:
         raise RuntimeError(said.stderr.strip())
     found: dict[str, Any] = json.loads(said.stdout)
@@ -74,8 +82,9 @@ def of_row(row: Row, port: int, folder: str, total: int) -> tuple[str, bool]:
         found = run("echo", port, folder, f"-bytes={total}")
         return f"{found['bytes']} bytes", found["equal"]
     if row.command == "apart":
-        found = run("apart", port, folder, f"-alone={ALONE.hex()}", f"-loose={LOOSE.hex()}", f"-count={COUNT}",
-                    "-within=20s")  # fmt: skip
+        found = run(
+            "apart", port, folder, f"-alone={ALONE.hex()}", f"-loose={LOOSE.hex()}", f"-count={COUNT}", "-within=20s"
+        )
         said = f"{found['streams']} and {found['datagrams']} of {COUNT}"
         return said, found["streams"] == COUNT and found["datagrams"] >= DATAGRAMS_MIN
     if row.command == "early":

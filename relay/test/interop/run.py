@@ -43,8 +43,16 @@ BINARY: Final = BENCH / ".build" / "kcp"
 KEY: Final = bytes(range(32)).hex()
 PASSWORD: Final = "it's a secrect"  # kcptun's own default, spelled as there
 CIPHERS: Final = (
-    "null", "none", "xor", "salsa20", "aes-128", "aes-192", "aes", "aes-128-gcm", "aes-256-gcm",
-)  # fmt: skip
+    "null",
+    "none",
+    "xor",
+    "salsa20",
+    "aes-128",
+    "aes-192",
+    "aes",
+    "aes-128-gcm",
+    "aes-256-gcm",
+)
 GO_GCM: Final = (1, 24)
 """From this version of Go on the newest modules are used, before it those of old.mod."""
 TIMEOUT_S: Final = 60.0
@@ -167,9 +175,14 @@ def go_flags(row: Row) -> list[str]:
     """The Go program's."""
     data, _, parity = row.fec.partition("/") if row.fec != "off" else ("0", "", "0")
     return [
-        f"-cipher={row.cipher}", f"-key={KEY}", f"-data={data}", f"-parity={parity}", f"-smux={row.smux}",
-        f"-loss={row.loss}", f"-seconds={TIMEOUT_S:.0f}",
-    ]  # fmt: skip
+        f"-cipher={row.cipher}",
+        f"-key={KEY}",
+        f"-data={data}",
+        f"-parity={parity}",
+        f"-smux={row.smux}",
+        f"-loss={row.loss}",
+        f"-seconds={TIMEOUT_S:.0f}",
+    ]
 
 
 def our_client(row: Row, port: int, total: int) -> bool:
@@ -201,9 +214,20 @@ def kcptun_flags(row: Row) -> list[str]:
     """The same for server and client."""
     data, _, parity = row.fec.partition("/") if row.fec != "off" else ("0", "", "0")
     return [
-        "--key", PASSWORD, "--crypt", row.cipher, "--datashard", data, "--parityshard", parity, "--nocomp",
-        "--smuxver", str(row.smux), "--mode", "fast3",
-    ]  # fmt: skip
+        "--key",
+        PASSWORD,
+        "--crypt",
+        row.cipher,
+        "--datashard",
+        data,
+        "--parityshard",
+        parity,
+        "--nocomp",
+        "--smuxver",
+        str(row.smux),
+        "--mode",
+        "fast3",
+    ]
 
 
 @contextlib.contextmanager

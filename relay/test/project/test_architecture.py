@@ -83,16 +83,33 @@ FORBIDDEN = {
 """Imports that the layers alone would allow."""
 
 IMPURE_MODULES = (
-    "twisted", "socket", "asyncio", "time", "random", "secrets", "uuid", "threading", "selectors", "ssl", "OpenSSL",
-    "subprocess", "signal",
-)  # fmt: skip
+    "twisted",
+    "socket",
+    "asyncio",
+    "time",
+    "random",
+    "secrets",
+    "uuid",
+    "threading",
+    "selectors",
+    "ssl",
+    "OpenSSL",
+    "subprocess",
+    "signal",
+)
 IMPURE_CALLS = ("os.urandom", "os.getrandom", "datetime.now", "datetime.utcnow", "date.today", "uuid.uuid4")
 IMPURE_NAMES = ("urandom", "getrandom", "generate_private_key")
 
 PACKAGES_WITH_CODE = (
-    "relay", "relay.admin", "relay.app", "relay.backend", "relay.client", "relay.config", "relay.interfaces",
+    "relay",
+    "relay.admin",
+    "relay.app",
+    "relay.backend",
+    "relay.client",
+    "relay.config",
+    "relay.interfaces",
     "relay.testing",
-)  # fmt: skip
+)
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {
@@ -301,9 +318,13 @@ def import_cycle(sources):
 
 
 RULES = (
-    layer_violations, purity_violations, package_violations, reactor_violations, wiring_violations,
+    layer_violations,
+    purity_violations,
+    package_violations,
+    reactor_violations,
+    wiring_violations,
     authorization_violations,
-)  # fmt: skip
+)
 
 
 @functools.cache
@@ -409,9 +430,13 @@ class RuleTests(SynchronousTestCase):
 
     def test_permission_check_outside_authorization(self):
         for source in (
-            "session.identity.permissions.allows('call', name)", "allows = self._may.allows", "who.allows_user(a, b)",
-            "caller.may.rule('push').all", "'**' in permissions.permit.call", "from relay.core.permissions import Rule",
-        ):  # fmt: skip
+            "session.identity.permissions.allows('call', name)",
+            "allows = self._may.allows",
+            "who.allows_user(a, b)",
+            "caller.may.rule('push').all",
+            "'**' in permissions.permit.call",
+            "from relay.core.permissions import Rule",
+        ):
             self.assertEqual(len(self.check(authorization_violations, "relay.core.new", source)), 1, source)
             self.assertEqual(self.check(authorization_violations, "relay.core.authorization", source), [])
         stored = "save(identity.permissions.permit); throttle.allows(key)"

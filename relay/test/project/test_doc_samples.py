@@ -30,9 +30,19 @@ from relay.test.support.servers.node_process import NodeProcess, inherited
 
 BROWSER: Final = ROOT / "relay" / "client" / "browser"
 STRICT: Final = (
-    "--strict", "--noEmit", "--target", "es2022", "--module", "es2022", "--moduleResolution", "bundler",
-    "--lib", "es2023,dom,dom.iterable", "--moduleDetection", "force",
-)  # fmt: skip
+    "--strict",
+    "--noEmit",
+    "--target",
+    "es2022",
+    "--module",
+    "es2022",
+    "--moduleResolution",
+    "bundler",
+    "--lib",
+    "es2023,dom,dom.iterable",
+    "--moduleDetection",
+    "force",
+)
 SAMPLE_S: Final = 60
 IMPORT_MODULE: Final = """
 const [code, lines] = [arguments[0], window.lines = []];
@@ -197,9 +207,14 @@ class PageCase(SynchronousTestCase):
         # Files instead of pipes: a background job that the sample leaves behind would keep a pipe open.
         with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
             process = subprocess.Popen(
-                [*program, with_ports(sample.code, node)], cwd=node.folder, env=environment,
-                stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True,
-            )  # fmt: skip
+                [*program, with_ports(sample.code, node)],
+                cwd=node.folder,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=stdout,
+                stderr=stderr,
+                start_new_session=True,
+            )
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(SAMPLE_S)
             status = process.returncode

@@ -110,10 +110,11 @@ class Page(SynchronousTestCase):
         ann.take()
         node, message = self.core.node, Message(kinds.PUBLISH, "c", b"1")
         for reached in (
-            node.publish("default", message), node.publish(realm="default", message=message),
+            node.publish("default", message),
+            node.publish(realm="default", message=message),
             self.successResultOf(node.publish("c", b"1")),
             self.successResultOf(node.publish("c", b"1", realm="default")),
-        ):  # fmt: skip
+        ):
             self.assertEqual(reached, 1)
         self.assertEqual([each.body for each in ann.take()], [b"1"] * 4)
 

@@ -32,13 +32,30 @@ from relay.util import extras
 
 DIRECTORIES = (".ci", "bench", "bin", "clients", "deploy", "docs", "relay", "twisted")
 FILES = (
-    ".dockerignore", "CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "README.md", "SECURITY.md", "mkdocs.yml",
-    "pyproject.toml", "setup.py",
-)  # fmt: skip
+    ".dockerignore",
+    "CONTRIBUTING.md",
+    "LICENSE",
+    "MANIFEST.in",
+    "README.md",
+    "SECURITY.md",
+    "mkdocs.yml",
+    "pyproject.toml",
+    "setup.py",
+)
 GENERATED = shutil.ignore_patterns(
-    "__pycache__", "*.so", ".build", "dropin.cache", "node_modules", "relay-data", "twistd.log", "twistd.pid",
-    "build", "dist", "*.egg-info", "secrets.env",
-)  # fmt: skip
+    "__pycache__",
+    "*.so",
+    ".build",
+    "dropin.cache",
+    "node_modules",
+    "relay-data",
+    "twistd.log",
+    "twistd.pid",
+    "build",
+    "dist",
+    "*.egg-info",
+    "secrets.env",
+)
 LEFTOVERS = (
     "bench/.build/load",
     "clients/python/build/lib/relay_messaging_client.pth",
@@ -156,8 +173,10 @@ class WheelTests(SynchronousTestCase):
         node.environment["PYTHONPATH"] = str(installed)
         where = subprocess.check_output(
             [sys.executable, "-c", "import relay; print(relay.__file__)"],
-            cwd=node.folder, env=os.environ | node.environment, text=True,
-        )  # fmt: skip
+            cwd=node.folder,
+            env=os.environ | node.environment,
+            text=True,
+        )
         self.assertEqual(Path(where.strip()), installed / "relay" / "__init__.py")
         node.start()
         for path, (file, content_type) in STATIC.items():

@@ -75,10 +75,18 @@ class Production(SynchronousTestCase):
         port, plain = free_port(), free_port()
         certificate, key = make_certificate(str(self.folder))
         live = "/etc/letsencrypt/live/relay.example.org"
-        proxy = Proxy("nginx", "../production/nginx.conf", {
-            "listen 80;": f"listen 127.0.0.1:{plain};", "listen 443 ssl;": f"listen 127.0.0.1:{port} ssl;",
-            f"{live}/fullchain.pem": certificate, f"{live}/privkey.pem": key, "127.0.0.1:8080": f"127.0.0.1:{node.web}",
-        }, "-c {file}")  # fmt: skip
+        proxy = Proxy(
+            "nginx",
+            "../production/nginx.conf",
+            {
+                "listen 80;": f"listen 127.0.0.1:{plain};",
+                "listen 443 ssl;": f"listen 127.0.0.1:{port} ssl;",
+                f"{live}/fullchain.pem": certificate,
+                f"{live}/privkey.pem": key,
+                "127.0.0.1:8080": f"127.0.0.1:{node.web}",
+            },
+            "-c {file}",
+        )
         self.addCleanup(proxy.stop)
         proxy.wait(port)
         url = f"wss://127.0.0.1:{port}/ws"
@@ -114,9 +122,12 @@ class Production(SynchronousTestCase):
     def check_browser(self, port, certificate):
         """Only pages of the listed origin get a WebSocket, and the public sees no pages or metrics."""
         upgrade = {
-            "Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13",
-            "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==", "Sec-WebSocket-Protocol": "relay.v1.bin",
-        }  # fmt: skip
+            "Connection": "Upgrade",
+            "Upgrade": "websocket",
+            "Sec-WebSocket-Version": "13",
+            "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
+            "Sec-WebSocket-Protocol": "relay.v1.bin",
+        }
         for origin, status in (("https://app.example.org", 101), ("https://other.example.org", 403)):
             self.assertEqual(status_of(port, "/ws", {**upgrade, "Origin": origin}, ca=certificate), status)
         for path in ("/", "/console", "/api/v1/openapi.json", "/metrics"):
@@ -152,10 +163,16 @@ class Production(SynchronousTestCase):
         understands what it asks."""
         port = free_port()
         address = f"tcp:127.0.0.1:{port}"
-        node = NodeProcess({
-            "cluster": {"name": "one", "node": 1, "listen": f"tcp:{port}:interface=127.0.0.1",
-                        "peers": [{"node": 1, "address": address}]},
-        })  # fmt: skip
+        node = NodeProcess(
+            {
+                "cluster": {
+                    "name": "one",
+                    "node": 1,
+                    "listen": f"tcp:{port}:interface=127.0.0.1",
+                    "peers": [{"node": 1, "address": address}],
+                },
+            }
+        )
         self.addCleanup(node.close)
         page = _page(node.start())
         there = {line.split()[2] for line in page.splitlines() if line.startswith("# TYPE")}

@@ -226,8 +226,13 @@ class ProcessTests(SynchronousTestCase):
         environ = {**os.environ, "CI": "", "PYTHONPATH": str(self.directory), "TMPDIR": str(self.directory), **environ}
         runner = subprocess.Popen(
             [sys.executable, "-m", "relay.test.tools.parallel", *arguments, "test_sample"],
-            cwd=ROOT, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True,
-        )  # fmt: skip
+            cwd=ROOT,
+            env=environ,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
         self.enterContext(runner)
         self.addCleanup(runner.terminate)
         return runner

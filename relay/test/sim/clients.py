@@ -456,8 +456,10 @@ class Clients:
                 self.outcomes["undecided"] += 1
                 continue
             if not found:
-                lines = [f"{each.called}-{each.returned} {each.action} {each.argument} {each.result}"
-                         for each in sorted(history, key=lambda each: each.called)]  # fmt: skip
+                lines = [
+                    f"{each.called}-{each.returned} {each.action} {each.argument} {each.result}"
+                    for each in sorted(history, key=lambda each: each.called)
+                ]
                 return f"the history of {key} is not linearizable:\n  " + "\n  ".join(lines)
         return ""
 
@@ -476,5 +478,3 @@ def _break(gate: Deferred[Any]) -> None:
 def _look(keys: KeyValueClient, key: str) -> Value:
     pair = keys.state.keys.get(key)
     return NEW if pair is None else (pair.value, pair.version)
-
-

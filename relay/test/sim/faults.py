@@ -116,9 +116,7 @@ class Faults:
         self._heals.clear()
 
     def _next(self, kind: str) -> None:
-        self._world.schedule.later(
-            self._dice[kind].expovariate(1 / self._mean_s[kind]), None, self._happen, kind
-        )
+        self._world.schedule.later(self._dice[kind].expovariate(1 / self._mean_s[kind]), None, self._happen, kind)
 
     def _happen(self, kind: str) -> None:
         if self.calm:

@@ -84,9 +84,11 @@ class LinkInvariants:
         if about is not None:
             self._met[node, about.boot] = about.link
         wrong = (
-            self._link(node, exchange, peer) or self._knowledge(exchange, peer)
-            or self._members(exchange, peer) or self._interest(node, exchange)
-        )  # fmt: skip
+            self._link(node, exchange, peer)
+            or self._knowledge(exchange, peer)
+            or self._members(exchange, peer)
+            or self._interest(node, exchange)
+        )
         if wrong:
             self._violated(f"node {node}, behind a frame of {source}: {wrong}")
 

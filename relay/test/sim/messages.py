@@ -75,14 +75,33 @@ class World:
         self.unlucky = 0.0
         """The probability of a ``mishap``. It also scales how often a connection breaks right after its welcome."""
         self.steps: tuple[tuple[int, Callable[[], object]], ...] = (
-            (10, self.connect), (3, self.leave), (2, self.vanish), (12, self.move), (14, self.subscribe),
-            (5, self.unsubscribe), (20, self.publish), (5, self.push), (6, self.provide), (10, self.pull),
-            (4, self.twins), (1, self.operate), (5, self.call),
-        )  # fmt: skip
+            (10, self.connect),
+            (3, self.leave),
+            (2, self.vanish),
+            (12, self.move),
+            (14, self.subscribe),
+            (5, self.unsubscribe),
+            (20, self.publish),
+            (5, self.push),
+            (6, self.provide),
+            (10, self.pull),
+            (4, self.twins),
+            (1, self.operate),
+            (5, self.call),
+        )
         self.faults: tuple[tuple[int, Callable[[], object]], ...] = (
-            (5, self.cut), (8, self.blink), (5, self.stop_link), (5, self.dial), (4, self.mend), (2, self.cut_off),
-            (3, self.kill), (2, self.wait), (1, self.meet), (6, self.cluster.slow_down), (4, self.cluster.crowd),
-        )  # fmt: skip
+            (5, self.cut),
+            (8, self.blink),
+            (5, self.stop_link),
+            (5, self.dial),
+            (4, self.mend),
+            (2, self.cut_off),
+            (3, self.kill),
+            (2, self.wait),
+            (1, self.meet),
+            (6, self.cluster.slow_down),
+            (4, self.cluster.crowd),
+        )
 
     def check(self, true: bool, otherwise: str) -> None:
         """Record the violation ``otherwise`` unless the condition holds."""

@@ -183,18 +183,25 @@ class MoveInvariants:
 def at_rest(cluster: SlowCluster) -> list[str]:
     """Return the violations found once the cluster is idle, when no migration, query or call may remain."""
     there = {name for core in cluster.cores.values() for name in core.hub.sessions} | cluster.moves.dead
-    wrong = [f"nobody has reported that {who} has left {name}" for who, name in sorted(cluster.moves.reported)
-             if who not in there]  # fmt: skip
+    wrong = [
+        f"nobody has reported that {who} has left {name}"
+        for who, name in sorted(cluster.moves.reported)
+        if who not in there
+    ]
     for node, core in cluster.cores.items():
         moves, delivery = _migrations(cluster, node), cluster.messages[node].delivery
         left = {
-            "gone": moves.departed, "arriving": moves.arriving, "listing": moves.listing,
-            "queries": delivery.queries, "calls": delivery.calls, "claims": delivery.claims,
+            "gone": moves.departed,
+            "arriving": moves.arriving,
+            "listing": moves.listing,
+            "queries": delivery.queries,
+            "calls": delivery.calls,
+            "claims": delivery.claims,
             "arrivals": not moves.arrivals.when_finished().called,
             "departures": not moves.departures.when_finished().called,
             "pulls": any(each.calls or each.pending for each in core.hub.sessions.values()),
             "sessions without a client": core.sessions.detached,
-        }  # fmt: skip
+        }
         wrong += [f"node {node} still has {what}" for what, some in left.items() if some]
     return wrong
 

@@ -422,9 +422,16 @@ class World:
 
 
 STEPS_BY_WEIGHT: Final = (
-    (World.publish, 100), (World.address, 80), (World.move, 24), (World.subscribe, 6), (World.unsubscribe, 3),
-    (World.slow_down, 12), (World.crowd, 6), (World.restart, 5), (World.kill, 10),
-)  # fmt: skip
+    (World.publish, 100),
+    (World.address, 80),
+    (World.move, 24),
+    (World.subscribe, 6),
+    (World.unsubscribe, 3),
+    (World.slow_down, 12),
+    (World.crowd, 6),
+    (World.restart, 5),
+    (World.kill, 10),
+)
 
 
 def excuse(world: World, dead: Core) -> None:

@@ -41,9 +41,19 @@ run()
 """
 
 OF_MESSAGES: Final = (
-    "clock.py", "link_invariants.py", "message_client.py", "messages.py", "move_invariants.py", "moves.py",
-    "queue_links.py", "queues.py", "slots.py", "slow_links.py", "travellers.py", "worlds.py",
-)  # fmt: skip
+    "clock.py",
+    "link_invariants.py",
+    "message_client.py",
+    "messages.py",
+    "move_invariants.py",
+    "moves.py",
+    "queue_links.py",
+    "queues.py",
+    "slots.py",
+    "slow_links.py",
+    "travellers.py",
+    "worlds.py",
+)
 """The modules of the messaging simulations. All others, except for ``APART``, belong to the Raft simulation."""
 APART: Final = ("mutants.py", "command.py", "seeds.py")
 """The modules that cannot affect a verdict."""

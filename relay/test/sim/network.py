@@ -113,18 +113,25 @@ class Network:
                 return
             if chance < self.loss + self.duplicate:
                 self._world.count("duplicate")
-                schedule.later(at_s - schedule.now_s + LATE_S * random() ** 5, None, self._arrive, source, target,
-                               direction, direction.epoch, frame)  # fmt: skip
+                schedule.later(
+                    at_s - schedule.now_s + LATE_S * random() ** 5,
+                    None,
+                    self._arrive,
+                    source,
+                    target,
+                    direction,
+                    direction.epoch,
+                    frame,
+                )
             elif chance < self.loss + self.duplicate + self.reorder:
                 self._world.count("reorder")
                 at_s += LATE_S * random() ** 5
-                schedule.later(at_s - schedule.now_s, None, self._arrive, source, target, direction,
-                               direction.epoch, frame)  # fmt: skip
+                schedule.later(
+                    at_s - schedule.now_s, None, self._arrive, source, target, direction, direction.epoch, frame
+                )
                 return
         direction.last_s[lane] = at_s
-        schedule.later(
-            at_s - schedule.now_s, None, self._arrive, source, target, direction, direction.epoch, frame
-        )
+        schedule.later(at_s - schedule.now_s, None, self._arrive, source, target, direction, direction.epoch, frame)
 
     def _arrive(self, source: int, target: int, direction: Direction, epoch: int, frame: bytes) -> None:
         if direction.epoch != epoch:

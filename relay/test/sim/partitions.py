@@ -317,10 +317,20 @@ class World:
 
 
 STEPS_BY_WEIGHT: Final = (
-    (World.publish, 100), (World.move, 30), (World.leave, 4), (World.stale_hello, 4), (World.retain, 3),
-    (World.register, 4), (World.revoke, 2), (World.stall, 6), (World.freeze, 2), (World.isolate, 3),
-    (World.transfer, 6), (World.wait, 4), (World.heal, 12),
-)  # fmt: skip
+    (World.publish, 100),
+    (World.move, 30),
+    (World.leave, 4),
+    (World.stale_hello, 4),
+    (World.retain, 3),
+    (World.register, 4),
+    (World.revoke, 2),
+    (World.stall, 6),
+    (World.freeze, 2),
+    (World.isolate, 3),
+    (World.transfer, 6),
+    (World.wait, 4),
+    (World.heal, 12),
+)
 
 
 if __name__ == "__main__":

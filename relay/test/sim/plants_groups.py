@@ -4,15 +4,13 @@ PLANTS = (
     (
         "vote-written-without-sync",
         "multiraft.replica",
-        "        if hard_state is not None and (hard_state.term, hard_state.vote) != "
-        "self._voted:\n",
+        "        if hard_state is not None and (hard_state.term, hard_state.vote) != self._voted:\n",
         "        if hard_state is not None and hard_state.term > self._voted[0] + 1:\n",
     ),
     (
         "vote-of-same-term-without-sync",
         "multiraft.replica",
-        "        if hard_state is not None and (hard_state.term, hard_state.vote) != "
-        "self._voted:\n",
+        "        if hard_state is not None and (hard_state.term, hard_state.vote) != self._voted:\n",
         "        if hard_state is not None and hard_state.term != self._voted[0]:\n",
     ),
     (
@@ -48,9 +46,7 @@ PLANTS = (
     (
         "read-served-by-candidate",
         "multiraft.replica",
-        "        if raft.lead == NONE:\n"
-        "            return\n"
-        "        context",
+        "        if raft.lead == NONE:\n            return\n        context",
         "        if raft.lead == NONE:\n"
         "            self.reads.leader_responded(self.reads._context(), 0, 0)\n"
         "            return\n"
@@ -59,11 +55,8 @@ PLANTS = (
     (
         "results-without-empty-entries",
         "multiraft.applier",
-        "            results.append(members)\n"
-        "            if len(self._changes):\n",
-        "            if entry.data:\n"
-        "                results.append(members)\n"
-        "            if len(self._changes):\n",
+        "            results.append(members)\n            if len(self._changes):\n",
+        "            if entry.data:\n                results.append(members)\n            if len(self._changes):\n",
     ),
     (
         "run-after-change-is-lost",
@@ -80,24 +73,19 @@ PLANTS = (
     (
         "change-in-a-mixed-run",
         "multiraft.applier",
-        "            if entry.type != ENTRY_NORMAL:\n"
-        "                members",
-        "            if entry.type != ENTRY_NORMAL and not results:\n"
-        "                members",
+        "            if entry.type != ENTRY_NORMAL:\n                members",
+        "            if entry.type != ENTRY_NORMAL and not results:\n                members",
     ),
     (
         "applied-index-after-snapshot",
         "multiraft.applier",
-        "        self._machine.restore(chunks)\n"
-        "        self.index = snapshot.index\n",
-        "        self._machine.restore(chunks)\n"
-        "        self.index = snapshot.index + 1\n",
+        "        self._machine.restore(chunks)\n        self.index = snapshot.index\n",
+        "        self._machine.restore(chunks)\n        self.index = snapshot.index + 1\n",
     ),
     (
         "answers-to-all-under-way",
         "multiraft.log_queue",
-        "        self.written += 1\n"
-        "        self._release_responses(responses)\n",
+        "        self.written += 1\n        self._release_responses(responses)\n",
         "        self.written += 1\n"
         "        for each in (responses, *self._in_flight):\n"
         "            self._release_responses(each)\n",
@@ -195,10 +183,8 @@ PLANTS = (
     (
         "read-asked-again-under-the-same-name",
         "multiraft.requests",
-        "        self._count += 1\n"
-        "        return self._context()\n",
-        "        self._count += len(self._in_flight) == 1\n"
-        "        return self._context()\n",
+        "        self._count += 1\n        return self._context()\n",
+        "        self._count += len(self._in_flight) == 1\n        return self._context()\n",
     ),
     (
         "snapshot-labelled-later",
@@ -299,16 +285,13 @@ PLANTS = (
         # On a node with a slow disk, new reads arrive while earlier ones are waiting for their index.
         "later-reads-join-one-that-waits",
         "multiraft.requests",
-        "        self._waiting.append(done)\n"
-        "        self.count += 1\n",
-        "        (self._ready[-1][1] if self._ready else self._waiting).append(done)\n"
-        "        self.count += 1\n",
+        "        self._waiting.append(done)\n        self.count += 1\n",
+        "        (self._ready[-1][1] if self._ready else self._waiting).append(done)\n        self.count += 1\n",
     ),
     (
         "reads-that-wait-are-served-together",
         "multiraft.requests",
-        "        while ready and ready[0][0] <= index:\n"
-        "            self._end(ready.popleft()[1], None)\n",
+        "        while ready and ready[0][0] <= index:\n            self._end(ready.popleft()[1], None)\n",
         "        if ready and ready[0][0] <= index:\n"
         "            self._end([done for _, dones, _ in ready for done in dones], None)\n"
         "            ready.clear()\n",
@@ -323,8 +306,7 @@ PLANTS = (
     (
         "reads-of-a-busy-leader-at-once",
         "multiraft.replica",
-        "        if context is not None:\n"
-        "            self.raw.read_index(context)\n",
+        "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and self.proposals.count:\n"
         "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
@@ -333,8 +315,7 @@ PLANTS = (
     (
         "reads-of-a-leader-heard-lately-at-once",
         "multiraft.replica",
-        "        if context is not None:\n"
-        "            self.raw.read_index(context)\n",
+        "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and all(pr.recent_active for _, pr in raft.peers):\n"
         "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
@@ -343,32 +324,28 @@ PLANTS = (
     (
         "reads-after-a-change-of-leader-at-once",
         "multiraft.replica",
-        "        if raft.lead != before:\n"
-        "            self.reads.requeue()\n",
+        "        if raft.lead != before:\n            self.reads.requeue()\n",
         "        if raft.lead != before:\n"
         "            self.reads.leader_responded(self.reads._context(), raft.log.committed, self.host.ticks)\n",
     ),
     (
         "vote-for-oneself-without-sync",
         "multiraft.replica",
-        "            self._voted = (hard_state.term, hard_state.vote)\n"
-        "            must_sync = True\n",
+        "            self._voted = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
         "            must_sync = must_sync or hard_state.vote != self.host.node\n",
     ),
     (
         "vote-for-the-known-leader-without-sync",
         "multiraft.replica",
-        "            self._voted = (hard_state.term, hard_state.vote)\n"
-        "            must_sync = True\n",
+        "            self._voted = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
         "            must_sync = must_sync or hard_state.vote != self._voted[1]\n"
         "            self._voted = (hard_state.term, hard_state.vote)\n",
     ),
     (
         "vote-after-entries-of-its-term-without-sync",
         "multiraft.replica",
-        "            self._voted = (hard_state.term, hard_state.vote)\n"
-        "            must_sync = True\n",
+        "            self._voted = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
         "            self._voted = (hard_state.term, hard_state.vote)\n"
         "            must_sync = must_sync or self.raw.raft.log.last_term < hard_state.term - 1\n",
     ),
@@ -385,19 +362,14 @@ PLANTS = (
     (
         "results-of-a-run-after-a-change-come-first",
         "multiraft.applier",
-        "        if run:\n"
-        "            results += self._commands(run)\n"
-        "        self._proposals",
-        "        if run:\n"
-        "            results[:0] = self._commands(run)\n"
-        "        self._proposals",
+        "        if run:\n            results += self._commands(run)\n        self._proposals",
+        "        if run:\n            results[:0] = self._commands(run)\n        self._proposals",
     ),
     (
         "empty-entry-of-a-leader-has-a-result",
         "multiraft.applier",
         "            results.append(members)\n",
-        "            if entry.data or not results:\n"
-        "                results.append(members)\n",
+        "            if entry.data or not results:\n                results.append(members)\n",
     ),
     (
         # A member is installing a snapshot, or has a slow disk, while the group is otherwise idle.
@@ -409,8 +381,7 @@ PLANTS = (
     (
         "reads-of-the-leader-at-once-while-it-commits",
         "multiraft.replica",
-        "        if context is not None:\n"
-        "            self.raw.read_index(context)\n",
+        "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and raft.log.last_index > raft.log.committed:\n"
         "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
@@ -427,11 +398,11 @@ PLANTS = (
         "lost-forwards-are-not-done-when-there-are-more",
         "multiraft.requests",
         "            callbacks = self._forwarded.pop(number)[1]\n"
-        "            self.fail(callbacks, Unavailable(\"the connection to the leader was lost\", "
-        "outcome=\"unknown\"))\n",
+        '            self.fail(callbacks, Unavailable("the connection to the leader was lost", '
+        'outcome="unknown"))\n',
         "            callbacks = self._forwarded.pop(number)[1]\n"
-        "            known = \"not_done\" if self._forwarded else \"unknown\"\n"
-        "            self.fail(callbacks, Unavailable(\"the connection to the leader was link_lost\", "
+        '            known = "not_done" if self._forwarded else "unknown"\n'
+        '            self.fail(callbacks, Unavailable("the connection to the leader was link_lost", '
         "outcome=known))\n",
     ),
     (
@@ -455,9 +426,7 @@ PLANTS = (
         "                results += self._commands(run)\n"
         "                run = []\n"
         "            members",
-        "            if run:\n"
-        "                results += self._commands(run)\n"
-        "            members",
+        "            if run:\n                results += self._commands(run)\n            members",
     ),
     (
         "reads-of-the-next-entry-are-served",
@@ -483,9 +452,9 @@ PLANTS = (
         "expired-proposals-stay-in-the-queue",
         "multiraft.requests",
         "            callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []\n"
-        "            self.fail(callbacks, DeadlineExceeded(\"no leader",
+        '            self.fail(callbacks, DeadlineExceeded("no leader',
         "            callbacks, self._queued_tick = self.queued_callbacks[:], before\n"
-        "            self.fail(callbacks, DeadlineExceeded(\"no leader",
+        '            self.fail(callbacks, DeadlineExceeded("no leader',
     ),
     (
         "results-of-a-run-between-changes-are-lost",
@@ -502,10 +471,8 @@ PLANTS = (
     (
         "empty-entries-are-no-entries-of-a-run",
         "multiraft.applier",
-        "            results.append(members)\n"
-        "            if len(self._changes):\n",
-        "            results.insert(0, members)\n"
-        "            if len(self._changes):\n",
+        "            results.append(members)\n            if len(self._changes):\n",
+        "            results.insert(0, members)\n            if len(self._changes):\n",
     ),
     (
         "snapshot-restores-up-to-the-log",
@@ -522,8 +489,7 @@ PLANTS = (
     (
         "blocks-of-a-former-term-are-not-done",
         "multiraft.requests",
-        "        blocks = self._appended\n"
-        "        if not blocks or blocks[-1].first",
+        "        blocks = self._appended\n        if not blocks or blocks[-1].first",
         "        blocks = self._appended\n"
         "        while blocks and blocks[0].term < term:\n"
         "            self.fail(blocks.popleft().callbacks, Unavailable(OVERWRITTEN))\n"
@@ -533,8 +499,7 @@ PLANTS = (
         "changes-of-members-have-no-result",
         "multiraft.applier",
         "            results.append(members)\n",
-        "            if entry.type == ENTRY_NORMAL:\n"
-        "                results.append(members)\n",
+        "            if entry.type == ENTRY_NORMAL:\n                results.append(members)\n",
     ),
     (
         "reads-wait-for-the-oldest-index",
@@ -546,10 +511,10 @@ PLANTS = (
     (
         "not-committed-is-not-done-while-others-wait",
         "multiraft.requests",
-        "            self.fail(self._appended.popleft().callbacks, DeadlineExceeded(\"no majority "
-        "confirmed it in time\"))\n",
-        "            known = \"not_done\" if self.queued else \"unknown\"\n"
-        "            self.fail(self._appended.popleft().callbacks, DeadlineExceeded(\"in time\", outcome=known))\n",
+        '            self.fail(self._appended.popleft().callbacks, DeadlineExceeded("no majority '
+        'confirmed it in time"))\n',
+        '            known = "not_done" if self.queued else "unknown"\n'
+        '            self.fail(self._appended.popleft().callbacks, DeadlineExceeded("in time", outcome=known))\n',
     ),
     (
         "quiet-leader-tells-those-that-are-silent",
@@ -560,10 +525,9 @@ PLANTS = (
     (
         "lost-forwards-are-not-done-in-a-burst",
         "multiraft.requests",
-        "            self.fail(callbacks, Unavailable(\"the connection to the leader was lost\", "
-        "outcome=\"unknown\"))\n",
-        "            known = \"unknown\" if len(callbacks) < 3 else \"not_done\"\n"
-        "            self.fail(callbacks, Unavailable(\"the connection to the leader was link_lost\", "
+        '            self.fail(callbacks, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
+        '            known = "unknown" if len(callbacks) < 3 else "not_done"\n'
+        '            self.fail(callbacks, Unavailable("the connection to the leader was link_lost", '
         "outcome=known))\n",
     ),
     (
@@ -586,8 +550,7 @@ PLANTS = (
     (
         "reads-of-a-busy-follower-at-once",
         "multiraft.replica",
-        "        if context is not None:\n"
-        "            self.raw.read_index(context)\n",
+        "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == FOLLOWER and self.proposals.count:\n"
         "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
@@ -597,8 +560,7 @@ PLANTS = (
         # The incarnations of members that joined later are not remembered.
         "incarnations-of-founders-are-remembered",
         "identity",
-        "        known = self.peer_incarnations.get(node)\n"
-        "        if known is not None and",
+        "        known = self.peer_incarnations.get(node)\n        if known is not None and",
         "        known = self.peer_incarnations.get(node) if node in self.founders or not self.founders else None\n"
         "        if known is not None and",
     ),
@@ -606,8 +568,7 @@ PLANTS = (
         "snapshot-is-compacted-to-what-is-applied",
         "multiraft.snapshots.builder",
         "            write = self._stores.write(number, snapshot=snapshot, compact=oldest)\n",
-        "            write = self._stores.write(number, snapshot=snapshot, "
-        "compact=self._replica.applier.index)\n",
+        "            write = self._stores.write(number, snapshot=snapshot, compact=self._replica.applier.index)\n",
     ),
     (
         # Two followers forward proposals, and a frame is duplicated.
@@ -657,16 +618,14 @@ PLANTS = (
         "place-is-told-before-it-is-taken",
         "multiraft.replica",
         "            index = self._append(frame.data)\n",
-        "            index = self.raw.raft.log.last_index + 1\n"
-        "            self._append(frame.data)\n",
+        "            index = self.raw.raft.log.last_index + 1\n            self._append(frame.data)\n",
     ),
     (
         # Two replies from a leader arrive in a different order from its log entries.
         "proposals-wait-for-the-place-after-the-last",
         "multiraft.requests",
         "        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
-        "        block.first = blocks[-1].first + len(blocks[-1].callbacks)\n"
-        "        blocks.append(block)\n",
+        "        block.first = blocks[-1].first + len(blocks[-1].callbacks)\n        blocks.append(block)\n",
     ),
     (
         # After a follower forwards several proposals in one frame, its next frame looks like a duplicate.
@@ -679,8 +638,7 @@ PLANTS = (
         # A follower is partitioned from the others but has not noticed yet.
         "reads-of-a-quiet-group-at-once",
         "multiraft.group",
-        "        else:\n"
-        "            replica.reads.add(done, host.ticks)\n",
+        "        else:\n            replica.reads.add(done, host.ticks)\n",
         "        elif replica.quiet:\n"
         "            self._complete(done, None)\n"
         "        else:\n"
@@ -705,7 +663,7 @@ PLANTS = (
         "start-from-a-snapshot-with-the-newest-term",
         "multiraft.startup",
         "        return [stores.write(number, restore=snapshot, hard_state=HardState(term, vote, snapshot.index))]\n",
-        "        newest = Snapshot(b\"\", snapshot.index, term, snapshot.conf_state)\n"
+        '        newest = Snapshot(b"", snapshot.index, term, snapshot.conf_state)\n'
         "        return [stores.write(number, restore=newest, hard_state=HardState(term, vote, snapshot.index))]\n",
     ),
     (
@@ -719,10 +677,9 @@ PLANTS = (
     (
         "snapshot-keeps-its-first-members",
         "multiraft.snapshots.builder",
-        "        self.available = snapshot\n"
-        "        return True\n",
+        "        self.available = snapshot\n        return True\n",
         "        first = self.available.conf_state if self.available else snapshot.conf_state\n"
-        "        self.available = Snapshot(b\"\", snapshot.index, snapshot.term, first)\n"
+        '        self.available = Snapshot(b"", snapshot.index, snapshot.term, first)\n'
         "        return True\n",
     ),
 )

@@ -67,16 +67,14 @@ PLANTS = (
         # This affects a node whose writes stay pending for a long time.
         "snapshot-keeps-the-newest-results",
         "kv.snapshot",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
-        "state.sessions.all()]",
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]",
         "[_Session(each.id, each.used, each.floor, sorted(each.results.items())[-8:]) for each in "
         "state.sessions.all()]",
     ),
     (
         "snapshot-keeps-the-newest-sessions",
         "kv.snapshot",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
-        "state.sessions.all()]",
+        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]",
         "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
         "state.sessions.all()[-16:]]",
     ),
@@ -90,30 +88,25 @@ PLANTS = (
         "failed-results-lost-in-snapshot",
         "kv.snapshot",
         "sorted(each.results.items())) for each in state.sessions.all()]",
-        "[(k, v) for k, v in sorted(each.results.items()) if v.succeeded]) for each in "
-        "state.sessions.all()]",
+        "[(k, v) for k, v in sorted(each.results.items()) if v.succeeded]) for each in state.sessions.all()]",
     ),
     (
         # The clocks of two nodes have different origins.
         "time-of-a-new-leader-is-its-own",
         "coordination.lease_clock",
-        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
-        "* 1000\n",
+        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n",
         "",
     ),
     (
         "time-of-a-leader-is-never-behind",
         "coordination.lease_clock",
-        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
-        "* 1000\n",
-        "            self._ahead_ms = max(0.0, self._machine.state.leases.time_ms - "
-        "self._clock.seconds() * 1000)\n",
+        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n",
+        "            self._ahead_ms = max(0.0, self._machine.state.leases.time_ms - self._clock.seconds() * 1000)\n",
     ),
     (
         "time-of-a-former-leadership-goes-on",
         "coordination.lease_clock",
-        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "
-        "* 1000\n",
+        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n",
         "            ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n"
         "            self._ahead_ms = max(self._ahead_ms, ahead_ms) if self._ahead_ms else "
         "ahead_ms\n",

@@ -1,36 +1,71 @@
 """Mutants of the links between nodes, as ``(name, module, old, new)``."""
 
 PLANTS = (
-    ("heard-of-any-link", "cluster.routing.peers", "if not peer.up or ack.link != peer.link:",
-     "if not peer.up:"),
-    ("new-life-not-forgotten", "cluster.routing.peers",
-     "            if known.boot:\n"
-     "                self._observer.peer_expired(peer)\n", ""),
-    ("new-life-keeps-version", "cluster.routing.peers",
-     "known.boot, known.version, known.syncing = info.boot, 0, False",
-     "known.boot, known.syncing = info.boot, False"),
-    ("link-up-says-no-heard", "cluster.routing.peers",
-     "        if peer.info is not None:\n"
-     "            self.info_received(peer, peer.info)\n"
-     "\n"
-     "    def unlinked", "\n    def unlinked"),
-    ("given-up-not-asked-again", "cluster.routing.peers",
-     "if not peer.interest.boot and peer.info is not None:", "if False:"),
-    ("changes-of-given-up-taken", "cluster.routing.peers", "if not (reset or known.version or known.syncing):",
-     "if False:"),
-    ("begun-stays-lost", "cluster.routing.peers",
-     "            peer.lost_at = None\n"
-     "            self._mark_usable(peer)", "            self._mark_usable(peer)"),
-    ("heard-is-all", "cluster.routing.peers", "            peer.acked_version = ack.version\n",
-     "            peer.acked_version = self._interest.version\n"),
-    ("loss-ends-all-calls", "cluster.routing.remote_calls",
-     "in self._outgoing.pop_lost(bit):", "in self._outgoing._pop_where(lambda call: True):"),
-    ("answered-is-remembered", "cluster.routing.remote_calls",
-     "if number in link.incoming:  # Otherwise", "if True:  # Otherwise"),
-    ("claim-not-repeated", "cluster.routing.inbound", "elif target.what == internode.OLDER and (realm,",
-     "elif False and (realm,"),
-    ("loss-ends-all-questions", "cluster.routing.queries",
-     "        self.waiting &= ~node\n        self.unsure += 1\n        return not self.waiting",
-     "        self.unanswered += 1\n"
-     "        return True"),
+    ("heard-of-any-link", "cluster.routing.peers", "if not peer.up or ack.link != peer.link:", "if not peer.up:"),
+    (
+        "new-life-not-forgotten",
+        "cluster.routing.peers",
+        "            if known.boot:\n                self._observer.peer_expired(peer)\n",
+        "",
+    ),
+    (
+        "new-life-keeps-version",
+        "cluster.routing.peers",
+        "known.boot, known.version, known.syncing = info.boot, 0, False",
+        "known.boot, known.syncing = info.boot, False",
+    ),
+    (
+        "link-up-says-no-heard",
+        "cluster.routing.peers",
+        "        if peer.info is not None:\n            self.info_received(peer, peer.info)\n\n    def unlinked",
+        "\n    def unlinked",
+    ),
+    (
+        "given-up-not-asked-again",
+        "cluster.routing.peers",
+        "if not peer.interest.boot and peer.info is not None:",
+        "if False:",
+    ),
+    (
+        "changes-of-given-up-taken",
+        "cluster.routing.peers",
+        "if not (reset or known.version or known.syncing):",
+        "if False:",
+    ),
+    (
+        "begun-stays-lost",
+        "cluster.routing.peers",
+        "            peer.lost_at = None\n            self._mark_usable(peer)",
+        "            self._mark_usable(peer)",
+    ),
+    (
+        "heard-is-all",
+        "cluster.routing.peers",
+        "            peer.acked_version = ack.version\n",
+        "            peer.acked_version = self._interest.version\n",
+    ),
+    (
+        "loss-ends-all-calls",
+        "cluster.routing.remote_calls",
+        "in self._outgoing.pop_lost(bit):",
+        "in self._outgoing._pop_where(lambda call: True):",
+    ),
+    (
+        "answered-is-remembered",
+        "cluster.routing.remote_calls",
+        "if number in link.incoming:  # Otherwise",
+        "if True:  # Otherwise",
+    ),
+    (
+        "claim-not-repeated",
+        "cluster.routing.inbound",
+        "elif target.what == internode.OLDER and (realm,",
+        "elif False and (realm,",
+    ),
+    (
+        "loss-ends-all-questions",
+        "cluster.routing.queries",
+        "        self.waiting &= ~node\n        self.unsure += 1\n        return not self.waiting",
+        "        self.unanswered += 1\n        return True",
+    ),
 )

@@ -5,8 +5,7 @@ PLANTS = (
         "snapshot-prunes-the-newest",
         "snapshots",
         "        return sorted(found, reverse=True)\n",
-        "        return sorted(found, key=lambda each: (each.term, each.position % 997), "
-        "reverse=True)\n",
+        "        return sorted(found, key=lambda each: (each.term, each.position % 997), reverse=True)\n",
     ),
     (
         "urgent-is-not-counted",

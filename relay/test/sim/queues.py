@@ -150,8 +150,9 @@ class World:
             for client in self.clients:
                 self.take(client)
         for node in cluster.living:
-            joins = Counter(each.consuming for each in cluster.nodes[node].clients.requests._pending.values()
-                            if each.request.anew)  # fmt: skip
+            joins = Counter(
+                each.consuming for each in cluster.nodes[node].clients.requests._pending.values() if each.request.anew
+            )
             self.check(max(joins.values(), default=0) < 2, f"node {node} asks twice at once for one consumer")
 
     def safe(self, client: Client, place: Place) -> bool:
@@ -382,9 +383,16 @@ class World:
 
 CLIENTS: Final = ((World.come, 8), (World.put, 40), (World.settle, 30), (World.err, 2), (World.leave, 6))
 FAULTS: Final = (
-    (World.lead, 8), (World.elect, 3), (World.open, 4), (World.cut, 3), (World.mend, 5), (World.wait, 2),
-    (World.kill, 3), (World.begin, 6), (World.mute, 2),
-)  # fmt: skip
+    (World.lead, 8),
+    (World.elect, 3),
+    (World.open, 4),
+    (World.cut, 3),
+    (World.mend, 5),
+    (World.wait, 2),
+    (World.kill, 3),
+    (World.begin, 6),
+    (World.mute, 2),
+)
 
 
 if __name__ == "__main__":

@@ -54,9 +54,13 @@ class World:
         self.dice = Random(seed)
         self.directory = tempfile.mkdtemp(prefix="relay-slots-")
         self.cluster = SlotCluster(
-            self.directory, NODES, seed, slot_options=attrs.evolve(SLOT_OPTIONS, timeout_s=TIMEOUTS_S[seed % 3]),
-            clock=QuickClock(), snapshot_log_bytes=self.dice.choice((2000, 1 << 24)),
-        )  # fmt: skip
+            self.directory,
+            NODES,
+            seed,
+            slot_options=attrs.evolve(SLOT_OPTIONS, timeout_s=TIMEOUTS_S[seed % 3]),
+            clock=QuickClock(),
+            snapshot_log_bytes=self.dice.choice((2000, 1 << 24)),
+        )
         self.waiting: dict[int, list[HistoryAppend]] = defaultdict(list)
         """The publications submitted to the current incarnation of each node."""
         self.last: Counter[str] = Counter()
@@ -296,9 +300,17 @@ class World:
 
 
 STEPS_BY_WEIGHT: Final = (
-    (World.publish, 60), (World.put, 12), (World.kill, 3), (World.restart, 8), (World.cut, 4), (World.mend, 5),
-    (World.transfer, 3), (World.deafen, 3), (World.read, 12), (World.snapshot, 3),
-)  # fmt: skip
+    (World.publish, 60),
+    (World.put, 12),
+    (World.kill, 3),
+    (World.restart, 8),
+    (World.cut, 4),
+    (World.mend, 5),
+    (World.transfer, 3),
+    (World.deafen, 3),
+    (World.read, 12),
+    (World.snapshot, 3),
+)
 
 
 def _answered(batch: Sequence[Any]) -> None:

@@ -89,7 +89,6 @@ class PlantTests(SynchronousTestCase):
             self.assertLessEqual(plant.lines(), LINES_MAX, plant.name)
             compile(changed, plant.name, "exec")
 
-
     def test_fingerprint_depends_only_on_behaviour(self) -> None:
         """What a module says and where it is changes no fingerprint; what it does changes it."""
         source = 'from a import b\nlog = Logger()\ndef f(x):\n    """One."""\n    raise E(f"too {x} big", "key")\n'

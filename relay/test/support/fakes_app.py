@@ -152,9 +152,15 @@ class FakeNode:
         return succeed(3) if self.later else 3
 
     def history(
-        self, channel: str, after: int = 0, before: int = 0, since_time: int = 0, limit: int = 100,
-        backwards: bool = False, realm: str = "default",
-    ) -> Deferred[Any]:  # fmt: skip
+        self,
+        channel: str,
+        after: int = 0,
+        before: int = 0,
+        since_time: int = 0,
+        limit: int = 100,
+        backwards: bool = False,
+        realm: str = "default",
+    ) -> Deferred[Any]:
         raise AssertionError("not expected here")
 
     def operate(self, operation: str, request: Any, realm: str = "") -> Deferred[Any]:

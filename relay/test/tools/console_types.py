@@ -19,8 +19,10 @@ def declarations() -> str:
     types = [each.request for each in operations] + [each.reply for each in operations]
     found, components = msgspec.json.schema_components(types, ref_template="{name}")
     half = len(operations)
-    parts = [f"export type {name} = {_type(schema, name in _replies(components, found[half:]))};"
-             for name, schema in components.items()]  # fmt: skip
+    parts = [
+        f"export type {name} = {_type(schema, name in _replies(components, found[half:]))};"
+        for name, schema in components.items()
+    ]
     for title, schemas in (("Requests", found[:half]), ("Replies", found[half:])):
         rows = [f"  {json.dumps(name)}: {_type(schema)};" for name, schema in zip(OPERATIONS, schemas, strict=True)]
         parts.append("\n".join([f"export interface {title} {{", *rows, "}"]))
@@ -59,7 +61,11 @@ def _type(schema: Schema, whole: bool = False) -> str:
         more = schema.get("additionalProperties")
         return f"Record<string, {_type(more) if isinstance(more, dict) else 'unknown'}>"
     required = schema.get("required", ())
-    return "{" + " ".join(
-        f"{json.dumps(name)}{'' if whole or name in required else '?'}: {_type(each)};"
-        for name, each in schema["properties"].items()
-    ) + "}"  # fmt: skip
+    return (
+        "{"
+        + " ".join(
+            f"{json.dumps(name)}{'' if whole or name in required else '?'}: {_type(each)};"
+            for name, each in schema["properties"].items()
+        )
+        + "}"
+    )

@@ -43,9 +43,23 @@ CONFIG: Final = {
     },
 }
 PAGES: Final = (
-    "overview", "sessions", "users", "channels", "procedures", "queues", "webhooks", "cluster",
-    "trace?channel=orders.*", "try", "tokens", "api", "refusals", "log", "maintenance", "settings",
-)  # fmt: skip
+    "overview",
+    "sessions",
+    "users",
+    "channels",
+    "procedures",
+    "queues",
+    "webhooks",
+    "cluster",
+    "trace?channel=orders.*",
+    "try",
+    "tokens",
+    "api",
+    "refusals",
+    "log",
+    "maintenance",
+    "settings",
+)
 LISTS: Final = ("sessions", "users", "channels", "procedures", "queues", "trace")
 NAMES: Final = ("ann", "bob", "chen", "dora", "emil", "שרה לוי", "محمد", "łukasz", "zoë", "olga")
 WIDTHS: Final = (1366, 768, 390)
@@ -93,9 +107,10 @@ class Talker:
 def operate(node: NodeProcess, name: str, request: dict[str, Any], key: str = BOSS) -> Any:
     """Call an operation of the HTTP API, and return its response."""
     asked = urllib.request.Request(
-        f"{node.page}api/v1/{name}", json.dumps(request).encode(),
+        f"{node.page}api/v1/{name}",
+        json.dumps(request).encode(),
         {"Authorization": f"Bearer {key}", "Content-Type": "application/json"},
-    )  # fmt: skip
+    )
     with urllib.request.urlopen(asked, timeout=WAIT_S) as answer:
         return json.load(answer)
 
@@ -112,15 +127,16 @@ def sign_in(tab: Tab, node: NodeProcess, page: str, key: str = BOSS) -> None:
 
 
 class Shop:
-    """Generates a shop's traffic: orders are published and enqueued, a courier consumes them, and a till quotes prices.
-    """
+    """Generates a shop's traffic: orders are published and enqueued, a courier consumes them, and a till quotes prices."""
 
     def __init__(self, node: NodeProcess, clients: int) -> None:
         self._node = node
         self._ended = threading.Event()
         self._idle = [self._client(number) for number in range(clients)]
-        self._threads = [threading.Thread(target=self._run, args=(work,), daemon=True) for work in (
-            self._orders, self._orders, self._courier, self._prices, self._strangers, self._alive)]  # fmt: skip
+        self._threads = [
+            threading.Thread(target=self._run, args=(work,), daemon=True)
+            for work in (self._orders, self._orders, self._courier, self._prices, self._strangers, self._alive)
+        ]
         for each in self._threads:
             each.start()
 
@@ -207,8 +223,10 @@ def main(folder: Path, seconds: float, pages: Sequence[str]) -> None:
             tab.driver.execute_script("localStorage.setItem('relay-console-theme', arguments[0])", theme)
             for width in WIDTHS if theme == "light" else WIDTHS[::2]:
                 # Not the window's size: Chromium's windows are at least 500 px wide.
-                tab.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {
-                    "width": width, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": width < 500})  # fmt: skip
+                tab.driver.execute_cdp_cmd(
+                    "Emulation.setDeviceMetricsOverride",
+                    {"width": width, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": width < 500},
+                )
                 tab.driver.refresh()
                 for page in pages:
                     tab.driver.get(f"{node.page}console#/{page}")

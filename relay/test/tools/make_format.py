@@ -93,11 +93,14 @@ def configuration(webhook: int, password: str) -> Written:
         ],
         "webhooks": [
             {
-                "name": "told", "url": f"http://127.0.0.1:{webhook}/", "secret": "0123456789abcdef",
-                "channels": ["rooms.**"], "retry_s_max": 1,
+                "name": "told",
+                "url": f"http://127.0.0.1:{webhook}/",
+                "secret": "0123456789abcdef",
+                "channels": ["rooms.**"],
+                "retry_s_max": 1,
             }
         ],
-    }  # fmt: skip
+    }
 
 
 async def place(client: Client, channel: str, value: Any, **options: Any) -> list[Any]:
@@ -124,8 +127,7 @@ async def channels(client: Client) -> Written:
 
 
 async def queues(client: Client) -> Written:
-    """Store waiting, acknowledged, dead-lettered and scheduled messages, and one each in an inbox and a paused queue.
-    """
+    """Store waiting, acknowledged, dead-lettered and scheduled messages, and one each in an inbox and a paused queue."""
     found: Written = {"jobs": []}
     for number in range(6):
         put = await client.enqueue("jobs", f"job {number}", ordering_key="a" if number < 2 else "", priority=2)

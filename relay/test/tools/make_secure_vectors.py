@@ -91,12 +91,18 @@ def handshake(suite: int, offered: bytes, client_key: bytes) -> dict[str, Any]:
     client_secret, server_secret = (expand(secret, each + b" records" + said, 32) for each in (b"client", b"server"))
     return {
         "suite": suite,
-        "client_ephemeral": client_ephemeral.hex(), "server_ephemeral": server_ephemeral.hex(),
-        "server_key": server_key.hex(), "client_key": client_key.hex(), "offered": list(offered),
-        "hello": hello.hex(), "answer": answer.hex(), "finish": finish.hex(),
-        "client_secret": client_secret.hex(), "server_secret": server_secret.hex(),
+        "client_ephemeral": client_ephemeral.hex(),
+        "server_ephemeral": server_ephemeral.hex(),
+        "server_key": server_key.hex(),
+        "client_key": client_key.hex(),
+        "offered": list(offered),
+        "hello": hello.hex(),
+        "answer": answer.hex(),
+        "finish": finish.hex(),
+        "client_secret": client_secret.hex(),
+        "server_secret": server_secret.hex(),
         "from_client": records(suite, client_secret, [b"hello", bytes(range(40))]),
-    }  # fmt: skip
+    }
 
 
 def main() -> None:

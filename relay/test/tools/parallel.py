@@ -46,13 +46,24 @@ environment variables:
 The last line is always "N passed, N failed, N skipped". A failed check counts
 as one failure.
 """
-CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."]}
+CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."], "format": ["ruff", "format", "--check", "."]}
 EXTENSION_TESTS = [
-    "test_speedups", "test_fastpath", "test_fastpath_batches", "test_fastpath_json", "test_fastpath_links",
-    "test_fastpath_remote_calls", "test_fastpath_mqtt", "test_fastpath_inspection", "test_fastpath_fuzz",
+    "test_speedups",
+    "test_fastpath",
+    "test_fastpath_batches",
+    "test_fastpath_json",
+    "test_fastpath_links",
+    "test_fastpath_remote_calls",
+    "test_fastpath_mqtt",
+    "test_fastpath_inspection",
+    "test_fastpath_fuzz",
     "test_tls_records",
-    "test_binary_codec", "test_stream", "test_websocket", "test_websocket_machine", "test_reactor_joined",
-]  # fmt: skip
+    "test_binary_codec",
+    "test_stream",
+    "test_websocket",
+    "test_websocket_machine",
+    "test_reactor_joined",
+]
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 JOBS_DEFAULT_MAX = 8
 
@@ -103,9 +114,15 @@ class Job:
 def batch_job(names, directory, trial_options=(), live=False):
     """Return the job that runs the tests called ``names``."""
     command = [
-        sys.executable, "-m", "relay.test.tools.report", f"--reporter={'verbose' if live else 'text'}",
-        f"--results={directory / 'results.json'}", f"--temp-directory={directory / 'trial'}", *trial_options, *names,
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "relay.test.tools.report",
+        f"--reporter={'verbose' if live else 'text'}",
+        f"--results={directory / 'results.json'}",
+        f"--temp-directory={directory / 'trial'}",
+        *trial_options,
+        *names,
+    ]
     return Job(" ".join(map(short_name, names)), command, directory, live=live)
 
 

@@ -31,10 +31,22 @@ import relay
 
 PACKAGE: Final = Path(relay.__file__).parent
 MODULES: Final = (
-    "relay.app", "relay.hooks", "relay.interfaces", "relay.errors", "relay.client", "relay.wire", "relay.config",
-    "relay.config_auth", "relay.core.identity", "relay.core.permissions", "relay.reactor.uv", "relay.rooms",
-    "relay.tap", "relay.backend", "relay.testing",
-)  # fmt: skip
+    "relay.app",
+    "relay.hooks",
+    "relay.interfaces",
+    "relay.errors",
+    "relay.client",
+    "relay.wire",
+    "relay.config",
+    "relay.config_auth",
+    "relay.core.identity",
+    "relay.core.permissions",
+    "relay.reactor.uv",
+    "relay.rooms",
+    "relay.tap",
+    "relay.backend",
+    "relay.testing",
+)
 """Public modules and packages. Every module directly under ``relay`` is recorded as well."""
 CALLED: Final = (
     "relay.app", "relay.hooks", "relay.interfaces", "relay.errors", "relay.client.tx", "relay.client.aio",

@@ -131,9 +131,11 @@ async def through(node: NodeProcess, seconds: float, window: int, credits: int) 
     producer.transport.close()
     worker.transport.close()
     return {
-        "rate": round(done / at), "node_us": round(cpu / max(1, done) * 1e6, 1), "node_cores": round(cpu / at, 2),
+        "rate": round(done / at),
+        "node_us": round(cpu / max(1, done) * 1e6, 1),
+        "node_cores": round(cpu / at, 2),
         "messages": producer.seq,
-    }  # fmt: skip
+    }
 
 
 async def fill(node: NodeProcess, queues: int) -> None:
@@ -178,11 +180,15 @@ def many(queues: int) -> dict[str, Any]:
         start = timed_start(node)
         start_cpu = node.cpu_s()
         return {
-            "queues": queues, "empty_start_s": round(empty, 2), "start_s": round(start, 2),
-            "empty_start_cpu_s": round(empty_cpu, 2), "start_cpu_s": round(start_cpu, 2),
-            "empty_rss_mb": round(empty_bytes / 2**20, 1), "rss_mb": round(node.rss() / 2**20, 1),
+            "queues": queues,
+            "empty_start_s": round(empty, 2),
+            "start_s": round(start, 2),
+            "empty_start_cpu_s": round(empty_cpu, 2),
+            "start_cpu_s": round(start_cpu, 2),
+            "empty_rss_mb": round(empty_bytes / 2**20, 1),
+            "rss_mb": round(node.rss() / 2**20, 1),
             "file_mb": round(size / 2**20, 1),
-        }  # fmt: skip
+        }
     finally:
         node.close()
 

@@ -66,11 +66,34 @@ class Kcp:
     """
 
     __slots__ = (
-        "_acks", "_congestion", "_early", "_fast", "_mss", "_mtu", "_options", "_pace", "_pace_at", "_peer_window",
-        "_probe_at", "_probe_wait_ms", "_queue", "_ready", "_resend_at", "_round_trip", "_window_probe_due",
-        "_window_update_due", "conv", "dead", "expected", "in_flight", "next_sn", "proven", "queued_bytes", "resent",
+        "_acks",
+        "_congestion",
+        "_early",
+        "_fast",
+        "_mss",
+        "_mtu",
+        "_options",
+        "_pace",
+        "_pace_at",
+        "_peer_window",
+        "_probe_at",
+        "_probe_wait_ms",
+        "_queue",
+        "_ready",
+        "_resend_at",
+        "_round_trip",
+        "_window_probe_due",
+        "_window_update_due",
+        "conv",
+        "dead",
+        "expected",
+        "in_flight",
+        "next_sn",
+        "proven",
+        "queued_bytes",
+        "resent",
         "una",
-    )  # fmt: skip
+    )
 
     def __init__(self, conv: int, options: KcpOptions, mtu: int) -> None:
         self.conv = conv

@@ -89,9 +89,17 @@ def options_for(profile: str, error_correction: str, mtu: int) -> KcpOptions:
 
 PROFILES: Final = {
     "game": KcpOptions(
-        nodelay=True, interval_ms=10, resend=2, nc=True, send_window=256, receive_window=256, data_shards=2,
-        parity_shards=1, rate_bytes_max=4_000_000, dead_after=40,
+        nodelay=True,
+        interval_ms=10,
+        resend=2,
+        nc=True,
+        send_window=256,
+        receive_window=256,
+        data_shards=2,
+        parity_shards=1,
+        rate_bytes_max=4_000_000,
+        dead_after=40,
     ),
     "default": KcpOptions(),
     "bulk": KcpOptions(send_window=1024, receive_window=1024),
-}  # fmt: skip
+}

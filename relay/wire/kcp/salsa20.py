@@ -42,8 +42,17 @@ class Salsa20:
         every, counter = masks
         key, (low, high) = self._key, _NONCE.unpack(nonce)
         words = (
-            _CONSTANTS[0], *key[:4], _CONSTANTS[1], low, high, 0, 0, _CONSTANTS[2], *key[4:], _CONSTANTS[3],
-        )  # fmt: skip
+            _CONSTANTS[0],
+            *key[:4],
+            _CONSTANTS[1],
+            low,
+            high,
+            0,
+            0,
+            _CONSTANTS[2],
+            *key[4:],
+            _CONSTANTS[3],
+        )
         span = blocks * 64  # bits of one word of all blocks
         start = []
         for diagonal in _DIAGONALS:

@@ -61,9 +61,18 @@ class _Stream:
     """
 
     __slots__ = (
-        "consumed", "fin_waits", "local_ended", "peer_consumed", "peer_window", "received", "remote_ended", "reported",
-        "sent", "waiting", "waiting_bytes",
-    )  # fmt: skip
+        "consumed",
+        "fin_waits",
+        "local_ended",
+        "peer_consumed",
+        "peer_window",
+        "received",
+        "remote_ended",
+        "reported",
+        "sent",
+        "waiting",
+        "waiting_bytes",
+    )
 
     def __init__(self) -> None:
         self.sent = 0

@@ -31,9 +31,19 @@ class ResumablePipe:
     """
 
     __slots__ = (
-        "_call_soon", "_confirmed", "_flush_scheduled", "_full", "_out", "_out_bytes", "_unacked", "_unacked_bytes_max",
-        "_write", "kept_bytes", "ready", "surplus_bytes",
-    )  # fmt: skip
+        "_call_soon",
+        "_confirmed",
+        "_flush_scheduled",
+        "_full",
+        "_out",
+        "_out_bytes",
+        "_unacked",
+        "_unacked_bytes_max",
+        "_write",
+        "kept_bytes",
+        "ready",
+        "surplus_bytes",
+    )
 
     def __init__(self, soon: Soon, kept_bytes_max: int) -> None:
         self.ready = False

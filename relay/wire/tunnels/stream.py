@@ -97,9 +97,25 @@ class Stream:
     """
 
     __slots__ = (
-        "_allowed", "_consumed", "_credit", "_credited_at", "_end_delivered", "_held", "_last", "_last_sent", "_owner",
-        "_paused", "_queue", "_queued", "_remote_final_kind", "_stopped", "id", "over", "sink", "window",
-    )  # fmt: skip
+        "_allowed",
+        "_consumed",
+        "_credit",
+        "_credited_at",
+        "_end_delivered",
+        "_held",
+        "_last",
+        "_last_sent",
+        "_owner",
+        "_paused",
+        "_queue",
+        "_queued",
+        "_remote_final_kind",
+        "_stopped",
+        "id",
+        "over",
+        "sink",
+        "window",
+    )
 
     def __init__(self, owner: StreamOwner, id_: int, sink: Sink = NOBODY) -> None:
         self.id = id_

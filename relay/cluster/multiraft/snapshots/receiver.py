@@ -86,9 +86,12 @@ class SnapshotReceiver:
         message = decode_message(frame.message)
         snapshot = message.snapshot
         if (
-            message.type != MSG_SNAP or message.from_ != node or snapshot is None or snapshot.data
+            message.type != MSG_SNAP
+            or message.from_ != node
+            or snapshot is None
+            or snapshot.data
             or (snapshot.index, snapshot.term) != (frame.index, frame.term)
-        ):  # fmt: skip
+        ):
             raise RemoteProtocolError("the first chunk of a snapshot has no valid message")
         raft = self._replica.raw.raft
         refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)

@@ -167,8 +167,10 @@ class SnapshotSender:
         self._host.counters.snapshots_unsent += 1
         self._host.warn(
             "group {group}: sending a snapshot to node {node} failed: {why}",
-            group=self._replica.number, node=sending.node, why=why,
-        )  # fmt: skip
+            group=self._replica.number,
+            node=sending.node,
+            why=why,
+        )
         self._stop_sending(sending.node)
         self._report(sending.node, failed=True)
 

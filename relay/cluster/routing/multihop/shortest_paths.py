@@ -69,7 +69,7 @@ class HopPeer:
         "sent_version",
         "silent_polls",
         "unheard_polls",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         # The direct links.

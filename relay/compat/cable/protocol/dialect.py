@@ -240,9 +240,14 @@ def _forwarded_properties(body: Reader) -> Properties:
 
 
 def _message_with(
-    kind: int, name: str, properties: Properties, payload: bytes, seq: int = 0, fields: Fields | None = None,
+    kind: int,
+    name: str,
+    properties: Properties,
+    payload: bytes,
+    seq: int = 0,
+    fields: Fields | None = None,
     more: dict[str, str] | None = None,
-) -> Message:  # fmt: skip
+) -> Message:
     """Build a message whose metadata combines ``properties`` and ``more``."""
     if properties or more:
         fields = {**(fields or {}), kinds.METADATA: metadata_of(properties) | (more or {})}

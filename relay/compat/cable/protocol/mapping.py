@@ -33,18 +33,36 @@ ACCEPTED, AUTH_FAILED, SERVER_ERROR = 0, 1, 3
 INVALID_PACKET: Final = 6
 INTERNAL_ERROR: Final = 7
 CLOSE_CODES: Final = {
-    kinds.NORMAL: 0, kinds.KICKED: 1, kinds.IDLE: 3, kinds.UNAUTHORIZED: 4, kinds.EXPIRED: 4, kinds.REVOKED: 4,
-    kinds.HANDSHAKE_TIMEOUT: 5, kinds.PROTOCOL: INVALID_PACKET, kinds.TOO_LARGE: INVALID_PACKET, kinds.REPLACED: 8,
-    kinds.DRAIN: 9, kinds.SLOW_CONSUMER: 10, kinds.RATE: 10, kinds.LIMIT: 10,
-}  # fmt: skip
+    kinds.NORMAL: 0,
+    kinds.KICKED: 1,
+    kinds.IDLE: 3,
+    kinds.UNAUTHORIZED: 4,
+    kinds.EXPIRED: 4,
+    kinds.REVOKED: 4,
+    kinds.HANDSHAKE_TIMEOUT: 5,
+    kinds.PROTOCOL: INVALID_PACKET,
+    kinds.TOO_LARGE: INVALID_PACKET,
+    kinds.REPLACED: 8,
+    kinds.DRAIN: 9,
+    kinds.SLOW_CONSUMER: 10,
+    kinds.RATE: 10,
+    kinds.LIMIT: 10,
+}
 
 OK: Final = 200
 FAILED: Final = 102
 STATUSES: Final = {
-    errors.NotFound.code: 100, errors.NoProvider.code: 100, errors.NoReceiver.code: 100,
-    errors.Unauthenticated.code: 101, errors.Expired.code: 101, errors.BadBody.code: 103, errors.Denied.code: 104,
-    errors.Refused.code: 104, errors.BadName.code: 255, errors.Unsupported.code: 255,
-}  # fmt: skip
+    errors.NotFound.code: 100,
+    errors.NoProvider.code: 100,
+    errors.NoReceiver.code: 100,
+    errors.Unauthenticated.code: 101,
+    errors.Expired.code: 101,
+    errors.BadBody.code: 103,
+    errors.Denied.code: 104,
+    errors.Refused.code: 104,
+    errors.BadName.code: 255,
+    errors.Unsupported.code: 255,
+}
 ERRORS: Final = {status: code for code, status in reversed(STATUSES.items())}
 """Maps each Cable status to a relay error. If several errors in ``STATUSES`` share a status, the first is used."""
 

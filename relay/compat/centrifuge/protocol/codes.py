@@ -24,11 +24,18 @@ TOKEN_EXPIRED: Final = 109
 UNRECOVERABLE: Final = 112
 
 TEXTS: Final = {
-    INTERNAL: "internal server error", 102: "unknown channel", DENIED: "permission denied", 104: "method not found",
-    ALREADY_SUBSCRIBED: "already subscribed", 106: "limit exceeded", BAD_REQUEST: "bad request",
-    108: "not available", TOKEN_EXPIRED: "token expired", 111: "too many requests",
+    INTERNAL: "internal server error",
+    102: "unknown channel",
+    DENIED: "permission denied",
+    104: "method not found",
+    ALREADY_SUBSCRIBED: "already subscribed",
+    106: "limit exceeded",
+    BAD_REQUEST: "bad request",
+    108: "not available",
+    TOKEN_EXPIRED: "token expired",
+    111: "too many requests",
     UNRECOVERABLE: "unrecoverable position",
-}  # fmt: skip
+}
 """Error messages by code, as listed in Centrifugo's documentation."""
 OF_ERRORS: Final[dict[int, int]] = {
     errors.Unsupported.code: 108,

@@ -122,9 +122,10 @@ class CentrifugeProtocol(DialectProtocol):
         self._requests.user = claims.sub
         subscriptions = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe())
         subscriptions |= {
-            channel: command for channel, command in request.subs.items()
+            channel: command
+            for channel, command in request.subs.items()
             if self._requests.may(channel) and (channel in subscriptions or not is_private(channel))
-        }  # fmt: skip
+        }
         self._missing = len(subscriptions)
         yield write(kinds.HELLO, Login(token=request.token, client=client, info=client_data))
         for channel, command in subscriptions.items():

@@ -45,8 +45,11 @@ _TEXTS: Final[dict[str, Callable[[str | None, str, frozenset[str]], bool]]] = {
     "ct": lambda found, value, values: found is not None and value in found,
 }
 _NUMBERS: Final[dict[str, Callable[[Decimal, Decimal], bool]]] = {
-    "gt": operator.gt, "gte": operator.ge, "lt": operator.lt, "lte": operator.le,
-}  # fmt: skip
+    "gt": operator.gt,
+    "gte": operator.ge,
+    "lt": operator.lt,
+    "lte": operator.le,
+}
 _TOGETHER: Final = ("and", "or", "not")
 CHARACTERS_MAX: Final = 4096
 """Limits the total length of a filter's strings, because a client may keep one filter per subscription."""

@@ -31,23 +31,58 @@ Table = dict[int, tuple[str, str]]
 """Maps field numbers to a name and a type, which is one of the constants above or the name of another table."""
 
 RECEIVED: Final[dict[str, tuple[type, Table]]] = {
-    "command": (c.Command, {
-        1: ("id", NUMBER), 4: ("connect", "connect"), 5: ("subscribe", "subscribe"),
-        6: ("unsubscribe", "unsubscribe"), 7: ("publish", "publish"), 8: ("presence", "presence"),
-        9: ("presence_stats", "presence_stats"), 10: ("history", "history"), 12: ("send", "send"), 13: ("rpc", "rpc"),
-        14: ("refresh", "refresh"), 15: ("sub_refresh", "sub_refresh"),
-    }),
-    "connect": (c.Connect, {
-        1: ("token", TEXT), 2: ("data", BYTES), 3: ("subs", f"{MAP}subscribe"), 4: ("name", TEXT), 5: ("version", TEXT),
-    }),
-    "subscribe": (c.Subscribe, {
-        1: ("channel", TEXT), 2: ("token", TEXT), 3: ("recover", FLAG), 6: ("epoch", TEXT), 7: ("offset", NUMBER),
-        11: ("join_leave", FLAG), 12: ("delta", TEXT), 13: ("tf", "filter"), 14: ("flag", NUMBER),
-    }),
-    "filter": (Filter, {
-        1: ("op", TEXT), 2: ("key", TEXT), 3: ("cmp", TEXT), 4: ("val", TEXT), 5: ("vals", f"{LIST}{TEXT}"),
-        6: ("nodes", f"{LIST}filter"),
-    }),
+    "command": (
+        c.Command,
+        {
+            1: ("id", NUMBER),
+            4: ("connect", "connect"),
+            5: ("subscribe", "subscribe"),
+            6: ("unsubscribe", "unsubscribe"),
+            7: ("publish", "publish"),
+            8: ("presence", "presence"),
+            9: ("presence_stats", "presence_stats"),
+            10: ("history", "history"),
+            12: ("send", "send"),
+            13: ("rpc", "rpc"),
+            14: ("refresh", "refresh"),
+            15: ("sub_refresh", "sub_refresh"),
+        },
+    ),
+    "connect": (
+        c.Connect,
+        {
+            1: ("token", TEXT),
+            2: ("data", BYTES),
+            3: ("subs", f"{MAP}subscribe"),
+            4: ("name", TEXT),
+            5: ("version", TEXT),
+        },
+    ),
+    "subscribe": (
+        c.Subscribe,
+        {
+            1: ("channel", TEXT),
+            2: ("token", TEXT),
+            3: ("recover", FLAG),
+            6: ("epoch", TEXT),
+            7: ("offset", NUMBER),
+            11: ("join_leave", FLAG),
+            12: ("delta", TEXT),
+            13: ("tf", "filter"),
+            14: ("flag", NUMBER),
+        },
+    ),
+    "filter": (
+        Filter,
+        {
+            1: ("op", TEXT),
+            2: ("key", TEXT),
+            3: ("cmp", TEXT),
+            4: ("val", TEXT),
+            5: ("vals", f"{LIST}{TEXT}"),
+            6: ("nodes", f"{LIST}filter"),
+        },
+    ),
     "unsubscribe": (c.Unsubscribe, {1: ("channel", TEXT)}),
     "publish": (c.Publish, {1: ("channel", TEXT), 2: ("data", BYTES)}),
     "presence": (c.Presence, {1: ("channel", TEXT)}),
@@ -59,25 +94,47 @@ RECEIVED: Final[dict[str, tuple[type, Table]]] = {
     "refresh": (c.Refresh, {1: ("token", TEXT)}),
     "sub_refresh": (c.SubRefresh, {1: ("channel", TEXT), 2: ("token", TEXT)}),
     "emulation": (c.Emulation, {1: ("node", TEXT), 2: ("session", TEXT), 3: ("data", BYTES)}),
-}  # fmt: skip
+}
 
 _SENT: Final[dict[str, Table]] = {
     "reply": {
-        1: ("id", NUMBER), 2: ("error", "error"), 4: ("push", "push"), 5: ("connect", "connected"),
-        6: ("subscribe", "subscribed"), 7: ("unsubscribe", "nothing"), 8: ("publish", "nothing"),
-        9: ("presence", "presence"), 10: ("presence_stats", "presence_stats"), 11: ("history", "history"),
-        13: ("rpc", "message"), 14: ("refresh", "refreshed"), 15: ("sub_refresh", "sub_refreshed"),
+        1: ("id", NUMBER),
+        2: ("error", "error"),
+        4: ("push", "push"),
+        5: ("connect", "connected"),
+        6: ("subscribe", "subscribed"),
+        7: ("unsubscribe", "nothing"),
+        8: ("publish", "nothing"),
+        9: ("presence", "presence"),
+        10: ("presence_stats", "presence_stats"),
+        11: ("history", "history"),
+        13: ("rpc", "message"),
+        14: ("refresh", "refreshed"),
+        15: ("sub_refresh", "sub_refreshed"),
     },
     "error": {1: ("code", NUMBER), 2: ("message", TEXT), 3: ("temporary", FLAG)},
     "nothing": {},
     "connected": {
-        1: ("client", TEXT), 2: ("version", TEXT), 3: ("expires", FLAG), 4: ("ttl", NUMBER),
-        6: ("subs", f"{MAP}subscribed"), 7: ("ping", NUMBER), 8: ("pong", FLAG),
-        9: ("session", TEXT), 10: ("node", TEXT),
+        1: ("client", TEXT),
+        2: ("version", TEXT),
+        3: ("expires", FLAG),
+        4: ("ttl", NUMBER),
+        6: ("subs", f"{MAP}subscribed"),
+        7: ("ping", NUMBER),
+        8: ("pong", FLAG),
+        9: ("session", TEXT),
+        10: ("node", TEXT),
     },
     "subscribed": {
-        1: ("expires", FLAG), 2: ("ttl", NUMBER), 3: ("recoverable", FLAG), 6: ("epoch", TEXT), 8: ("recovered", FLAG),
-        9: ("offset", NUMBER), 10: ("positioned", FLAG), 11: ("data", BYTES), 12: ("was_recovering", FLAG),
+        1: ("expires", FLAG),
+        2: ("ttl", NUMBER),
+        3: ("recoverable", FLAG),
+        6: ("epoch", TEXT),
+        8: ("recovered", FLAG),
+        9: ("offset", NUMBER),
+        10: ("positioned", FLAG),
+        11: ("data", BYTES),
+        12: ("was_recovering", FLAG),
         13: ("delta", FLAG),
     },
     "presence": {1: ("presence", f"{MAP}info")},
@@ -86,13 +143,22 @@ _SENT: Final[dict[str, Table]] = {
     "refreshed": {1: ("client", TEXT), 2: ("version", TEXT), 3: ("expires", FLAG), 4: ("ttl", NUMBER)},
     "sub_refreshed": {1: ("expires", FLAG), 2: ("ttl", NUMBER)},
     "push": {
-        2: ("channel", TEXT), 4: ("pub", "pub"), 5: ("join", "member"), 6: ("leave", "member"),
-        7: ("unsubscribe", "unsubscribed"), 8: ("message", "message"), 9: ("subscribe", "place"),
+        2: ("channel", TEXT),
+        4: ("pub", "pub"),
+        5: ("join", "member"),
+        6: ("leave", "member"),
+        7: ("unsubscribe", "unsubscribed"),
+        8: ("message", "message"),
+        9: ("subscribe", "place"),
         11: ("disconnect", "disconnected"),
     },
     "pub": {
-        4: ("data", BYTES), 5: ("info", "info"), 6: ("offset", NUMBER), 7: ("tags", f"{MAP}{TEXT}"),
-        8: ("delta", FLAG), 14: ("epoch", TEXT),
+        4: ("data", BYTES),
+        5: ("info", "info"),
+        6: ("offset", NUMBER),
+        7: ("tags", f"{MAP}{TEXT}"),
+        8: ("delta", FLAG),
+        14: ("epoch", TEXT),
     },
     "info": {1: ("user", TEXT), 2: ("client", TEXT), 3: ("conn_info", BYTES), 4: ("chan_info", BYTES)},
     "member": {1: ("info", "info")},
@@ -100,10 +166,13 @@ _SENT: Final[dict[str, Table]] = {
     "message": {1: ("data", BYTES)},
     "disconnected": {1: ("code", NUMBER), 2: ("reason", TEXT)},
     "place": {
-        1: ("recoverable", FLAG), 4: ("epoch", TEXT), 5: ("offset", NUMBER), 6: ("positioned", FLAG),
+        1: ("recoverable", FLAG),
+        4: ("epoch", TEXT),
+        5: ("offset", NUMBER),
+        6: ("positioned", FLAG),
         7: ("data", BYTES),
     },
-}  # fmt: skip
+}
 SENT: Final = {
     table: {name: (number, type_) for number, (name, type_) in fields.items()} for table, fields in _SENT.items()
 }
@@ -203,9 +272,7 @@ def _written(document: dict[str, Any], table: str) -> bytes:
             continue
         if kind.startswith(MAP):
             inner = kind.removeprefix(MAP)
-            values = [
-                b"\x0a" + sized(key.encode()) + b"\x12" + sized(_one(each, inner)) for key, each in value.items()
-            ]
+            values = [b"\x0a" + sized(key.encode()) + b"\x12" + sized(_one(each, inner)) for key, each in value.items()]
         else:
             inner = kind.removeprefix(LIST)
             values = [_one(each, inner) for each in (value if inner != kind else [value])]

@@ -156,10 +156,12 @@ class CommandHandler:
     ) -> Message:
         known = command.offset > 0 or command.epoch != ""
         options = SubscribeOptions(
-            presence=subscription.join_leave, info=subscription.info, token=token,
+            presence=subscription.join_leave,
+            info=subscription.info,
+            token=token,
             since=Position(command.offset, command.epoch) if command.recover and known else None,
             since_time=BEGINNING_MS if command.recover and not known else 0,
-        )  # fmt: skip
+        )
         message = write(kinds.SUBSCRIBE, options, seq, name)
         if token:
             message.fields = {kinds.BEYOND: True}

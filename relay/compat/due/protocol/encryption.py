@@ -32,9 +32,12 @@ from relay.wire.message import Message
 
 ENCRYPTORS_KNOWN_MAX: Final = 64
 HASHES: Final[dict[str, Callable[[], hashes.HashAlgorithm]]] = {
-    "sha1": hashes.SHA1, "sha224": hashes.SHA224, "sha256": hashes.SHA256, "sha384": hashes.SHA384,
+    "sha1": hashes.SHA1,
+    "sha224": hashes.SHA224,
+    "sha256": hashes.SHA256,
+    "sha384": hashes.SHA384,
     "sha512": hashes.SHA512,
-}  # fmt: skip
+}
 CURVES: Final = {"secp256r1": ("sha256", 16), "secp384r1": ("sha384", 24)}
 """The hash and the AES key size for each curve.
 

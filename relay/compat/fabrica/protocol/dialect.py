@@ -54,8 +54,10 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
             return 0
         length = int.from_bytes(data[at : at + LENGTH_BYTES])
         if length > self.options.pack_bytes_max:
-            raise FrameTooLarge(f"a pack of {length} bytes; at most {self.options.pack_bytes_max} are allowed "
-                                f"({self.name}.pack_bytes_max)")  # fmt: skip
+            raise FrameTooLarge(
+                f"a pack of {length} bytes; at most {self.options.pack_bytes_max} are allowed "
+                f"({self.name}.pack_bytes_max)"
+            )
         if not length:
             raise RemoteProtocolError("an empty pack")
         return LENGTH_BYTES + length

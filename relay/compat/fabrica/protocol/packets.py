@@ -25,9 +25,17 @@ from relay.wire.protobuf_fields import FlatMessage, flat
 DATA: Final = 1
 COMPRESS: Final = 20
 NUMBERS: Final = {
-    "data_version": 2, "obj": 3, "mod": 4, "seq": 5, "ver": 6, "index": 7, "conn_id": 8, "frag_id": 9,
-    "frag_count": 10, "frag_index": 11,
-}  # fmt: skip
+    "data_version": 2,
+    "obj": 3,
+    "mod": 4,
+    "seq": 5,
+    "ver": 6,
+    "index": 7,
+    "conn_id": 8,
+    "frag_id": 9,
+    "frag_count": 10,
+    "frag_index": 11,
+}
 """The protobuf field numbers of Janus's ``Packet``."""
 IN_NAME: Final = ("mod", "seq")
 COMPRESSED_BYTES_MIN: Final = 10_240

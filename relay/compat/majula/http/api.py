@@ -69,15 +69,19 @@ class MajulaApi:
             node = WebSocketBackend(self._operations, caller)
             return upgraded(
                 request,
-                MajulaClientProtocol(arrival_of(request).listener_context, node, client, partial(admit, caller))
+                MajulaClientProtocol(arrival_of(request).listener_context, node, client, partial(admit, caller)),
             )
         if path in ("h", "sub"):
             topic = texts(args, "topic")[0] if path == "sub" else ""
             machine = MajulaSseProtocol(
-                arrival_of(request).listener_context, self._operations.config.node, client, topic,
+                arrival_of(request).listener_context,
+                self._operations.config.node,
+                client,
+                topic,
                 partial(admit, caller),
-                head(b"text/event-stream", headers), partial(_raw_error_response, headers),
-            )  # fmt: skip
+                head(b"text/event-stream", headers),
+                partial(_raw_error_response, headers),
+            )
             return streaming_response(request, machine)
         if path in BY_PATH:
             return json_response(
@@ -96,8 +100,12 @@ class MajulaApi:
         node, target, text = texts(args, "target_node", "target_client", "msg", missing=missing)
         await self._operations.send(caller, node, target, text)
         return {
-            "status": "sent", "source_client": client, "target_node": node, "target_client": target, "message": text,
-        }  # fmt: skip
+            "status": "sent",
+            "source_client": client,
+            "target_node": node,
+            "target_client": target,
+            "message": text,
+        }
 
     async def _call(self, caller: Caller, client: str, args: Args) -> Args:
         function, node, provider = texts(args, *CALL, missing="missing required fields: fun, targetNode, provider")

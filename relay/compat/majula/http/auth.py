@@ -84,10 +84,13 @@ class ApiAccess:
         # Requests without a session would bypass an external authorizer, so they get no permissions if there is one.
         permit = Permit() if authorizer_for(config.auth, "anonymous") else anonymous.permissions
         return Caller(
-            name="a program", address=request.caller.address, realm=listener.realm,
-            permissions=PERMISSIONS["publish"], name_permissions=permissions_for(permit, ""),
+            name="a program",
+            address=request.caller.address,
+            realm=listener.realm,
+            permissions=PERMISSIONS["publish"],
+            name_permissions=permissions_for(permit, ""),
             source=ANONYMOUS,
-        )  # fmt: skip
+        )
 
 
 def _has_key(caller: Caller) -> bool:

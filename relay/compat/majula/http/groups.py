@@ -113,9 +113,13 @@ class RaftGroupApi:
         joined = self._joined[group]
         state = joined.candidacy.state
         return {
-            "id": self._local_id(), "state": STATES.get(state, 0), "group": group, "heartbeat_count": 0,
-            "state_changes": joined.changes, "is_duty": state == "on-duty",
-        }  # fmt: skip
+            "id": self._local_id(),
+            "state": STATES.get(state, 0),
+            "group": group,
+            "heartbeat_count": 0,
+            "state_changes": joined.changes,
+            "is_duty": state == "on-duty",
+        }
 
 
 def key_response(group: str, key: str, result: Args) -> Args:

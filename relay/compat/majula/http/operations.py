@@ -49,15 +49,27 @@ LEAVE: Final = "leave_raft_learner"
 LEARNER: Final = (JOIN, JOIN_FAST, LEAVE)
 CONNECT: Final = "connect_to_node"
 METHODS: Final = {
-    "PUT_IN_GROUP": "raft/put", "DELETE_FROM_GROUP": "raft/delete", "GET_FROM_GROUP": "raft/get",
-    "JOIN_ELECTION": "elect/join", "GIVEUP_ELECTION": "elect/giveup", "LEAVE_ELECTION": "elect/leave",
-    "GET_ELECTION_STATUS": "elect/status", "CONNECT_TO_NODE": CONNECT,
-    "JOIN_RAFT_LEARNER": JOIN, "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": JOIN_FAST, "LEAVE_RAFT_LEARNER": LEAVE,
-    "REGISTER_NGINX_FRP_AND_RUN": "map/start", "UNREGISTER_NGINX_FRP": "map/stop",
-    "UPLOAD_FILE": "upload", "DOWNLOAD_FILE": "download", "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
-    "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
-    "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
-}  # fmt: skip
+    "PUT_IN_GROUP": "raft/put",
+    "DELETE_FROM_GROUP": "raft/delete",
+    "GET_FROM_GROUP": "raft/get",
+    "JOIN_ELECTION": "elect/join",
+    "GIVEUP_ELECTION": "elect/giveup",
+    "LEAVE_ELECTION": "elect/leave",
+    "GET_ELECTION_STATUS": "elect/status",
+    "CONNECT_TO_NODE": CONNECT,
+    "JOIN_RAFT_LEARNER": JOIN,
+    "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": JOIN_FAST,
+    "LEAVE_RAFT_LEARNER": LEAVE,
+    "REGISTER_NGINX_FRP_AND_RUN": "map/start",
+    "UNREGISTER_NGINX_FRP": "map/stop",
+    "UPLOAD_FILE": "upload",
+    "DOWNLOAD_FILE": "download",
+    "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
+    "REGISTER_FRP": "frp/register",
+    "REGISTER_FRP_WITH_ADDR": "frp/register",
+    "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start",
+    "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
+}
 """Maps the method of each WebSocket message (a "package" in Majula) to the equivalent HTTP path."""
 BY_PATH: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
 ADMIN: Final = ("frp", "upload", "download", "map")

@@ -87,7 +87,9 @@ class SignalingApi:
                 found.setdefault(node, (name, at))
         return [
             {
-                "id": node, "name": name, "status": "online" if node in online else "offline",
+                "id": node,
+                "name": name,
+                "status": "online" if node in online else "offline",
                 "last_seen": to_datetime(at),
             }
             for node, (name, at) in sorted(list(found.items())[: options.nodes_max])

@@ -34,9 +34,14 @@ def reflected(datagram: bytes, host: str, port: int, bytes_max: int | None) -> b
     except (msgspec.DecodeError, UnicodeError):
         return None
     content = {
-        "success": True, "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "public_port": port,
-        "public_ip": host, "node_id": request.node_id, "local_port": request.port, "error_message": "",
-    }  # fmt: skip
+        "success": True,
+        "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
+        "public_port": port,
+        "public_ip": host,
+        "node_id": request.node_id,
+        "local_port": request.port,
+        "error_message": "",
+    }
     while "public_addr" in content:
         answer = msgspec.json.encode(content)
         if bytes_max is None or len(answer) <= bytes_max:

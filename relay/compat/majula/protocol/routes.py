@@ -84,8 +84,10 @@ class Routes:
                 known = self._known.get((source, target))
                 if known is None and len(self._known) >= self._links_max:
                     room = False
-                elif known is None or edge.version > known.edge.version or (
-                    source == neighbour and edge.version < known.edge.version
+                elif (
+                    known is None
+                    or edge.version > known.edge.version
+                    or (source == neighbour and edge.version < known.edge.version)
                 ):
                     self._known[source, target] = _KnownLink(edge, now_s, now_s)
                 else:

@@ -218,9 +218,10 @@ class Signaling(DialectProtocol):
         del self._invites[seq]
         signal = b"%b %b" % (call.encode(), msgspec.json.encode(content))
         return (
-            write(kinds.REPLY, CallAccepted((PATH_TYPE,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
+            write(kinds.REPLY, CallAccepted((PATH_TYPE,)), seq),
+            self._pull("$direct.signal", signal, kinds.TEXT),
             self._pull("$direct.end", call.encode(), kinds.TEXT),
-        )  # fmt: skip
+        )
 
     # --- from the core ----------------------------------------------------------------------------------------------
 
@@ -296,9 +297,14 @@ class Signaling(DialectProtocol):
         self._end(self._pending.pop(key).call)
         # Majula's server sends only ``error`` and ``invoke_id``, but its nodes panic without the other fields.
         data = {
-            "error": reason, "invoke_id": key[1], "from_node_id": self._registration.node_id, "to_node_id": key[0],
-            "public_addr": "", "success": False, "error_msg": reason,
-        }  # fmt: skip
+            "error": reason,
+            "invoke_id": key[1],
+            "from_node_id": self._registration.node_id,
+            "to_node_id": key[0],
+            "public_addr": "",
+            "success": False,
+            "error_msg": reason,
+        }
         self._write(RESPONSE, SERVER, data)
 
     def _end(self, call: str) -> None:

@@ -60,10 +60,13 @@ def response(node: str, request: SignalingData, address: str, error: str, unix_s
     ``from`` names the requester, because Majula's server delivers a response to the node in that field.
     """
     data = {
-        "invoke_id": request.invoke_id, "from_node_id": request.from_node_id, "to_node_id": node,
+        "invoke_id": request.invoke_id,
+        "from_node_id": request.from_node_id,
+        "to_node_id": node,
         "public_addr": address,
-        "success": not error, "error_msg": error,
-    }  # fmt: skip
+        "success": not error,
+        "error_msg": error,
+    }
     return _write(RESPONSE, request.from_node_id, data, unix_s)
 
 

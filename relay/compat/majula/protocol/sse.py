@@ -42,9 +42,15 @@ class MajulaSseProtocol(HttpStreamProtocol):
     heartbeat = b": ping\n\n"
 
     def __init__(
-        self, setting: ListenerSettings, node_id: str, client: str, topic: str, admit: Admit, start: bytes,
+        self,
+        setting: ListenerSettings,
+        node_id: str,
+        client: str,
+        topic: str,
+        admit: Admit,
+        start: bytes,
         refusal: Callable[[errors.RelayError], bytes],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(setting)
         self._node_id = node_id
         self._client = "" if topic else client

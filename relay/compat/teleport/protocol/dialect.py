@@ -32,8 +32,10 @@ from relay.wire.message import Fields, Message
 
 HEARTBEATS: Final = ("heartbeat", "heart.beat")
 CHANNELS: Final = {
-    "relay.publish": kinds.PUBLISH, "relay.subscribe": kinds.SUBSCRIBE, "relay.unsubscribe": kinds.UNSUBSCRIBE,
-}  # fmt: skip
+    "relay.publish": kinds.PUBLISH,
+    "relay.subscribe": kinds.SUBSCRIBE,
+    "relay.unsubscribe": kinds.UNSUBSCRIBE,
+}
 CHANNEL: Final = "relay.channel"
 USER: Final = "relay.user"
 SEQ_MAX: Final = 2**31 - 1
@@ -192,9 +194,13 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
                 self._answer(request, status=Status(mapping.INTERNAL.code, mapping.INTERNAL.message, str(error)))
 
     def _answer(
-        self, request: Frame, codec: int = 0, body: bytes = b"", meta: dict[str, str] | None = None,
+        self,
+        request: Frame,
+        codec: int = 0,
+        body: bytes = b"",
+        meta: dict[str, str] | None = None,
         status: Status | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         version = self._version
         assert version is not None
         type_ = REPLY if self._hello_sent and request.type != AUTH_CALL else AUTH_REPLY

@@ -195,10 +195,15 @@ def _parse_json(data: bytes, pipe: bytes) -> Frame:
     except (ValueError, msgspec.MsgspecError, RecursionError) as error:
         raise RemoteProtocolError(f"the header of a JSON frame is invalid: {error}") from None
     return Frame(
-        header.mtype, b"%d" % header.seq, header.service_method, header.body_codec,
-        body[: -len(_BODY_END)].replace(b'\\"', b'"'), pairs_of(header.meta.encode()) or None,
-        _status_of(pairs_of(header.status.encode())), pipe,
-    )  # fmt: skip
+        header.mtype,
+        b"%d" % header.seq,
+        header.service_method,
+        header.body_codec,
+        body[: -len(_BODY_END)].replace(b'\\"', b'"'),
+        pairs_of(header.meta.encode()) or None,
+        _status_of(pairs_of(header.status.encode())),
+        pipe,
+    )
 
 
 def _parse(version: Version, data: bytes, pipe: bytes) -> Frame:
@@ -273,10 +278,14 @@ def _content(version: Version, frame: Frame) -> bytes:
         error = {"code": status.code, "message": status.message, version.cause: status.cause}
         meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode({k: v for k, v in error.items() if v}).decode()}
     return b"%b%c%b%b%b%c%b" % (
-        _length_prefixed(frame.seq, version.seq, "seq") if version.seq else frame.seq, frame.type,
-        _length_prefixed(frame.route.encode(), version.route, "route"), status_field,
-        _length_prefixed(_query(meta) if meta else b"", version.meta, "metadata"), frame.codec, frame.body,
-    )  # fmt: skip
+        _length_prefixed(frame.seq, version.seq, "seq") if version.seq else frame.seq,
+        frame.type,
+        _length_prefixed(frame.route.encode(), version.route, "route"),
+        status_field,
+        _length_prefixed(_query(meta) if meta else b"", version.meta, "metadata"),
+        frame.codec,
+        frame.body,
+    )
 
 
 def pairs_of(query: bytes) -> dict[str, str]:

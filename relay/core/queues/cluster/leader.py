@@ -73,8 +73,19 @@ class RemoteSessionProxy:
     """Represents a session on any node, with the subset of ``Session`` that the queue code uses."""
 
     __slots__ = (
-        "ended", "ending", "filters", "hub", "id", "identity", "node", "nodes", "peer", "realm", "sender", "user",
-    )  # fmt: skip
+        "ended",
+        "ending",
+        "filters",
+        "hub",
+        "id",
+        "identity",
+        "node",
+        "nodes",
+        "peer",
+        "realm",
+        "sender",
+        "user",
+    )
 
     def __init__(self, hub: Hub, nodes: IQueueRouting, node: int, realm: str, sender: Sender | None) -> None:
         self.hub = hub

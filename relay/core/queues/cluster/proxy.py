@@ -283,9 +283,11 @@ class QueueProxy:
         """Register consumers again wherever the leader has changed."""
         self._check_scheduled = False
         moving = [
-            each for session, consumers in self.sessions.items() for each in consumers.values()
+            each
+            for session, consumers in self.sessions.items()
+            for each in consumers.values()
             if not each.joining and self._nodes.leader(session.realm.name, each.queue) != each.node
-        ]  # fmt: skip
+        ]
         for each in moving:
             each.node = 0
         self.requests.check_leaders()

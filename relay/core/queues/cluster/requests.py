@@ -64,9 +64,20 @@ class RemoteConsumer:
     """
 
     __slots__ = (
-        "away", "consume", "deliveries", "ended", "held", "joining", "known", "moved", "node", "queue", "session",
-        "stopped", "waiting",
-    )  # fmt: skip
+        "away",
+        "consume",
+        "deliveries",
+        "ended",
+        "held",
+        "joining",
+        "known",
+        "moved",
+        "node",
+        "queue",
+        "session",
+        "stopped",
+        "waiting",
+    )
 
     def __init__(self, session: Session, queue: str, consume: Message) -> None:
         self.session = session
@@ -94,14 +105,28 @@ class PendingRequest(TrackedRequest):
     """A request awaiting a leader's response. ``maybe_applied`` is True if an earlier attempt may have taken effect."""
 
     __slots__ = (
-        "answered", "consuming", "deadline", "full", "maybe_applied", "message", "node", "realm", "request",
-        "serial", "since_s",
-    )  # fmt: skip
+        "answered",
+        "consuming",
+        "deadline",
+        "full",
+        "maybe_applied",
+        "message",
+        "node",
+        "realm",
+        "request",
+        "serial",
+        "since_s",
+    )
 
     def __init__(
-        self, realm: str, message: Message, request: QueueRequest, consuming: RemoteConsumer | None, answered: Answered,
+        self,
+        realm: str,
+        message: Message,
+        request: QueueRequest,
+        consuming: RemoteConsumer | None,
+        answered: Answered,
         since_s: float,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.realm = realm
         self.message = message
         self.request = request

@@ -126,10 +126,14 @@ class ShutdownHandover:
         each node serves those clients, so their sessions are offered to worker 0 of another node.
         """
         remote_nodes, persistent = self._migrations.remote_nodes, session in self._migrations.dialects
-        others = sum(
-            each.bit for each in remote_nodes.others()
-            if node_of(each.node) != node_of(remote_nodes.node) and not (persistent and worker_of(each.node))
-        ) or self._migrations.others()  # fmt: skip
+        others = (
+            sum(
+                each.bit
+                for each in remote_nodes.others()
+                if node_of(each.node) != node_of(remote_nodes.node) and not (persistent and worker_of(each.node))
+            )
+            or self._migrations.others()
+        )
         while self._next_nodes and not self._next_nodes[0] & others:
             self._next_nodes.popleft()
         if not self._next_nodes:

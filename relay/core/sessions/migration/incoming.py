@@ -141,11 +141,13 @@ class IncomingMigration:
             # This table is not kept in an attribute, because its bound methods would form a reference cycle that keeps
             # the session alive until garbage collection.
             steps: dict[int, Callable[[Message], object]] = {
-                messages.ENTER: self._on_initial_state, messages.BUFFER: self._on_chunk,
+                messages.ENTER: self._on_initial_state,
+                messages.BUFFER: self._on_chunk,
                 messages.LEFT: self._on_final_state,
-                messages.LATE: self._origin.late, messages.CLEAR: self._clear,
+                messages.LATE: self._origin.late,
+                messages.CLEAR: self._clear,
                 messages.CLOSE: partial(_close, self._migrations, self._session),
-            }  # fmt: skip
+            }
             if reply.seq in (messages.ENTER, messages.LEFT, messages.BUFFER):
                 self._until_s = self._hub.clock.seconds() + TRANSFER_S
             try:

@@ -144,8 +144,11 @@ class SessionLookup:
     """
 
     def __init__(
-        self, migrations: MigrationManager, request: messages.TakeoverRequest, done: Fetched,
-        connection: Connection | None
+        self,
+        migrations: MigrationManager,
+        request: messages.TakeoverRequest,
+        done: Fetched,
+        connection: Connection | None,
     ) -> None:
         self._migrations = migrations
         self._request = request
@@ -194,9 +197,12 @@ class SessionLookup:
             migrations.queued_lookups[self] = migrations.hub.wheel.after(FETCH_S - self._waited_s(), self._leave_queue)
         else:
             request = msgspec.structs.replace(
-                self._request, move=migrations.new_migration_name(), waited_s=self._age_s(), confirms=True,
+                self._request,
+                move=migrations.new_migration_name(),
+                waited_s=self._age_s(),
+                confirms=True,
                 challenged_s=self._challenges.get(node),
-            )  # fmt: skip
+            )
             migrations.arriving[name] = IncomingMigration(migrations, node, request, self._on_migrated)
 
     def _leave_queue(self) -> None:
@@ -218,8 +224,11 @@ class SessionLookup:
 
         The client will start a new session, whose registrations could conflict with those of the old one.
         """
-        log.warn("session {id} did not move here in time, so its client gets a new one: {reason}",
-                 id=self._request.name, reason=self._obstacle)  # fmt: skip
+        log.warn(
+            "session {id} did not move here in time, so its client gets a new one: {reason}",
+            id=self._request.name,
+            reason=self._obstacle,
+        )
         remote_nodes = self._migrations.remote_nodes
         if node > 0 and remote_nodes.knows(ORDER):
             request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
@@ -246,8 +255,12 @@ class SessionLookup:
             next(iter(migrations.queued_lookups))._leave_queue()
         if session is not None:
             migrations.migrated_in += 1
-            log.info("session {id} of {user!r} has moved here in {ms:.0f} ms", id=session.id, user=session.user,
-                     ms=self._waited_s() * 1000)  # fmt: skip
+            log.info(
+                "session {id} of {user!r} has moved here in {ms:.0f} ms",
+                id=session.id,
+                user=session.user,
+                ms=self._waited_s() * 1000,
+            )
             self._found(session)
         elif isinstance(error, errors.Conflict) and str(error) == OVERTAKEN:
             self._overtaken()

@@ -257,15 +257,23 @@ class OutgoingMigration:
         will, waiting = migrations.sessions.wills.export_wills(session)
         parts = {} if stored is None else stored.dump_positions()
         leaving = messages.FinalState(
-            session.sent, session.handed, session.received, len(buffered), tuple(session.calls),
+            session.sent,
+            session.handed,
+            session.received,
+            len(buffered),
+            tuple(session.calls),
             tuple((seq, getattr(subscription, "index", 0)) for seq, subscription in session.pending.items()),
             () if clients is None else export_consumers(clients, session),
-            None if will is None else messages.WillRecord.of(will), tuple(map(messages.WillRecord.of, waiting)),
+            None if will is None else messages.WillRecord.of(will),
+            tuple(map(messages.WillRecord.of, waiting)),
             self._window_s,
             {**session.memory.hand_over(), **parts} if isinstance(session.memory, PersistentSessionState) else None,
-            presence.seen(migrations, session, self._missed), migrations.remote_nodes.knows(ORDER),
-            positions.of(session), not caught_up, migrations.fences.numbers.get(session, 0),
-        )  # fmt: skip
+            presence.seen(migrations, session, self._missed),
+            migrations.remote_nodes.knows(ORDER),
+            positions.of(session),
+            not caught_up,
+            migrations.fences.numbers.get(session, 0),
+        )
         self._members = migrations.router.presence.member_entries(session)
         self.departed = True
         session.handed = session.sent  # its pending calls may now be executed on the new node
@@ -348,20 +356,33 @@ class OutgoingMigration:
     def _initial_state(self) -> messages.InitialState:
         session, router = self.session, self._migrations.router
         return messages.InitialState(
-            session.id, self._migrations.prefix, IdentityRecord.of(session.identity), session.device,
+            session.id,
+            self._migrations.prefix,
+            IdentityRecord.of(session.identity),
+            session.device,
             session.placed,
-            session.asleep, session.awaited, session.started_at, session.secret_hash, session.next_seq,
+            session.asleep,
+            session.awaited,
+            session.started_at,
+            session.secret_hash,
+            session.next_seq,
             tuple(_subscription_record(session, name) for name in session.subscriptions),
             router.channels.groups.of(session),
             tuple(
                 messages.RegistrationRecord(
-                    each.procedure.name, each.procedure.prefix, each.procedure.policy, each.weight, each.since_ms,
-                    each.pending_max, each.labels, each.keys,
+                    each.procedure.name,
+                    each.procedure.prefix,
+                    each.procedure.policy,
+                    each.weight,
+                    each.since_ms,
+                    each.pending_max,
+                    each.labels,
+                    each.keys,
                 )
                 for each in session.registrations.values()
             ),
             self._migrations.dialects.get(session, ""),
-        )  # fmt: skip
+        )
 
 
 def _subscription_record(session: Session, name: str) -> messages.SubscriptionRecord:

@@ -97,9 +97,21 @@ class Allocation:
     """
 
     __slots__ = (
-        "account", "allocate_reply", "by_peer", "channels", "client", "due", "ends", "permissions", "relay", "relayed",
-        "traffic", "until", "username", "wire",
-    )  # fmt: skip
+        "account",
+        "allocate_reply",
+        "by_peer",
+        "channels",
+        "client",
+        "due",
+        "ends",
+        "permissions",
+        "relay",
+        "relayed",
+        "traffic",
+        "until",
+        "username",
+        "wire",
+    )
 
     def __init__(
         self,

@@ -39,11 +39,19 @@ RESERVE: Final = 0x80
 MESSAGE_BYTES_MAX: Final = 65_555
 
 REASONS: Final = {
-    400: "Bad Request", 401: "Unauthorized", 403: "Forbidden", 420: "Unknown Attribute", 437: "Allocation Mismatch",
-    438: "Stale Nonce", 440: "Address Family not Supported", 441: "Wrong Credentials",
-    442: "Unsupported Transport Protocol", 443: "Peer Address Family Mismatch", 486: "Allocation Quota Reached",
+    400: "Bad Request",
+    401: "Unauthorized",
+    403: "Forbidden",
+    420: "Unknown Attribute",
+    437: "Allocation Mismatch",
+    438: "Stale Nonce",
+    440: "Address Family not Supported",
+    441: "Wrong Credentials",
+    442: "Unsupported Transport Protocol",
+    443: "Peer Address Family Mismatch",
+    486: "Allocation Quota Reached",
     508: "Insufficient Capacity",
-}  # fmt: skip
+}
 
 Attributes = dict[int, Any]
 """STUN attributes by number, as in ``StunMessage``."""
@@ -193,9 +201,7 @@ class TurnServer:
             result[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_in(request)
         return stun.reply(request, result, key)
 
-    def _handle_request(
-        self, wire: ClientTransport, client: Any, request: StunMessage, key: bytes
-    ) -> bytes:
+    def _handle_request(self, wire: ClientTransport, client: Any, request: StunMessage, key: bytes) -> bytes:
         if stun.unknown_in(request):
             raise _Refusal(stun.UNKNOWN_ATTRIBUTE)
         allocation = wire.allocations.get(client)

@@ -267,11 +267,16 @@ class HAProxy(ExternalProxyDriver):
             for count in range(1, STRIP_SEGMENTS_MAX + 1)
         )
         return HEAD.format(
-            socket=self._socket, connect_ms=ceil(options.connect_s * 1000), retries=options.tries_max - 1, dots=DOTS,
-            listen=_address(self._options.listen), map=MAP, strips="\n".join(strips),
+            socket=self._socket,
+            connect_ms=ceil(options.connect_s * 1000),
+            retries=options.tries_max - 1,
+            dots=DOTS,
+            listen=_address(self._options.listen),
+            map=MAP,
+            strips="\n".join(strips),
             directives="\n".join(f"    {each}" for each in self._options.directives),
             node=f"server node {_address(plan.node)}" if plan.node else "http-request deny deny_status 404",
-        )  # fmt: skip
+        )
 
     def _lines(self, plan: DriverConfig) -> list[str]:
         lines = []
@@ -318,11 +323,13 @@ def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
     weight_max = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
     return {
         each.name: ServerConfig(
-            each.address, max(1, round(each.share * (config.WEIGHT_MAX // weight_max))),
-            "maint" if each.down else "drain" if each.draining else "ready", pool.requests_max,
+            each.address,
+            max(1, round(each.share * (config.WEIGHT_MAX // weight_max))),
+            "maint" if each.down else "drain" if each.draining else "ready",
+            pool.requests_max,
         )
         for each in servers
-    }  # fmt: skip
+    }
 
 
 def _address(address: str) -> str:

@@ -57,13 +57,36 @@ UPGRADES: Final = """\
 map $http_upgrade $relay_upgrade { default ""; ~*^websocket$ websocket; }
 map $relay_upgrade $relay_connection { default ""; websocket upgrade; }"""
 DROPPED_HEADERS: Final = (
-    "Forwarded", "X-Real-Ip", "Proxy", "X-Forwarded",
-    *(f"X-Forwarded-{name}" for name in (
-        "Access-Token", "By", "Client-Cert", "Email", "Groups", "Method", "Path", "Port", "Preferred-Username",
-        "Prefix", "Proto-Version", "Protocol", "Scheme", "Server", "Ssl", "Tls-Client-Cert", "Tls-Client-Cert-Info",
-        "Uri", "Url", "User",
-    )),
-)  # fmt: skip
+    "Forwarded",
+    "X-Real-Ip",
+    "Proxy",
+    "X-Forwarded",
+    *(
+        f"X-Forwarded-{name}"
+        for name in (
+            "Access-Token",
+            "By",
+            "Client-Cert",
+            "Email",
+            "Groups",
+            "Method",
+            "Path",
+            "Port",
+            "Preferred-Username",
+            "Prefix",
+            "Proto-Version",
+            "Protocol",
+            "Scheme",
+            "Server",
+            "Ssl",
+            "Tls-Client-Cert",
+            "Tls-Client-Cert-Info",
+            "Uri",
+            "Url",
+            "User",
+        )
+    ),
+)
 """Forwarding headers that are removed because a client could forge them.
 
 nginx cannot remove headers by prefix, so the commonly used names are listed individually.

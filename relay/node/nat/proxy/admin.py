@@ -48,17 +48,23 @@ class ProxyOperations:
         running = self._runtime_for(caller)
         backends = tuple(
             table.ProxyBackend(
-                pool=pool.name, backend=each.target.name, state=each.state, weight=each.target.weight,
+                pool=pool.name,
+                backend=each.target.name,
+                state=each.state,
+                weight=each.target.weight,
                 active=each.active,
-                requests=each.requests, failures=each.failures, error=each.error,
+                requests=each.requests,
+                failures=each.failures,
+                error=each.error,
             )
             for pool, each in running.proxy.backends()
-        )  # fmt: skip
+        )
         return table.ProxyShown(
             version=running.versions.newest.number,
             driver="builtin" if running.driver is None else running.driver.name,
-            error="" if running.driver is None else running.driver.error, backends=backends,
-        )  # fmt: skip
+            error="" if running.driver is None else running.driver.error,
+            backends=backends,
+        )
 
     def _get(self, request: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
         versions = self._runtime_for(caller).versions
@@ -111,9 +117,12 @@ class ProxyOperations:
         return _describe_version(await running.change(old.table, caller.name, f"back to version {old.number}"))
 
     async def _edit(
-        self, request: table.AddProxyBackend | table.NameProxyBackend, caller: Caller, verb: str,
+        self,
+        request: table.AddProxyBackend | table.NameProxyBackend,
+        caller: Caller,
+        verb: str,
         edit: Callable[[Backends], None],
-    ) -> table.ProxyVersion:  # fmt: skip
+    ) -> table.ProxyVersion:
         running = self._runtime_for(caller)
         old = running.proxy.table
         pools = {each.name: each for each in old.pools}

@@ -49,9 +49,14 @@ class TunnelRuntime:
         self._node = node
         self._connections: set[IngressConnection] = set()
         self.registry = TunnelRegistry(
-            config, core.access, core.hub.wheel, at_turn_end(node.reactor), self._open_ingress, os.urandom,
+            config,
+            core.access,
+            core.hub.wheel,
+            at_turn_end(node.reactor),
+            self._open_ingress,
+            os.urandom,
             lambda: node.draining or node[AdmissionService].gate.draining.on,
-        )  # fmt: skip
+        )
         core.hooks.add(self.registry)
         core.provide(TunnelProcedures(self.registry))
 
@@ -159,9 +164,16 @@ def _has_timeout(connection: IngressConnection) -> bool:
 def _describe_tunnel(tunnel: Tunnel) -> TunnelShown:
     name, carrier = tunnel.name, tunnel.mux_session
     return TunnelShown(
-        tunnel=name.request.name, url=name.ingress.url, user=carrier.identity.user, target=tunnel.request.target,
-        state="away" if not carrier.attached else "up" if tunnel.healthy else "down", streams=tunnel.streams,
-        opened=tunnel.opened, refused=tunnel.refused + (name.refused if tunnel is name.tunnels[0] else 0),
-        bytes_in=tunnel.bytes[INBOUND], bytes_out=tunnel.bytes[OUTBOUND],
-        round_trip_ms=round(carrier.mux.round_trip_s * 1000, 1), realm=name.owner[0],
-    )  # fmt: skip
+        tunnel=name.request.name,
+        url=name.ingress.url,
+        user=carrier.identity.user,
+        target=tunnel.request.target,
+        state="away" if not carrier.attached else "up" if tunnel.healthy else "down",
+        streams=tunnel.streams,
+        opened=tunnel.opened,
+        refused=tunnel.refused + (name.refused if tunnel is name.tunnels[0] else 0),
+        bytes_in=tunnel.bytes[INBOUND],
+        bytes_out=tunnel.bytes[OUTBOUND],
+        round_trip_ms=round(carrier.mux.round_trip_s * 1000, 1),
+        realm=name.owner[0],
+    )

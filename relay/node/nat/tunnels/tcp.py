@@ -80,8 +80,7 @@ class TcpIngress(protocol.ServerFactory):
 
 @implementer(IHalfCloseableProtocol, IPushProducer)
 class IngressConnection(TimerEntry, protocol.Protocol):
-    """An external client's connection. It also receives the data and events of the tunnel stream that it is joined to.
-    """
+    """An external client's connection. It also receives the data and events of the tunnel stream that it is joined to."""
 
     transport: Any
 

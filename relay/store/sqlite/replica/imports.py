@@ -80,7 +80,7 @@ def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> No
     def append(row: PublicationRow) -> HistoryAppend:
         return HistoryAppend(
             record.realm, record.name, row.frame, row.at_ms, retention, row.expires_ms, offset=row.offset
-        )  # fmt: skip
+        )
 
     publications = [append(each) for each in record.rows]
     channel = writer.names.channel(record.realm, record.name, 0)

@@ -74,9 +74,15 @@ log = Logger(namespace="relay.store.sqlite_view")
 def options_for(options: Store) -> Store:
     """Return the store options for a replica. Local limits are disabled, since they could make replicas diverge."""
     return msgspec.structs.replace(
-        options, realm_bytes_max=0, waiting_bytes_max=_UNLIMITED, channels_max=NAMES_MAX, queues_max=NAMES_MAX,
-        keys_max=_UNLIMITED, channel_idle_s=1e12, cache_bytes=max(1, options.cache_bytes // VIEWS),
-    )  # fmt: skip
+        options,
+        realm_bytes_max=0,
+        waiting_bytes_max=_UNLIMITED,
+        channels_max=NAMES_MAX,
+        queues_max=NAMES_MAX,
+        keys_max=_UNLIMITED,
+        channel_idle_s=1e12,
+        cache_bytes=max(1, options.cache_bytes // VIEWS),
+    )
 
 
 class ReplicaFile(StoreFile):

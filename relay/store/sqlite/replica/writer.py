@@ -226,9 +226,15 @@ class ReplicaWriter(SqliteWriter):
     keys: ReplicaIdempotencyKeys
 
     def __init__(
-        self, connection: sqlite3.Connection, path: str, options: Store, now_ms: Callable[[], int],
-        random_bytes: Callable[[int], bytes], marks: RollbackMarkers, past: AgeClock,
-    ) -> None:  # fmt: skip
+        self,
+        connection: sqlite3.Connection,
+        path: str,
+        options: Store,
+        now_ms: Callable[[], int],
+        random_bytes: Callable[[int], bytes],
+        marks: RollbackMarkers,
+        past: AgeClock,
+    ) -> None:
         self._epoch_seed = b""  # epoch seed, identifying the current command
         self._channels_created = 0  # channels created by the current command
         self.time_ms = 0
@@ -334,7 +340,7 @@ class ReplicaWriter(SqliteWriter):
         def append(kept: ImportedPublication) -> HistoryAppend:
             return HistoryAppend(
                 part.realm, part.channel, kept.frame, kept.at_ms, retention, kept.expires_ms, offset=kept.offset
-            )  # fmt: skip
+            )
 
         publications = [append(each) for each in part.rows]
         known = self.names.channel(part.realm, part.channel, 0)

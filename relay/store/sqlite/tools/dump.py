@@ -37,9 +37,18 @@ _MESSAGES: Final = (
 )
 _PUBLICATION: Final = ("realm", "channel", "offset", "epoch", "at_ms", "expires_ms", "frame")
 _MESSAGE: Final = (
-    "realm", "queue", "number", "at_ms", "due_ms", "expires_ms", "priority", "deliveries", "ordering_key", "frame",
+    "realm",
+    "queue",
+    "number",
+    "at_ms",
+    "due_ms",
+    "expires_ms",
+    "priority",
+    "deliveries",
+    "ordering_key",
+    "frame",
     "reason",
-)  # fmt: skip
+)
 
 
 def publications(connection: sqlite3.Connection, realm: str | None, channel: str | None) -> Iterator[Row]:

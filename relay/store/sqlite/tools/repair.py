@@ -291,9 +291,7 @@ class _Reading:
             yield from self._scan(where, values, key, "DESC")
         self.complete = self.complete and before
 
-    def _scan(
-        self, where: str, values: tuple[int, ...], key: str, direction: str
-    ) -> Iterator[tuple[Any, ...]]:
+    def _scan(self, where: str, values: tuple[int, ...], key: str, direction: str) -> Iterator[tuple[Any, ...]]:
         order = ", ".join(f"{each} {direction}" for each in key.split(", "))
         try:
             cursor = self._connection.execute(f"SELECT * FROM {self._table} {where} ORDER BY {order}", values)

@@ -22,8 +22,11 @@ class CompareTests(SynchronousTestCase):
         path = Path(self.mktemp()).absolute()
         done = subprocess.run(
             [sys.executable, CHECKOUT / "bench" / "compare", "--json", path, *arguments],
-            env={**os.environ, "RELAY_BENCH_PYTHON": sys.executable}, capture_output=True, text=True, timeout=300,
-        )  # fmt: skip
+            env={**os.environ, "RELAY_BENCH_PYTHON": sys.executable},
+            capture_output=True,
+            text=True,
+            timeout=300,
+        )
         return done, path
 
     def test_rows_are_measured_despite_a_failure(self):

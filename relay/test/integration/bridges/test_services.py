@@ -194,10 +194,12 @@ class Calling(WithServers):
             return b"late"
 
         methods = {
-            "Echo": lambda request, context: request, "Hold": hold, "Check": lambda request, context: self.health[0],
+            "Echo": lambda request, context: request,
+            "Hold": hold,
+            "Check": lambda request, context: self.health[0],
             "Who": lambda request, context: dict(context.invocation_metadata())["relay-user"].encode(),
             "Fail": lambda request, context: context.abort(grpc.StatusCode.NOT_FOUND, "kein Kunde ö"),
-        }  # fmt: skip
+        }
         handlers = {name: grpc.unary_unary_rpc_method_handler(each) for name, each in methods.items()}
         self.server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.max_concurrent_streams", 4)])
         self.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t", handlers)])

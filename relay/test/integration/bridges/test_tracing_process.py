@@ -65,13 +65,22 @@ class ProcessTests(SynchronousTestCase):
         self.collector, self.hook = SpanCollector(), Hook()
         self.addCleanup(self.collector.close)
         self.addCleanup(self.hook.close)
-        self.node = NodeProcess({
-            "tracing": {"url": self.collector.url, **tracing},
-            "webhooks": [{"name": "desk", "url": self.hook.url, "secret": SECRET, "events": ["joined"],
-                          "channels": ["desk.*"]}],
-            "api": {"this_machine": "publish"},
-            "log": {"format": "json"},
-        })  # fmt: skip
+        self.node = NodeProcess(
+            {
+                "tracing": {"url": self.collector.url, **tracing},
+                "webhooks": [
+                    {
+                        "name": "desk",
+                        "url": self.hook.url,
+                        "secret": SECRET,
+                        "events": ["joined"],
+                        "channels": ["desk.*"],
+                    }
+                ],
+                "api": {"this_machine": "publish"},
+                "log": {"format": "json"},
+            }
+        )
         self.addCleanup(self.node.close)
         self.node.start()
 

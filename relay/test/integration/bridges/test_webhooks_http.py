@@ -99,10 +99,16 @@ class HttpTests(TestCase):
         """A node's webhooks, started."""
         url = f"http://127.0.0.1:{self.number}/"
         made = WebhookDispatcher(
-            (webhook(**{"url": url, "retry_s_min": 0.02, "retry_s_max": 0.1, **config}),), store=self.store,
-            agent=lambda: self.agent, clock=self.reactor, wheel=self.wheel, unix_time=time.time, random=lambda: 0.5,
-            random_bytes=os.urandom, metrics=self.metrics,
-        )  # fmt: skip
+            (webhook(**{"url": url, "retry_s_min": 0.02, "retry_s_max": 0.1, **config}),),
+            store=self.store,
+            agent=lambda: self.agent,
+            clock=self.reactor,
+            wheel=self.wheel,
+            unix_time=time.time,
+            random=lambda: 0.5,
+            random_bytes=os.urandom,
+            metrics=self.metrics,
+        )
         made.startService()
         self.addCleanup(made.stopService)
         return made

@@ -88,12 +88,20 @@ class ProcessTests(SynchronousTestCase):
         last-seen times are there after a stop."""
         receiver = Receiver()
         self.addCleanup(receiver.close)
-        node = NodeProcess({
-            "webhooks": [{
-                "name": "w", "url": receiver.url, "secret": SECRET, "events": ["occupied", "joined", "left", "vacated"],
-                "retry_s_min": 0.05, "retry_s_max": 0.2,
-            }],
-        })  # fmt: skip
+        node = NodeProcess(
+            {
+                "webhooks": [
+                    {
+                        "name": "w",
+                        "url": receiver.url,
+                        "secret": SECRET,
+                        "events": ["occupied", "joined", "left", "vacated"],
+                        "retry_s_min": 0.05,
+                        "retry_s_max": 0.2,
+                    }
+                ],
+            }
+        )
         self.addCleanup(node.close)
         for last in ("killed", "stopped"):
             node.start()

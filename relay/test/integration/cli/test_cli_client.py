@@ -190,8 +190,10 @@ class CommandTests(unittest.TestCase):
         self.assertRegex(lines[1], r'^room\.2  <.{1,8}>  {"a": 1}$')
         self.assertTrue(lines[2].endswith("(2 bytes)"))
         events = [json.loads(line) for line in machine.out.splitlines()]
-        self.assertEqual([(each["name"], each["codec"]) for each in events],
-                         [("room.1", "text"), ("room.2", "json"), ("room.3", "raw")])  # fmt: skip
+        self.assertEqual(
+            [(each["name"], each["codec"]) for each in events],
+            [("room.1", "text"), ("room.2", "json"), ("room.3", "raw")],
+        )
         self.assertEqual([each["value"] for each in events], ["hello", {"a": 1}, {"base64": "//4="}])
         self.assertEqual((events[0]["user"], events[0]["metadata"]), ("ann", {"a": "b"}))
 
@@ -206,7 +208,7 @@ class CommandTests(unittest.TestCase):
 
     async def test_serve_answers_calls_with_shell_command(self) -> None:
         """A shell command answers: body in, output out, its failure is the caller's error; call prints the answer."""
-        serve = self.command("serve", "upper", "tr a-z A-Z; test -z \"$RELAY_FROM_METADATA\" || true", user="bob")
+        serve = self.command("serve", "upper", 'tr a-z A-Z; test -z "$RELAY_FROM_METADATA" || true', user="bob")
         exact = self.command("serve", "fail", "--", "sh", "-c", "echo $RELAY_FROM_USER is wrong >&2; exit 3")
         await serve.said(b"answering upper")
         await exact.said(b"answering fail")
@@ -392,11 +394,16 @@ class UsageTests(unittest.TestCase):
     def test_wrong_usage_ends_with_2(self) -> None:
         """Missing patterns, targets and names, and options that mean nothing."""
         for name, words, text in (
-            ("sub", [], "PATTERN"), ("push", ["note"], "--to"), ("push", ["note", "--to", "a", "--all"], "one of"),
-            ("pub", [], "CHANNEL"), ("serve", ["p"], "COMMAND"), ("call", ["p", "--timeout", "0"], "timeout"),
-            ("call", ["p", "--timeout", "nan"], "finite"), ("sub", ["c", "--for", "inf"], "finite"),
+            ("sub", [], "PATTERN"),
+            ("push", ["note"], "--to"),
+            ("push", ["note", "--to", "a", "--all"], "one of"),
+            ("pub", [], "CHANNEL"),
+            ("serve", ["p"], "COMMAND"),
+            ("call", ["p", "--timeout", "0"], "timeout"),
+            ("call", ["p", "--timeout", "nan"], "finite"),
+            ("sub", ["c", "--for", "inf"], "finite"),
             ("serve", ["p", "x", "--policy", "best"], "policy"),
-        ):  # fmt: skip
+        ):
             result = CliRunner().invoke(cli, [name, *words])
             self.assertEqual(result.exit_code, 2)
             self.assertIn(text, result.output)
@@ -410,10 +417,16 @@ class UsageTests(unittest.TestCase):
     def test_every_error_has_its_status(self) -> None:
         """Exit statuses by the class of the error."""
         for error, status in (
-            (errors.Denied(), 4), (errors.Expired(), 4), (errors.Refused(), 4), (errors.Unauthenticated(), 4),
-            (errors.DeadlineExceeded(), 5), (errors.ConfigError(), 2), (CannotConnect(), 3), (errors.Full(), 1),
+            (errors.Denied(), 4),
+            (errors.Expired(), 4),
+            (errors.Refused(), 4),
+            (errors.Unauthenticated(), 4),
+            (errors.DeadlineExceeded(), 5),
+            (errors.ConfigError(), 2),
+            (CannotConnect(), 3),
+            (errors.Full(), 1),
             (errors.ApplicationError(), 1),
-        ):  # fmt: skip
+        ):
             self.assertEqual(exit_status(error), status)
 
 
@@ -423,9 +436,13 @@ class StatusTests(unittest.TestCase):
     def test_page_address_is_derived_from_url(self) -> None:
         """The page's address follows from the URL that the other commands use."""
         for url, page in {
-            "http://h:81/x": "http://h:81", "https://h": "https://h", "ws://h:82/ws": "http://h:82",
-            "tcp://h:8000": "http://h:8000", "tls://[::1]:1": "https://[::1]:1", "tcp://h": "http://h:8080",
-        }.items():  # fmt: skip
+            "http://h:81/x": "http://h:81",
+            "https://h": "https://h",
+            "ws://h:82/ws": "http://h:82",
+            "tcp://h:8000": "http://h:8000",
+            "tls://[::1]:1": "https://[::1]:1",
+            "tcp://h": "http://h:8080",
+        }.items():
             self.assertEqual(page_of(url), page)
         self.assertRaises(ConfigError, page_of, "unix:/x")
 

@@ -148,10 +148,20 @@ class DocumentationTests(CommandCase):
     def test_unit_is_derived_from_setting_name(self):
         """The unit of a number is told by its name."""
         self.assertEqual(
-            [unit(name) for name in ("drain_s", "deadline_s_max", "slow_operation_ms", "queue_bytes_max",
-                                     "frames_per_s_max", "connections_per_address_max", "backlog")],
+            [
+                unit(name)
+                for name in (
+                    "drain_s",
+                    "deadline_s_max",
+                    "slow_operation_ms",
+                    "queue_bytes_max",
+                    "frames_per_s_max",
+                    "connections_per_address_max",
+                    "backlog",
+                )
+            ],
             ["seconds", "seconds", "milliseconds", "bytes", "frames a second", "", ""],
-        )  # fmt: skip
+        )
 
 
 class FrameTests(CommandCase):

@@ -119,6 +119,15 @@ class Queues(TestCase):
         shown = CliRunner().invoke(cli, ["queue", "--help"])
         self.assertEqual(shown.exit_code, 0)
         for name in (
-            "enqueue", "consume", "info", "peek", "dead-letters", "pause", "resume", "purge", "requeue", "remove",
-        ):  # fmt: skip
+            "enqueue",
+            "consume",
+            "info",
+            "peek",
+            "dead-letters",
+            "pause",
+            "resume",
+            "purge",
+            "requeue",
+            "remove",
+        ):
             self.assertRegex(shown.output, rf"\n  {name} +\S")

@@ -196,9 +196,14 @@ class ClusterTests(SynchronousTestCase):
         self.ask("put", "w/2", "b")
         self.ask("delete", "w/1")
         out = self.ask("watch", "w/", "--revision", str(first), "--count", "3", node=2)
-        self.assertEqual([line.split("\t")[1:] for line in out.splitlines()], [
-            ["put", "w/1", "a"], ["put", "w/2", "b"], ["delete", "w/1"],
-        ])  # fmt: skip
+        self.assertEqual(
+            [line.split("\t")[1:] for line in out.splitlines()],
+            [
+                ["put", "w/1", "a"],
+                ["put", "w/2", "b"],
+                ["delete", "w/1"],
+            ],
+        )
         out = self.ask("watch", "w/", "--revision", str(first), "--count", "1", "--json", node=3)
         self.assertEqual(json.loads(out)["key"], "w/1")
 
@@ -250,9 +255,14 @@ class ClusterTests(SynchronousTestCase):
         self.processes.nodes[leader].start()
         self.assertEqual(self.ask("get", "m", node=leader), "after")
         out, complaint = watch.communicate(timeout=60)
-        self.assertEqual(([line.split("\t")[3] for line in out.splitlines()], watch.returncode), (
-            ["before", "after"], 0,
-        ), complaint)  # fmt: skip
+        self.assertEqual(
+            ([line.split("\t")[3] for line in out.splitlines()], watch.returncode),
+            (
+                ["before", "after"],
+                0,
+            ),
+            complaint,
+        )
         if asyncio.run(self.processes.leader(1, 2, 3, 4)) == 4:
             self.ask("transfer", "1", node=4)
             self.assertEqual(asyncio.run(self.processes.leader(1, 2, 3)), 1)
@@ -274,8 +284,10 @@ class ClusterTests(SynchronousTestCase):
         ]
         process = subprocess.Popen(
             [sys.executable, "-c", "from relay.cli.main import main; main()", *words],
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
         self.addCleanup(process.kill)
         assert process.stdout is not None
         # The first change is there before the node goes.
@@ -314,9 +326,14 @@ class ExampleTests(SynchronousTestCase):
         script = str(Path(sys.executable).with_name("relay"))
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen(
-                [str(folder / "start")], cwd=folder, stdout=log, stderr=log, stdin=subprocess.DEVNULL,
-                env={"RELAY": script, "PATH": "/usr/bin:/bin"}, start_new_session=True,
-            )  # fmt: skip
+                [str(folder / "start")],
+                cwd=folder,
+                stdout=log,
+                stderr=log,
+                stdin=subprocess.DEVNULL,
+                env={"RELAY": script, "PATH": "/usr/bin:/bin"},
+                start_new_session=True,
+            )
         try:
             urls = [word for port in ("8001", "8002", "8003") for word in ("--url", f"tcp://127.0.0.1:{ports[port]}")]
             for _ in range(300):

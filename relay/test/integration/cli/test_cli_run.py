@@ -40,9 +40,13 @@ class RunTests(SynchronousTestCase):
     def start(self, *command):
         with (self.directory / "output").open("wb") as output:
             self.process = subprocess.Popen(
-                command, cwd=self.directory, env=self.environment,
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-            )  # fmt: skip
+                command,
+                cwd=self.directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
         self.addCleanup(self.process.wait)
         self.addCleanup(self.process.kill)
 

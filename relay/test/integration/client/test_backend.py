@@ -61,11 +61,13 @@ def node():
 
     url = f"http://127.0.0.1:{http_server(receive).server_port}/"
     permissions = {"subscribe": ["news"], "consume": ["jobs.**"]}
-    server = RelayServer({
-        "auth": {"jwt": [{"permissions": permissions, "audience": "shop", "issuer": "us"}]},
-        "channels": [{"pattern": "**", "history": {}}],
-        "webhooks": [{"name": "app", "url": url, "secret": WEBHOOK_SECRET, "events": ["user_online"]}],
-    })  # fmt: skip
+    server = RelayServer(
+        {
+            "auth": {"jwt": [{"permissions": permissions, "audience": "shop", "issuer": "us"}]},
+            "channels": [{"pattern": "**", "history": {}}],
+            "webhooks": [{"name": "app", "url": url, "secret": WEBHOOK_SECRET, "events": ["user_online"]}],
+        }
+    )
     atexit.register(server.close)
     return server.start()
 
@@ -270,8 +272,15 @@ class InputTests(SynchronousTestCase):
         body, now, key = b'{"events": [{"id": "1"}]}', int(time.time()), WEBHOOK_SECRET.encode()
         self.assertEqual(verify_webhook(key, signature(key, now, body), body), [{"id": "1"}])
         for header in (
-            None, "", f"t={now}", f"t={now},v1=é", f"t={'9' * 5000},v1=0", signature(b"other", now, body),
-            signature(key, now, body + b" "), signature(key, now - 400, body), signature(key, now + 400, body),
-        ):  # fmt: skip
+            None,
+            "",
+            f"t={now}",
+            f"t={now},v1=é",
+            f"t={'9' * 5000},v1=0",
+            signature(b"other", now, body),
+            signature(key, now, body + b" "),
+            signature(key, now - 400, body),
+            signature(key, now + 400, body),
+        ):
             self.assertRaises(errors.Unauthenticated, verify_webhook, key, header, body)
         self.assertRaises(errors.ConfigError, verify_webhook, "", signature(b"", now, body), body)

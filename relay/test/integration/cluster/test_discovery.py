@@ -37,10 +37,13 @@ class WordsTests(SynchronousTestCase):
         sent = announcement(b"secret", "mesh", 7400)
         self.assertEqual(parse_announcement(b"secret", "mesh", sent), 7400)
         for secret, name, datagram in (
-            (b"other", "mesh", sent), (b"secret", "other", sent), (b"secret", "mesh", sent[:-1]),
-            (b"secret", "mesh", b""), (b"secret", "mesh", announcement(b"secret", "mesh", 0)),
+            (b"other", "mesh", sent),
+            (b"secret", "other", sent),
+            (b"secret", "mesh", sent[:-1]),
+            (b"secret", "mesh", b""),
+            (b"secret", "mesh", announcement(b"secret", "mesh", 0)),
             (b"secret", "mesh", announcement(b"secret", "mesh", 65_536)),
-        ):  # fmt: skip
+        ):
             self.assertEqual(parse_announcement(secret, name, datagram), 0)
 
     def test_addresses_are_parsed_with_clear_errors(self):
@@ -143,9 +146,18 @@ class Finding(ReactorTestCase):
         told = Told()
         options = link_options(65_536, 65_536, nodes_max)
         node = Mesh(
-            name, b"s", number, [told], self.reactor, lambda: 0.0, token_bytes, nodes_max=nodes_max, forget_s=0.1,
-            options=options, direct_max=direct_max,
-        )  # fmt: skip
+            name,
+            b"s",
+            number,
+            [told],
+            self.reactor,
+            lambda: 0.0,
+            token_bytes,
+            nodes_max=nodes_max,
+            forget_s=0.1,
+            options=options,
+            direct_max=direct_max,
+        )
         port = self.reactor.listenTCP(0, AcceptFactory(node.links), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         self.addCleanup(node.stop)
@@ -201,9 +213,15 @@ class Finding(ReactorTestCase):
             for number in range(1, 9):
                 node, told = self.node(number, direct_max=0 if number == 1 else 3)
                 routes = MultiHopRouter(
-                    number, number, node.links, self.reactor, address=node.links.address_of, forwarded_bytes_max=65_536,
-                    role=HUB if number == 1 else 0, on_paths=node.finder.learn,
-                )  # fmt: skip
+                    number,
+                    number,
+                    node.links,
+                    self.reactor,
+                    address=node.links.address_of,
+                    forwarded_bytes_max=65_536,
+                    role=HUB if number == 1 else 0,
+                    on_paths=node.finder.learn,
+                )
                 routes.start(Mock(spec=["linked", "unlinked", "unreachable"]))
                 self.addCleanup(routes.stop)
                 node.links.set_receiver(routes)

@@ -125,8 +125,10 @@ class Door(SynchronousTestCase):
         known = {node: PathAdvertisement(node, 0, 1, role, f"tcp:n{node}:1") for node, role in roles.items()}
         known[3] = PathAdvertisement(3, 0, 1, HUB, "unix:somewhere")
         for settings, more in (
-            ({}, [MEMBERS[1]]), ({"members": ClusterMembers(direct_max=5)}, []), ({"token": TOKEN}, []),
-        ):  # fmt: skip
+            ({}, [MEMBERS[1]]),
+            ({"members": ClusterMembers(direct_max=5)}, []),
+            ({"token": TOKEN}, []),
+        ):
             self.dynamic_members(node=MEMBER, **settings).learn(known)
             self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
 

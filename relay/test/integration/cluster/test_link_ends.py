@@ -59,9 +59,16 @@ class UvEnds(ReactorTestCase):
         links: list[Acceptor] = []
         port = self.reactor.listenTCP(0, Factory.forProtocol(lambda: Acceptor(links)), interface="127.0.0.1")
         node = TcpTransport(
-            self.reactor, b"s", hello_of(1), anybody, lambda _: None, lambda *_: None, lambda: 0.0, token_bytes,
+            self.reactor,
+            b"s",
+            hello_of(1),
+            anybody,
+            lambda _: None,
+            lambda *_: None,
+            lambda: 0.0,
+            token_bytes,
             LinkOptions(stalled_polls_max=20),
-        )  # fmt: skip
+        )
         self.addCleanup(node.stop)
         node.add(2, f"tcp:127.0.0.1:{port.getHost().port}")
         node.start()

@@ -26,9 +26,16 @@ class UnixLinks(ReactorTestCase):
 
         def transport(node: int, purpose: int = 1) -> TcpTransport:
             found = TcpTransport(
-                self.reactor, b"s", hello_of(node, address=f"unix:{paths[node]}"), anybody, lambda _: None,
-                lambda *_: None, lambda: 0.0, token_bytes, purpose=purpose,
-            )  # fmt: skip
+                self.reactor,
+                b"s",
+                hello_of(node, address=f"unix:{paths[node]}"),
+                anybody,
+                lambda _: None,
+                lambda *_: None,
+                lambda: 0.0,
+                token_bytes,
+                purpose=purpose,
+            )
             found.set_receiver(Receiver())
             self.addCleanup(found.stop)
             return found

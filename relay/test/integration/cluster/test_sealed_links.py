@@ -354,9 +354,15 @@ class Sockets(TestCase):
     def node(self, node: int, came: Callable[[bytes], object]) -> tuple[TcpTransport, Any]:
         """A node's links, and its port."""
         transport = TcpTransport(
-            global_reactor, b"s", hello_of(node, address=""), anybody, lambda _: None, lambda *_: None, lambda: 0.0,
+            global_reactor,
+            b"s",
+            hello_of(node, address=""),
+            anybody,
+            lambda _: None,
+            lambda *_: None,
+            lambda: 0.0,
             token_bytes,
-        )  # fmt: skip
+        )
         transport.set_receiver(Commands(transport, came))
         reactor: Any = global_reactor
         port = reactor.listenTCP(0, AcceptFactory(transport), interface="127.0.0.1")

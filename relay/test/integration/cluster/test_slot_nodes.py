@@ -217,8 +217,9 @@ class Nodes(SynchronousTestCase):
 
         publishing = [
             asyncio.ensure_future(publish(client, channel, first))
-            for channel in CHANNELS for first, client in enumerate((ann, eve))
-        ]  # fmt: skip
+            for channel in CHANNELS
+            for first, client in enumerate((ann, eve))
+        ]
         work = Work(ann, eve)
         publishing.append(asyncio.ensure_future(work.put()))
         taking = [asyncio.ensure_future(work.take(queue)) for queue in QUEUES]
@@ -251,7 +252,6 @@ class Nodes(SynchronousTestCase):
                 await until(partial(_are, missed, len(stored[channel])))
                 self.assertEqual(missed, sorted(stored[channel]))
         await bob.close()
-
 
     async def last_values(self, nodes: ClusterProcesses, ann: Client, eve: Client) -> None:
         """A node that was away knows the last values of all channels when it is back, with and without history."""

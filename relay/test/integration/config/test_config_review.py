@@ -1,5 +1,4 @@
-"""Tests that all configuration errors are reported at once with suggested fixes, and tests for ``relay config check``.
-"""
+"""Tests that all configuration errors are reported at once with suggested fixes, and tests for ``relay config check``."""
 
 from __future__ import annotations
 
@@ -51,10 +50,15 @@ class SentTests(ReviewCase):
     def test_secrets_are_not_repeated(self) -> None:
         """Whatever is wrong beside, around or with them."""
         for text in (
-            "auth:\n  jwt: {secret: hunter2}", "password: hunter2", "mesh:\n\tsecret: hunter2",
-            "auth:\n  jwt:\n  - {name: a, secret: hunter2, x: 1}", "mesh:\n  secret: *hunter2",
-            "mesh:\n  secret: !hunter2", "mesh:\n  secret: a\n  secret: hunter2", "redis:\n  password: [hunter2]",
-        ):  # fmt: skip
+            "auth:\n  jwt: {secret: hunter2}",
+            "password: hunter2",
+            "mesh:\n\tsecret: hunter2",
+            "auth:\n  jwt:\n  - {name: a, secret: hunter2, x: 1}",
+            "mesh:\n  secret: *hunter2",
+            "mesh:\n  secret: !hunter2",
+            "mesh:\n  secret: a\n  secret: hunter2",
+            "redis:\n  password: [hunter2]",
+        ):
             told = self.sent(text)
             self.assertTrue(told.startswith("configuration:"), text)
             self.assertNotIn("hunter2", told, text)
@@ -81,8 +85,11 @@ class CorrectionTests(ReviewCase):
         """What is proposed is taken."""
         for written in ("127.0.0.1:8080", ":8080", "0.0.0.0:8080", "[::1]:8080", "tcp://127.0.0.1:8080", 8080):
             address = endpoint_for(written)
-            self.assertNotIn("address", " ".join(self.told(
-                f"listeners: [{{address: '{address}'}}]\nauth: {{allow_anonymous: true}}")), address)  # fmt: skip
+            self.assertNotIn(
+                "address",
+                " ".join(self.told(f"listeners: [{{address: '{address}'}}]\nauth: {{allow_anonymous: true}}")),
+                address,
+            )
         self.assertEqual([endpoint_for(each) for each in ("example.org:80", "unix:a", True, "")], [""] * 4)
 
     def test_misplaced_setting_gets_its_section(self) -> None:
@@ -104,10 +111,13 @@ class AllAtOnceTests(ReviewCase):
         )
         sentences = self.told(text)
         for words in (
-            "2: limits.frame_byte_max", '3: limits.channels_max: expected a whole number above 0, got "many"',
-            "address: tcp:9000", "did you mean http?",
-            "the variable NOT_SET is not set", "there is no reactor 'epol'",
-        ):  # fmt: skip
+            "2: limits.frame_byte_max",
+            '3: limits.channels_max: expected a whole number above 0, got "many"',
+            "address: tcp:9000",
+            "did you mean http?",
+            "the variable NOT_SET is not set",
+            "there is no reactor 'epol'",
+        ):
             self.assertTrue(any(words in each for each in sentences), (words, sentences))
         self.assertLessEqual(len(sentences), 9, sentences)
 

@@ -48,9 +48,15 @@ class CallOutTests(SynchronousTestCase):
     def test_request_has_hello_but_no_resume_secret(self):
         """The URL gets the hello, and where it came from; not the secret of a session that is to be resumed."""
         hello = Hello(
-            user="ann", token="t", password="p", device="phone", realm="r", client="c/1", info={"a": [1]},
+            user="ann",
+            token="t",
+            password="p",
+            device="phone",
+            realm="r",
+            client="c/1",
+            info={"a": [1]},
             resume=Resume("s-1", "resume secret"),
-        )  # fmt: skip
+        )
         self.ask(hello, secret="bearer secret")
         method, url, headers, body = self.agent.seen[0]
         self.assertEqual((method, url), (b"POST", URL.encode()))
@@ -59,19 +65,35 @@ class CallOutTests(SynchronousTestCase):
         self.assertEqual(
             json.loads(body),
             {
-                "version": "1.0", "realm": "r", "user": "ann", "device": "phone", "token": "t", "password": "p",
-                "client": "c/1", "info": {"a": [1]}, "address": "192.0.2.7", "transport": "tls", "dialect": "relay",
-                "listener": "stream", "certificate": "device-7",
+                "version": "1.0",
+                "realm": "r",
+                "user": "ann",
+                "device": "phone",
+                "token": "t",
+                "password": "p",
+                "client": "c/1",
+                "info": {"a": [1]},
+                "address": "192.0.2.7",
+                "transport": "tls",
+                "dialect": "relay",
+                "listener": "stream",
+                "certificate": "device-7",
             },
-        )  # fmt: skip
+        )
 
     def test_identity_is_taken_from_response(self):
         """200: user, realm, device, permissions, subscriptions, expiry and token id are taken from the answer."""
         waiting = self.ask(Hello(token="t"))
         answer = {
-            "user": 42, "realm": "tenant", "device": "d", "permissions": {"call": ["{user}.*"]}, "subscriptions": ["n"],
-            "expires_in_s": 60, "token_id": "t-1", "more": "is ignored",
-        }  # fmt: skip
+            "user": 42,
+            "realm": "tenant",
+            "device": "d",
+            "permissions": {"call": ["{user}.*"]},
+            "subscriptions": ["n"],
+            "expires_in_s": 60,
+            "token_id": "t-1",
+            "more": "is ignored",
+        }
         self.agent.answer(200, json.dumps(answer).encode())
         identity = self.successResultOf(waiting)
         self.assertEqual((identity.user, identity.realm, identity.device), ("42", "tenant", "d"))
@@ -282,9 +304,15 @@ class RealServerTests(TestCase):
 
     async def fetched(self, path: str, timeout_s: float = 5.0) -> FetchResponse:
         return await fetch(
-            self.agent, self.reactor, b"GET", self.url(path),
-            headers={}, body=None, timeout_s=timeout_s, bytes_max=10_000,
-        )  # fmt: skip
+            self.agent,
+            self.reactor,
+            b"GET",
+            self.url(path),
+            headers={},
+            body=None,
+            timeout_s=timeout_s,
+            bytes_max=10_000,
+        )
 
     async def test_redirects_are_not_followed(self) -> None:
         """Where an answer points to is not asked."""

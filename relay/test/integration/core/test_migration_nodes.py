@@ -54,9 +54,7 @@ Happens = Callable[[Traffic], Awaitable[str]]
 class Moving(SynchronousTestCase):
     """What clients see of a session that moves."""
 
-    async def moves(
-        self, balancer: BadNetwork, ports: Sequence[int], ann: Client, bob: Client, *more: Happens
-    ) -> None:
+    async def moves(self, balancer: BadNetwork, ports: Sequence[int], ann: Client, bob: Client, *more: Happens) -> None:
         """Ann's connection breaks, and she comes back at the next of ``ports``; ``more``: what happens then."""
 
         async def move(traffic: Traffic) -> str:

@@ -23,10 +23,12 @@ class Killed(SynchronousTestCase):
     """SIGKILL, and a start on the same data."""
 
     def setUp(self):
-        self.node = NodeProcess({
-            "queues": [{"pattern": "**", "backoff_s_min": 0, "deliveries_max": 3}],
-            "pushes": [{"pattern": "mail", "inbox": "away"}],
-        })  # fmt: skip
+        self.node = NodeProcess(
+            {
+                "queues": [{"pattern": "**", "backoff_s_min": 0, "deliveries_max": 3}],
+                "pushes": [{"pattern": "mail", "inbox": "away"}],
+            }
+        )
         self.addCleanup(self.node.close)
         self.node.start()
 

@@ -97,9 +97,12 @@ class Stalled(TestCase):
         options = ClientOptions(tls=TlsFiles(ca=self.node.certificate))
         for scheme in ("tcp", "ws", "udp", "quic"):
             client: Client = await connect(
-                reactor, self.node.url(scheme), user=scheme, options=options,
+                reactor,
+                self.node.url(scheme),
+                user=scheme,
+                options=options,
                 on_notice=lambda name, error: refused.append(name),
-            )  # fmt: skip
+            )
             told = await client.push("arena.move", b"left", ack=False, flags=("unreliable",), ttl_ms=200)
             self.assertIs(told, None)
             while len(moves) < 1:
@@ -117,9 +120,12 @@ class Stalled(TestCase):
         gaps: list[int] = []
         states: list[tuple[str, bool]] = []
         client: Client = await connect(
-            reactor, self.node.url("udp"), user="ann", on_gap=gaps.append,
+            reactor,
+            self.node.url("udp"),
+            user="ann",
+            on_gap=gaps.append,
             on_state=lambda changed: states.append((changed.state, changed.resumed)),
-        )  # fmt: skip
+        )
         await client.subscribe("arena", lambda event: arrived.append(event.body))
         for body in (b"x" * 5000, b"small"):
             message = Message(kinds.PUBLISH, "arena", body, flags=kinds.UNRELIABLE)

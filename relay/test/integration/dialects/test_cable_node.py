@@ -89,12 +89,16 @@ class BackEnds(SynchronousTestCase):
     def test_unauthorized_request_has_no_effect(self) -> None:
         """Without a key, from a page, beyond the key's role, or with something missing: nothing happens."""
         for status, found in (
-            (401, self.ask("/kickUser?uid=u7", key="")), (400, self.ask("/kickUser")),
-            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="cross-site")), (403, self.ask("/kickNode", {"id": 2})),
+            (401, self.ask("/kickUser?uid=u7", key="")),
+            (400, self.ask("/kickUser")),
+            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="cross-site")),
+            (403, self.ask("/kickNode", {"id": 2})),
             (403, self.ask("/kickUser?uid=u7", sec_fetch_site="same-site")),
-            (400, self.ask("/sendToUser", b"hi")), (400, self.ask("/sendToAll", b"hi", message_kind="256")),
-            (400, self.ask("/joinChannel", b"{")), (400, self.ask("/joinChannel", {"uid": "u7", "channels": {}})),
-        ):  # fmt: skip
+            (400, self.ask("/sendToUser", b"hi")),
+            (400, self.ask("/sendToAll", b"hi", message_kind="256")),
+            (400, self.ask("/joinChannel", b"{")),
+            (400, self.ask("/joinChannel", {"uid": "u7", "channels": {}})),
+        ):
             self.assertEqual(found[0], status, found)
         for client in self.clients:
             client.sendall(PING)

@@ -109,20 +109,27 @@ class Requests(WebCase):
     def test_errors_use_majula_wording(self) -> None:
         """In Majula's words, where it has some."""
         for target, body, status, error in (
-            ("sub", None, 400, "missing topic"), ("pub?topic=t", None, 400, "missing topic or msg"),
+            ("sub", None, 400, "missing topic"),
+            ("pub?topic=t", None, 400, "missing topic or msg"),
             ("rpc", None, 400, "missing required fields: fun, targetNode, provider"),
             (f"{RPC[8:]}&args=[1]", None, 400, "invalid args JSON"),
             ("send", None, 400, "missing required fields: to_node, to_client, msg"),
             ("list_rpc?target_node=x&provider=p", None, 500, "RPC call failed or timed out"),
             ("connect_to_node?target_node_id=x", None, 500, "signaling client not available"),
-            ("pub", b"[", 400, "JSON object or a form"), ("pub?" + "a=1&" * 101, None, 400, "at most 100 parameters"),
-            ("pub", b" " * 4097, 413, "4096"), ("pub/a%00", None, 400, "control character"),
-            ("h/majula:n1", None, 400, "linked nodes"), ("h/init", None, 400, "own functions"),
-            ("h/root", None, 401, "needs a password"), ("sub?topic=" + "x" * 256, None, 400, "at most 255"),
-            ("ws/a", None, 426, "WebSocket"), ("map/list", None, 403, "role admin"),
+            ("pub", b"[", 400, "JSON object or a form"),
+            ("pub?" + "a=1&" * 101, None, 400, "at most 100 parameters"),
+            ("pub", b" " * 4097, 413, "4096"),
+            ("pub/a%00", None, 400, "control character"),
+            ("h/majula:n1", None, 400, "linked nodes"),
+            ("h/init", None, 400, "own functions"),
+            ("h/root", None, 401, "needs a password"),
+            ("sub?topic=" + "x" * 256, None, 400, "at most 255"),
+            ("ws/a", None, 426, "WebSocket"),
+            ("map/list", None, 403, "role admin"),
             ("join_raft_learner?api_key=operate", None, 501, "majula.token"),
-            ("raft/get?api_key=operate", None, 501, "cluster section"), ("elect/join", None, 403, "role operate"),
-        ):  # fmt: skip
+            ("raft/get?api_key=operate", None, 501, "cluster section"),
+            ("elect/join", None, 403, "role operate"),
+        ):
             found = self.ask(f"/majula/{target}", body)
             self.assertEqual((found[0], error in found[1]["error"]), (status, True), (target, found))
         self.assertEqual(self.answer(self.begin("/majula/nothing")).body, b"404 page not found")
@@ -134,11 +141,17 @@ class Admitted(WebCase):
     def test_remote_hosts_need_a_key(self) -> None:
         """Other machines need a key, and one with the role for what they do."""
         for target, status in (
-            (PUB, 401), (f"{PUB}&api_key=publish", 200), (f"{PUB}&api_key=read", 403), (f"{PUB}&api_key=narrow", 403),
-            ("/majula/sub?topic=t&api_key=publish", 403), ("/majula/h/ann?api_key=publish", 403),
-            ("/majula/h/bob?api_key=narrow", 403), ("/majula/sub?topic=t&api_key=narrow", 403),
-            ("/majula/raft/get?api_key=narrow", 403), ("/majula/frp?api_key=operate", 403),
-        ):  # fmt: skip
+            (PUB, 401),
+            (f"{PUB}&api_key=publish", 200),
+            (f"{PUB}&api_key=read", 403),
+            (f"{PUB}&api_key=narrow", 403),
+            ("/majula/sub?topic=t&api_key=publish", 403),
+            ("/majula/h/ann?api_key=publish", 403),
+            ("/majula/h/bob?api_key=narrow", 403),
+            ("/majula/sub?topic=t&api_key=narrow", 403),
+            ("/majula/raft/get?api_key=narrow", 403),
+            ("/majula/frp?api_key=operate", 403),
+        ):
             self.assertEqual(self.ask(target, far=True)[0], status, target)
         self.assertEqual(self.said(self.upgrade("/majula/ws/ann", far=True))[0], 401)
         ann = self.socket("/majula/ws/ann", far=True, Authorization="Bearer narrow")
@@ -152,9 +165,10 @@ class Admitted(WebCase):
         """It needs no key where anonymous clients need none, and may no more than they."""
         for sections, status in (
             ({"auth": Auth(anonymous=Anonymous(permissions=Permit()))}, 403),
-            ({"auth": Auth(anonymous=Anonymous(enabled=False))}, 401), ({"api": Api(this_machine="nobody")}, 401),
+            ({"auth": Auth(anonymous=Anonymous(enabled=False))}, 401),
+            ({"api": Api(this_machine="nobody")}, 401),
             ({"auth": Auth(anonymous=Anonymous(enabled=False)), "api": Api(this_machine="publish")}, 200),
-        ):  # fmt: skip
+        ):
             self.use(**sections)
             self.assertEqual(self.ask(PUB)[0], status, sections)
 
@@ -164,13 +178,18 @@ class Admitted(WebCase):
         eve = self.core.guest("eve")
         eve.send(kinds.SUBSCRIBE, "t")
         for headers, status in (
-            ({"Origin": "https://other.example"}, 403), ({"Origin": "null"}, 403),
-            ({"Origin": "http://localhost:3000"}, 403), ({"Sec_Fetch_Site": "cross-site"}, 403),
-            ({"Sec_Fetch_Site": "same-site"}, 403), ({"Referer": "http://other.example/"}, 403),
-            ({"Host": "rebound.example"}, 401), ({"Host": "0.0.0.0:18080"}, 401),
-            ({"X_Forwarded_For": "192.0.2.7"}, 401), ({"Origin": "https://app.example"}, 401),
+            ({"Origin": "https://other.example"}, 403),
+            ({"Origin": "null"}, 403),
+            ({"Origin": "http://localhost:3000"}, 403),
+            ({"Sec_Fetch_Site": "cross-site"}, 403),
+            ({"Sec_Fetch_Site": "same-site"}, 403),
+            ({"Referer": "http://other.example/"}, 403),
+            ({"Host": "rebound.example"}, 401),
+            ({"Host": "0.0.0.0:18080"}, 401),
+            ({"X_Forwarded_For": "192.0.2.7"}, 401),
+            ({"Origin": "https://app.example"}, 401),
             ({"method": "HEAD"}, 405),
-        ):  # fmt: skip
+        ):
             self.assertEqual(self.taken(self.begin(PUB, None, False, **headers))[9:12], b"%d" % status, headers)
         self.assertEqual(self.said(self.upgrade("/majula/ws/a", Origin="https://other.example"))[0], 403)
         self.assertEqual(eve.take(kinds.EVENT), [])
@@ -266,10 +285,13 @@ class Packages(WebCase):
         methods = ["SUBSCRIBE", "UNSUBSCRIBE", "PUBLISH", "SEND", "REGISTER_RPC", "UNREGISTER_RPC", "RETURN_RESULT"]
         usual: Any = rpc("")["args"]
         fields: dict[str, st.SearchStrategy[object]] = {
-            "method": st.just("RPC") | st.sampled_from(methods) | st.sampled_from([*METHODS]), "topic": texts,
-            "fun": texts, "invokeid": st.integers(), "result": values,
+            "method": st.just("RPC") | st.sampled_from(methods) | st.sampled_from([*METHODS]),
+            "topic": texts,
+            "fun": texts,
+            "invokeid": st.integers(),
+            "result": values,
             "args": st.dictionaries(st.sampled_from(keys), values).map(lambda found: usual | found),
-        }  # fmt: skip
+        }
 
         @given(st.fixed_dictionaries(fields) | st.text().map(str.encode) | st.just(b'{"args":{"a":' + b"[" * 5000))
         @runs(200)

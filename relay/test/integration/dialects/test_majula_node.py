@@ -154,9 +154,12 @@ class DynamicProxy(InProcess):
         for url in (f"http://{one}/app", f"http://{two}/app&v=2&user=~root", f"http://{two}/app/new/"):
             self.assertEqual(await self.map("start", url), (200, {"ok": True, "local": ""}))
         for target, name, server in (
-            ("/app", "one", one), ("/app/x?v=1", "one", one), ("/app/x?v=2", "two", two), ("/app/new", "two", two),
+            ("/app", "one", one),
+            ("/app/x?v=1", "one", one),
+            ("/app/x?v=2", "two", two),
+            ("/app/new", "two", two),
             ("/app?v=2&user=root", "one", one),
-        ):  # fmt: skip
+        ):
             self.assertEqual(await self.get(self.web, target), (200, f"{name} {target} {server}"))
         for target in ("/apple", "/app/../secret", "/app/%2e%2e/secret"):
             self.assertIn((await self.get(self.web, target))[0], (400, 404), target)
@@ -173,8 +176,10 @@ class DynamicProxy(InProcess):
         await self.map("start", f"http://{server}")
         self.assertEqual(await self.get(self.web, path, "Authorization: Bearer own\r\n"), (200, f"one {path} {server}"))
         for target, headers in (
-            (path, f"Authorization: Bearer {key}\r\n"), (path, f"X-API-Key: {key}\r\n"), (f"{path}?api_key={key}", ""),
-        ):  # fmt: skip
+            (path, f"Authorization: Bearer {key}\r\n"),
+            (path, f"X-API-Key: {key}\r\n"),
+            (f"{path}?api_key={key}", ""),
+        ):
             self.assertNotIn(server, (await self.get(self.web, target, headers))[1])
 
     async def test_sdk_starts_and_stops_map(self) -> None:
@@ -202,10 +207,13 @@ class DynamicProxy(InProcess):
             await self.map("start", f"http://{server}", node)
             self.assertEqual((await self.get(self.web, "/x"))[0], 502)
         for url, words in (
-            (f"ftp://{server}/", "unsupported scheme"), (f"http://{server}/majula/x", "belong to the API"),
-            ("http://a%20b/", "not a host name"), ("http://127.0.0.1:x/", "invalid url"),
-            (f"http://{server}/a/../b", "expected a path"), (f"http://{server}/second", "majula.started_max"),
-        ):  # fmt: skip
+            (f"ftp://{server}/", "unsupported scheme"),
+            (f"http://{server}/majula/x", "belong to the API"),
+            ("http://a%20b/", "not a host name"),
+            ("http://127.0.0.1:x/", "invalid url"),
+            (f"http://{server}/a/../b", "expected a path"),
+            (f"http://{server}/second", "majula.started_max"),
+        ):
             self.assertIn(words, (await self.map("start", url))[1]["error"])
 
     async def test_https_backend_is_verified(self) -> None:
@@ -274,9 +282,10 @@ class ThreeNodes(InProcess):
         target = f"127.0.0.1:{service.getHost().port}"
         theirs = Kcp(cipher="null", error_correction="10/3")
         a = self.start(
-            "a", Listener(address=f"tcp:{tcp}:interface=127.0.0.1", protocols=("majula",)),
+            "a",
+            Listener(address=f"tcp:{tcp}:interface=127.0.0.1", protocols=("majula",)),
             Listener(address=f"udp:127.0.0.1:{kcp}", protocols=("majula",), transport="kcp", kcp=theirs),
-        )  # fmt: skip
+        )
         forwards = (
             MajulaForward(listen=f"127.0.0.1:{good}", node="c", code="echo"),
             MajulaForward(listen=f"127.0.0.1:{bad}", node="c", address=f"127.0.0.1:{tcp}"),
@@ -305,13 +314,18 @@ class ThreeNodes(InProcess):
         target, data = f"127.0.0.1:{service.getHost().port}", Random(1).randbytes(300_000)
         here, there = (Path(self.mktemp()) for _ in range(2))
         c = self.start(
-            "c", Listener(address=f"tcp:{link}:interface=127.0.0.1", protocols=("majula",)),
-            targets=(MajulaTarget(address=target),), files=MajulaFiles(folder=str(there), write=True),
-        )  # fmt: skip
+            "c",
+            Listener(address=f"tcp:{link}:interface=127.0.0.1", protocols=("majula",)),
+            targets=(MajulaTarget(address=target),),
+            files=MajulaFiles(folder=str(there), write=True),
+        )
         b = self.start(
-            "b", Listener(address=f"tcp:{web}:interface=127.0.0.1", protocols=("majula", "http")), started_max=1,
-            peers=(f"tcp://127.0.0.1:{link}",), files=MajulaFiles(folder=str(here), write=True),
-        )  # fmt: skip
+            "b",
+            Listener(address=f"tcp:{web}:interface=127.0.0.1", protocols=("majula", "http")),
+            started_max=1,
+            peers=(f"tcp://127.0.0.1:{link}",),
+            files=MajulaFiles(folder=str(here), write=True),
+        )
         await self.until(lambda: all(len(each[CoreService].hub.sessions) >= 2 for each in (b, c)), b, c)
 
         async def visit(at: int, sent: bytes) -> Any:
@@ -333,13 +347,14 @@ class ThreeNodes(InProcess):
         await self.until((here / "three").exists)
         self.assertEqual((here / "three").read_bytes(), data)
         for query, words in (
-            ("upload?local_path=none&remote_path=x", "No such file"), ("upload?local_path=../x&remote_path=x", " 400 "),
+            ("upload?local_path=none&remote_path=x", "No such file"),
+            ("upload?local_path=../x&remote_path=x", " 400 "),
             ("frp?local_addr=a..b:1&remote_addr=x", "an IP address"),
             ("download?local_path=one&remote_path=two", "will not be replaced"),
             (f"frp?local_addr=127.0.0.1:{web}&remote_addr={target}", "in use"),
             *[(f"frp?local_addr=127.0.0.1:{port}&remote_addr={target}", "Dynamic FRP listener started")] * 2,
             (f"frp?local_addr=127.0.0.1:{other}&remote_addr={target}", "majula.started_max"),
-        ):  # fmt: skip
+        ):
             await ask(query, words)
         starts, said = b[MajulaService].starts, {"local_addr": f"127.0.0.1:{port}", "remote_addr": target}
         await starts.execute("frp/register", said | {"remote_node": "c", "code": "echo"})
@@ -392,9 +407,12 @@ class Process(Scene):
         server = await asyncio.start_server(lambda *ends: links.put_nowait(ends), "127.0.0.1", 0)
         self.stack.callback(server.close)
         majula = {
-            "token": TOKEN, "peers": [f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"], "idle_timeout_s": 600,
-            "targets": [{"address": "tunnel:demo"}], "files": {"folder": "exchange", "write": True},
-        }  # fmt: skip
+            "token": TOKEN,
+            "peers": [f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"],
+            "idle_timeout_s": 600,
+            "targets": [{"address": "tunnel:demo"}],
+            "files": {"folder": "exchange", "write": True},
+        }
         self.node = TunnelNode({"majula": majula})
         self.addCleanup(self.node.close)
         await asyncio.to_thread(self.node.start)

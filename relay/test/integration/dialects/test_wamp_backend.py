@@ -18,11 +18,13 @@ SECRET = "backend's"
 AUTH: dict[str, Any] = {
     "wamp": [{"name": "backend", "secret": SECRET}],
     "procedures": {
-        "authenticator": "com.example.authenticate", "authorizer": "com.example.authorize",
-        "authorized_roles": ["frontend"], "timeout_s": 2,
+        "authenticator": "com.example.authenticate",
+        "authorizer": "com.example.authorize",
+        "authorized_roles": ["frontend"],
+        "timeout_s": 2,
         "roles": [{"name": "frontend"}, {"name": "backend", "permissions": {"call": ["com.example.**"]}}],
     },
-}  # fmt: skip
+}
 
 
 class Backend(SynchronousTestCase):
@@ -65,9 +67,10 @@ class Backend(SynchronousTestCase):
         self.assertEqual(found, ["joe", "frontend", "ticket", {"plan": "free"}])
         self.assertEqual(self.client().with_ticket("ann", "open sesame")[2]["authrole"], "frontend")
         for user, ticket, why in (
-            ("joe", "wrong", "wrong ticket"), ("bob", "x", "could not authenticate bob"),
+            ("joe", "wrong", "wrong ticket"),
+            ("bob", "x", "could not authenticate bob"),
             ("eve", "secret!!!", "there is no role 'nosuch' (auth.procedures.roles)"),
-        ):  # fmt: skip
+        ):
             code, details, reason = self.client().with_ticket(user, ticket)
             self.assertEqual((code, details["message"], reason), (3, why, "wamp.error.authentication_failed"))
         peter = self.client()
@@ -95,11 +98,21 @@ class Backend(SynchronousTestCase):
             self.assertEqual(joe.ask(16, {"acknowledge": True}, "com.fresh")[0], 17)
         self.assertEqual(joe.ask(32, {"match": "prefix"}, "com.fre")[0], 33)
         asked = [each for each in joe.ask(48, {}, "com.example.asked")[3][0] if each.startswith("joe ")]
-        self.assertEqual(asked, [
-            "joe publish com.secret.x", "joe subscribe com.secret.x", "joe register com.secret.x",
-            "joe call com.secret.x", "joe publish com.cached", "joe publish com.fresh", "joe publish com.fresh",
-            "joe publish com.fresh", "joe subscribe com.fre", "joe call com.example.asked",
-        ])  # fmt: skip
+        self.assertEqual(
+            asked,
+            [
+                "joe publish com.secret.x",
+                "joe subscribe com.secret.x",
+                "joe register com.secret.x",
+                "joe call com.secret.x",
+                "joe publish com.cached",
+                "joe publish com.fresh",
+                "joe publish com.fresh",
+                "joe publish com.fresh",
+                "joe subscribe com.fre",
+                "joe call com.example.asked",
+            ],
+        )
         joe.ask(64, {}, "com.mine")
         joe.say(48, 99, {}, "com.mine")
         details = joe.hear()[3]

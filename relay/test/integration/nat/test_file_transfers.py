@@ -350,9 +350,14 @@ class Shelves(SynchronousTestCase):
         """Each is reached, and named."""
         shelf = self.shelf(user_bytes_max=100, bytes_max=150, user_files_max=2, files_max=3, uploads_max=1)
         steps = [
-            ("ann", 101, "user_bytes_max"), ("ann", 100, ""), ("joe", 51, "files.bytes_max"), ("ann", 0, ""),
-            ("ann", 0, "user_files_max"), ("joe", 50, ""), ("sue", 0, "files.files_max"),
-        ]  # fmt: skip
+            ("ann", 101, "user_bytes_max"),
+            ("ann", 100, ""),
+            ("joe", 51, "files.bytes_max"),
+            ("ann", 0, ""),
+            ("ann", 0, "user_files_max"),
+            ("joe", 50, ""),
+            ("sue", 0, "files.files_max"),
+        ]
         for user, size, setting in steps:
             if setting:
                 failure = self.failureResultOf(self.begin(shelf, user, "a", size), errors.LimitExceeded)

@@ -30,11 +30,16 @@ class AdminListenerTests(SynchronousTestCase):
         listeners = self.node.config["listeners"]
         public = next(each for each in listeners if "http" in each["protocols"])
         public["http"] = {"demo": False, "console": False, "openapi": False}
-        listeners.append({
-            "name": "operators", "address": f"tcp:{self.admin}:interface=127.0.0.1", "protocols": ["admin"],
-            "proxies": {"trusted": ["127.0.0.1"]}, "deny": ["198.51.100.0/24"],
-            "http": {"metrics_networks": ["192.0.2.0/24"]},
-        })  # fmt: skip
+        listeners.append(
+            {
+                "name": "operators",
+                "address": f"tcp:{self.admin}:interface=127.0.0.1",
+                "protocols": ["admin"],
+                "proxies": {"trusted": ["127.0.0.1"]},
+                "deny": ["198.51.100.0/24"],
+                "http": {"metrics_networks": ["192.0.2.0/24"]},
+            }
+        )
         self.node.start()
 
     def status(self, port, path, body=None, key="", client=""):
@@ -49,9 +54,15 @@ class AdminListenerTests(SynchronousTestCase):
 
     def test_each_listener_serves_its_own_pages(self):
         expected = {
-            "/": (404, 302), "/relay.js": (200, 404), "/console": (404, 200), "/console/main.js": (404, 200),
-            "/api/v1/openapi.json": (404, 200), "/healthz": (200, 200), "/readyz": (200, 200), "/metrics": (200, 200),
-        }  # fmt: skip
+            "/": (404, 302),
+            "/relay.js": (200, 404),
+            "/console": (404, 200),
+            "/console/main.js": (404, 200),
+            "/api/v1/openapi.json": (404, 200),
+            "/healthz": (200, 200),
+            "/readyz": (200, 200),
+            "/metrics": (200, 200),
+        }
         found = {path: (self.status(self.node.web, path), self.status(self.admin, path)) for path in expected}
         self.assertEqual(found, expected)
         self.assertEqual(self.status(self.admin, "/api/v1/publish/news", b"hi", "publisher"), 200)
@@ -79,10 +90,13 @@ class WorkerTests(SynchronousTestCase):
         node = NodeProcess({"workers": 2})
         self.addCleanup(node.close)
         for protocol, port in ports.items():
-            node.config["listeners"].append({
-                "address": f"tcp:{port}:interface=127.0.0.1", "protocols": [protocol],
-                "tls": {"certificate": str(certificate), "key": str(key)},
-            })  # fmt: skip
+            node.config["listeners"].append(
+                {
+                    "address": f"tcp:{port}:interface=127.0.0.1",
+                    "protocols": [protocol],
+                    "tls": {"certificate": str(certificate), "key": str(key)},
+                }
+            )
         node.start()
         context = ssl.create_default_context(cafile=certificate)
         for port in [*ports.values()] * 20:  # the kernel picks a worker for each connection

@@ -54,9 +54,12 @@ class EmbeddedTests(TestCase):
     def service(self, *listeners, start=True, unready_s=0, **settings):
         listeners = listeners or (Listener(name="clients", address=LOOPBACK),)
         config = Config(
-            data=self.mktemp(), listeners=listeners, auth=Auth(allow_anonymous=True),
-            timing=Timing(unready_s=unready_s), **settings,
-        )  # fmt: skip
+            data=self.mktemp(),
+            listeners=listeners,
+            auth=Auth(allow_anonymous=True),
+            timing=Timing(unready_s=unready_s),
+            **settings,
+        )
         service = RelayService(config, reactor)
         self.addCleanup(service.stopService)
         if start:

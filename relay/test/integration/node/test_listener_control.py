@@ -159,10 +159,14 @@ class DeclaredTests(SynchronousTestCase):
     def test_errors_suggest_a_fix(self):
         """Each with what would be right."""
         for settings, words in (
-            ({"adress": "tcp:1"}, "did you mean address"), ({"address": "tcp:1", "protocols": ["rely"]}, "relay"),
-            ("{address: [", "settings:"), ("hello", "expected an object"), (None, "expected an object"),
-            ({"address": [9000]}, "settings: listeners[0].address"), ({1: 2}, "must be text"),
-        ):  # fmt: skip
+            ({"adress": "tcp:1"}, "did you mean address"),
+            ({"address": "tcp:1", "protocols": ["rely"]}, "relay"),
+            ("{address: [", "settings:"),
+            ("hello", "expected an object"),
+            (None, "expected an object"),
+            ({"address": [9000]}, "settings: listeners[0].address"),
+            ({1: 2}, "must be text"),
+        ):
             self.assertIn(words, str(self.assertRaises(RelayError, read_listener, "extra", settings, {})))
 
     def test_log_omits_listener_secrets(self):
@@ -280,9 +284,10 @@ class NodeTests(SynchronousTestCase):
         settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["http"]}
         port = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})["port"]
         asked = urllib.request.Request(
-            f"http://127.0.0.1:{port}/api/v1/listener.stop", b'{"listener":"extra"}',
+            f"http://127.0.0.1:{port}/api/v1/listener.stop",
+            b'{"listener":"extra"}',
             {"Authorization": f"Bearer {BOSS}", "Content-Type": "application/json"},
-        )  # fmt: skip
+        )
         with urllib.request.urlopen(asked, timeout=10) as answer:
             self.assertEqual(answer.headers["Connection"], "close")
             self.assertEqual(json.load(answer)["listener"], "extra")

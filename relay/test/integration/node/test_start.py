@@ -58,9 +58,13 @@ class StartCase(SynchronousTestCase):
         """A start, with both outputs in one."""
         script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
         process = subprocess.Popen(
-            [sys.executable, script, *words], cwd=self.folder, text=True,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        )  # fmt: skip
+            [sys.executable, script, *words],
+            cwd=self.folder,
+            text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
         self.addCleanup(process.communicate)
         self.addCleanup(process.kill)
         return process
@@ -131,9 +135,12 @@ class BannerTests(SynchronousTestCase):
         web = Listener(address="tcp6:81", protocols=("http", "websocket"))
         shown = banner(Config(listeners=(Listener(address="tcp:8001", protocols=("relay", "wamp")), web)))
         for line in (
-            "clients      tcp://127.0.0.1:8001", "demo app     http://[::1]:81/", "WebSocket    ws://[::1]:81/ws",
-            "try          export RELAY_URL=tcp://127.0.0.1:8001", "protocols    wamp tcp://127.0.0.1:8001",
-        ):  # fmt: skip
+            "clients      tcp://127.0.0.1:8001",
+            "demo app     http://[::1]:81/",
+            "WebSocket    ws://[::1]:81/ws",
+            "try          export RELAY_URL=tcp://127.0.0.1:8001",
+            "protocols    wamp tcp://127.0.0.1:8001",
+        ):
             self.assertIn(f"\n  {line}\n", shown)
         shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
         self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")

@@ -125,9 +125,13 @@ class PluginTests(ServerCase):
         (self.directory / "test_app.py").write_text(TESTS)
         (self.directory / "pytest.ini").write_text("[pytest]\nrelay_config = relay.yaml\n")
         output = subprocess.run(
-            [sys.executable, "-m", "pytest", "-p", "relay"], cwd=self.directory, capture_output=True, text=True,
-            timeout=WAIT_S, env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        ).stdout  # fmt: skip
+            [sys.executable, "-m", "pytest", "-p", "relay"],
+            cwd=self.directory,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        ).stdout
         for words in ("1 failed, 1 passed", "AssertionError: settings applied", "/live", "- relay log -", "is running"):
             self.assertIn(words, output)
         self.assertFalse(is_running(output.partition("\npid ")[2].split()[0]))

@@ -58,13 +58,15 @@ def node() -> NodeProcess:
     """The node that all tests use."""
     kept = {"pattern": "kept.**", "history": {"kind": "durable"}}
     hook = {"name": "hook", "url": f"http://127.0.0.1:{PORTS['hook']}/", "secret": "s" * 16}
-    made = NodeProcess({
-        "workers": WORKERS,
-        "limits": {"connections_per_address_max": PER_ADDRESS_MAX},
-        "timing": {"handshake_timeout_s": 2 * WAIT_S},  # test_limit_of_an_address never logs in
-        "channels": [kept, {"pattern": "lobby.**", "history": {}}],
-        "webhooks": [hook | {"events": ["session_started"], "retry_s_min": 0.1, "retry_s_max": 0.2}],
-    })  # fmt: skip
+    made = NodeProcess(
+        {
+            "workers": WORKERS,
+            "limits": {"connections_per_address_max": PER_ADDRESS_MAX},
+            "timing": {"handshake_timeout_s": 2 * WAIT_S},  # test_limit_of_an_address never logs in
+            "channels": [kept, {"pattern": "lobby.**", "history": {}}],
+            "webhooks": [hook | {"events": ["session_started"], "retry_s_min": 0.1, "retry_s_max": 0.2}],
+        }
+    )
     certificate, key = make_certificate(str(made.folder))
     more: dict[str, dict[str, Any]] = {
         "udp": {"address": f"udp:127.0.0.1:{PORTS['udp']}"},

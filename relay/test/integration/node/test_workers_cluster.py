@@ -85,9 +85,9 @@ class WorkerNodes(SynchronousTestCase):
             for number, each in enumerate(clients):
                 await surely(partial(each.publish, f"{name}.first", 0))
                 await surely(partial(each.subscribe, name, heard[number].append))
-            await asyncio.gather(*(
-                surely(partial(each.publish, name, at, idempotency_key=f"k{at}")) for at, each in enumerate(clients)
-            ))  # fmt: skip
+            await asyncio.gather(
+                *(surely(partial(each.publish, name, at, idempotency_key=f"k{at}")) for at, each in enumerate(clients))
+            )
             await until(partial(_all_have, heard))
 
     async def queues(self, clients: list[Client]) -> None:

@@ -297,9 +297,12 @@ class MqttTests(SynchronousTestCase):
         new = b"\x00\x04MQTT\x05%b\x00\x00%b" + codec.text("me")
         expiry = codec.properties({codec.SESSION_EXPIRY: 60})
         for body, expected in (
-            (old % b"\x00", True), (old % b"\x02", False),
-            (new % (b"\x02", b"\x00"), False), (new % (b"\x00", b"\x00"), True), (new % (b"\x02", expiry), True),
-        ):  # fmt: skip
+            (old % b"\x00", True),
+            (old % b"\x02", False),
+            (new % (b"\x02", b"\x00"), False),
+            (new % (b"\x00", b"\x00"), True),
+            (new % (b"\x02", expiry), True),
+        ):
             packet = codec.packet(0x10, body)
             self.assertEqual(needs_persistent_session(packet), expected)
             self.assertEqual({needs_persistent_session(packet[:size]) for size in range(1, len(packet))}, {None})

@@ -41,8 +41,11 @@ class RoomTests(SynchronousTestCase):
         self.path = os.path.join(os.path.realpath(directory), "relay.db")
         self.child = subprocess.Popen(
             [sys.executable, "-c", CHILD, self.path],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
         self.addCleanup(self.end)
 
     def end(self) -> None:

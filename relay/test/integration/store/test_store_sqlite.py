@@ -303,7 +303,7 @@ class FatalTests(FileCase):
         path = os.path.join(self.mktemp(), "relay.db")
         found = subprocess.run(
             [sys.executable, "-c", CHILD, path], capture_output=True, text=True, timeout=60, check=False
-        )  # fmt: skip
+        )
         self.assertEqual((found.returncode, found.stdout), (EXIT_STATUS_FATAL, ""))
         self.assertRegex(found.stderr, r"\Arelay: fatal: store: .*disk I/O error\n\Z")
 

@@ -68,9 +68,12 @@ class TimerTests(SynchronousTestCase):
         os.mkdir(folder)
         clock = SteppedClock(folder)
         with subprocess.Popen(
-            [sys.executable, "-c", program, reactor], text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            [sys.executable, "-c", program, reactor],
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": str(Path(folder).absolute())},
-        ) as process:  # fmt: skip
+        ) as process:
             assert process.stdin is not None and process.stdout is not None
             self.assertEqual(process.stdout.readline(), "runs\n")
             clock.set(ahead_s)

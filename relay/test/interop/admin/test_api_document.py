@@ -24,11 +24,23 @@ class DocumentTests(SynchronousTestCase):
         with running(CONFIG) as node, tempfile.TemporaryDirectory() as folder:
             found = subprocess.run(
                 [
-                    str(command), "run", f"{node.page}api/v1/openapi.json", "--header", f"Authorization: Bearer {BOSS}",
-                    "--include-path-regex", SHARE, "--phases", "coverage", "--generation-deterministic", "--no-color",
+                    str(command),
+                    "run",
+                    f"{node.page}api/v1/openapi.json",
+                    "--header",
+                    f"Authorization: Bearer {BOSS}",
+                    "--include-path-regex",
+                    SHARE,
+                    "--phases",
+                    "coverage",
+                    "--generation-deterministic",
+                    "--no-color",
                 ],
-                cwd=folder, capture_output=True, text=True, check=False,
-            )  # fmt: skip
+                cwd=folder,
+                capture_output=True,
+                text=True,
+                check=False,
+            )
             self.assertEqual(found.returncode, 0, found.stdout[-5000:] + found.stderr)
             self.assertIn(" passed", found.stdout)
             self.assertNotIn("Traceback", node.log)

@@ -25,9 +25,19 @@ CONSOLE = Path(str(files("relay") / "admin" / "console"))
 BYTES_MAX = 200_000
 TYPESCRIPT = {"typescript": "5.9.3"}
 CHECKED = (
-    "--allowJs", "--checkJs", "--strict", "--noEmit", "--target", "es2022", "--module", "es2022",
-    "--moduleResolution", "bundler", "--lib", "es2023,dom,dom.iterable",
-)  # fmt: skip
+    "--allowJs",
+    "--checkJs",
+    "--strict",
+    "--noEmit",
+    "--target",
+    "es2022",
+    "--module",
+    "es2022",
+    "--moduleResolution",
+    "bundler",
+    "--lib",
+    "es2023,dom,dom.iterable",
+)
 SESSIONS = int(os.environ.get("RELAY_TEST_SESSIONS", "800"))
 """Among which one is looked for; the limit of open files has to allow them."""
 PLACES = {"settings": "Configuration", "api": "API", "refusals": "Rejections"}

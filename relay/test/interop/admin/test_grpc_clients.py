@@ -46,15 +46,18 @@ WAIT_S = 20
 KEY = "relay_of-somebody-who-may-look-only"
 CONFIG = {
     "api": {
-        "this_machine": "publish", "request_bytes_max": 1_000_000,
+        "this_machine": "publish",
+        "request_bytes_max": 1_000_000,
         "keys": [{"name": "viewer", "role": "read", "hash": hash_of(KEY)}],
     },
     "auth": {
-        "allow_anonymous": True, "order": ["jwt", "anonymous"], "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "allow_anonymous": True,
+        "order": ["jwt", "anonymous"],
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
         "anonymous": {"names": True},
     },
     "slow": {"queue_bytes_max": 200_000, "stalled_s_max": 2},
-}  # fmt: skip
+}
 HIDDEN = """
 import sys
 
@@ -224,9 +227,7 @@ class Clients(SynchronousTestCase):
         """The provider hears how long the caller waits; the caller hears in time, and the call is taken back."""
         provider = Talker(self.node.stream)
         provider.ask(kind="register", name="slow")
-        error = self.assertRaises(
-            grpc.RpcError, self.stub.Call, self.messages.Call(name="slow", text="x"), timeout=0.5
-        )
+        error = self.assertRaises(grpc.RpcError, self.stub.Call, self.messages.Call(name="slow", text="x"), timeout=0.5)
         self.assertEqual(error.code(), grpc.StatusCode.DEADLINE_EXCEEDED)
         provider.close()
 
@@ -260,7 +261,6 @@ class Clients(SynchronousTestCase):
                 while client.recv(65_536):
                     pass
         self.assertEqual(self.publish("a"), 0)
-
 
     # --- sessions -------------------------------------------------------------------------------------------------
 

@@ -41,9 +41,14 @@ class ClusterTests(RedisTestCase):
         page = (DOCS / "integrations/redis.md").read_text()
         (user,) = re.findall(r"^ACL SETUSER (relay .*)$", page, re.MULTILINE)
         self.cluster = RedisClusterProcesses(
-            "--user", *user.split(), "~cable-user-*", shards=2, replicas=False, valkey=self.valkey,
+            "--user",
+            *user.split(),
+            "~cable-user-*",
+            shards=2,
+            replicas=False,
+            valkey=self.valkey,
             node_timeout_ms=60_000,
-        )  # fmt: skip
+        )
         self.addCleanup(self.cluster.close)
         self.cluster.start()
         self.seed = f"127.0.0.1:{self.cluster.primaries[0].port}"

@@ -165,9 +165,19 @@ class RedisLinkTests(LinksTestCase):
     def test_documented_acl_is_sufficient(self):
         """An ACL user with no more than the documentation says; a password that is corrected later."""
         self.redis.ask(
-            "ACL", "SETUSER", "relay", "on", ">secret", "resetchannels", "&test:*", "+publish", "+subscribe", "+auth",
-            "+select", "+ping",
-        )  # fmt: skip
+            "ACL",
+            "SETUSER",
+            "relay",
+            "on",
+            ">secret",
+            "resetchannels",
+            "&test:*",
+            "+publish",
+            "+subscribe",
+            "+auth",
+            "+select",
+            "+ping",
+        )
         login = RedisCredentials(username="relay", password="secret", database=1)
         (_, at_a), (_, at_b) = self.node(1, login), self.node(2, RedisCredentials(username="relay", password="later"))
         yield self.later(0.2)

@@ -94,9 +94,10 @@ class SharedRedisTests(SynchronousTestCase):
         """Everything, in turn."""
         first, second = self.nodes
         async with (
-            await connect(first.tcp, user="ann") as ann, await connect(second.tcp, user="bob") as bob,
+            await connect(first.tcp, user="ann") as ann,
+            await connect(second.tcp, user="bob") as bob,
             await connect(first.tcp, user="eve") as eve,
-        ):  # fmt: skip
+        ):
             self.assertIn("nodes-by-redis", ann.welcome.features)
             await self.see_each_other(ann, bob)
             await self.share_history(ann, bob, eve)

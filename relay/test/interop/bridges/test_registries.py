@@ -1,5 +1,4 @@
-"""Tests for service registries: real etcd, Consul and ZooKeeper, and a mock of Kubernetes based on its documentation.
-"""
+"""Tests for service registries: real etcd, Consul and ZooKeeper, and a mock of Kubernetes based on its documentation."""
 
 from __future__ import annotations
 
@@ -46,17 +45,28 @@ class Entries(SynchronousTestCase):
         """Relay's form, an address alone, gRPC's and Curator's."""
         for value, wanted in (
             (b'{"address": "h:1", "weight": 0, "draining": true, "more": 1}', Instance("h:1", 0, draining=True)),
-            (b"h:1", Instance("h:1")), (b'{"Op": 0, "Addr": "h:1", "Metadata": null}', Instance("h:1")),
+            (b"h:1", Instance("h:1")),
+            (b'{"Op": 0, "Addr": "h:1", "Metadata": null}', Instance("h:1")),
             (b'{"name": "x", "address": "::1", "port": 1, "sslPort": null}', Instance("[::1]:1")),
-        ):  # fmt: skip
+        ):
             self.assertEqual(instance_in(value), wanted)
 
     def test_invalid_addresses_are_skipped(self):
         """Whatever is no address; a host never becomes more of a URL than its host."""
         for value in (
-            b"", b"\xff", b"{", b"h", b"h:0", b"user@h:1", b"h/path?:1", b"h\n:1", b'{"address": 1}',
-            b'{"address": "h:1", "weight": -1}', b'{"address": "h", "port": 70000}', b'{"a":' * 100_000,
-        ):  # fmt: skip
+            b"",
+            b"\xff",
+            b"{",
+            b"h",
+            b"h:0",
+            b"user@h:1",
+            b"h/path?:1",
+            b"h\n:1",
+            b'{"address": 1}',
+            b'{"address": "h:1", "weight": -1}',
+            b'{"address": "h", "port": 70000}',
+            b'{"a":' * 100_000,
+        ):
             self.assertIsNone(instance_in(value), value[:40])
 
     def test_invalid_settings_are_reported(self):
@@ -229,9 +239,10 @@ class KubernetesMock(WithServers):
         (account / "namespace").write_text("prod")
         ports = [{"name": "web", "port": 80}, {"name": "nodes", "port": 7400}]
         ends = [
-            {"addresses": ["10.0.0.1"], "conditions": {"ready": True}, "zone": "a"}, {"addresses": ["10.0.0.2"]},
+            {"addresses": ["10.0.0.1"], "conditions": {"ready": True}, "zone": "a"},
+            {"addresses": ["10.0.0.2"]},
             {"addresses": ["10.0.0.3"], "conditions": {"ready": False, "terminating": True}},
-        ]  # fmt: skip
+        ]
         slices = {"items": [{"endpoints": ends, "ports": ports}, {"endpoints": None, "ports": None}]}
 
         def answer(request: Any) -> bytes:

@@ -69,12 +69,20 @@ class BrowserCase(SynchronousTestCase):
         """A browser in that home, on the page of this test."""
         url = f"{self.pages}/{PAGE.name}?{self.lab.address}:8080#{user}"
         options = [
-            "--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-quic",
-            "--disable-component-update", "--disable-sync", f"--user-data-dir={self.folder}/{user}",
-            "--use-fake-device-for-media-stream=fps=5", "--use-fake-ui-for-media-stream", "--mute-audio",
+            "--headless",
+            "--disable-gpu",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-quic",
+            "--disable-component-update",
+            "--disable-sync",
+            f"--user-data-dir={self.folder}/{user}",
+            "--use-fake-device-for-media-stream=fps=5",
+            "--use-fake-ui-for-media-stream",
+            "--mute-audio",
             f"--unsafely-treat-insecure-origin-as-secure={self.pages}",
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
-        ]  # fmt: skip
+        ]
         browser = require("chromium")
         self.run_at(self.lab.at_home(home, [browser, *options, "--remote-debugging-port=0", url]))
 

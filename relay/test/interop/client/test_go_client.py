@@ -29,9 +29,15 @@ class GoClientTests(SynchronousTestCase):
         """Run a command that must succeed, and return its output."""
         environment = {**os.environ, "RELAY_PYTHON": sys.executable, "CGO_ENABLED": "1", "GOWORK": "off"}
         done = subprocess.run(
-            command, cwd=cwd, env=environment, text=True, timeout=TIMEOUT_S,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        )  # fmt: skip
+            command,
+            cwd=cwd,
+            env=environment,
+            text=True,
+            timeout=TIMEOUT_S,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
         self.assertEqual(done.returncode, 0, done.stdout)
         return done.stdout
 

@@ -21,9 +21,15 @@ CONNECT, CONNACK, MESSAGE, REQUEST, RESPONSE, PING, PONG, CLOSE = range(8)
 USER, CHANNEL, CLIENT = 1, 2, 3
 OK: Final = 200
 HEADS: Final = {
-    CONNECT: (1, 0, 0, 0), CONNACK: (1,), MESSAGE: (1,), REQUEST: (2, 0), RESPONSE: (2, 1), PING: (), PONG: (),
+    CONNECT: (1, 0, 0, 0),
+    CONNACK: (1,),
+    MESSAGE: (1,),
+    REQUEST: (2, 0),
+    RESPONSE: (2, 1),
+    PING: (),
+    PONG: (),
     CLOSE: (1,),
-}  # fmt: skip
+}
 """The bytes of each number before the properties; 0 is a text."""
 
 

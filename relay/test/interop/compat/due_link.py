@@ -16,9 +16,24 @@ from typing import Final, NamedTuple
 from relay.test.interop.compat.pipes import Pipe
 
 (
-    HANDSHAKE, BIND, UNBIND, GET_IP, STAT, IS_ONLINE, DISCONNECT, PUSH, MULTICAST, BROADCAST, PUBLISH, SUBSCRIBE,
-    UNSUBSCRIBE, TRIGGER, DELIVER, GET_STATE, SET_STATE,
-) = range(1, 18)  # fmt: skip
+    HANDSHAKE,
+    BIND,
+    UNBIND,
+    GET_IP,
+    STAT,
+    IS_ONLINE,
+    DISCONNECT,
+    PUSH,
+    MULTICAST,
+    BROADCAST,
+    PUBLISH,
+    SUBSCRIBE,
+    UNSUBSCRIBE,
+    TRIGGER,
+    DELIVER,
+    GET_STATE,
+    SET_STATE,
+) = range(1, 18)
 GATE, NODE = b"\1", b"\2"
 CONNECTION, USER = b"\1", b"\2"
 CONNECTED, RECONNECTED, DISCONNECTED = b"\1", b"\2", b"\3"

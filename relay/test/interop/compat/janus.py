@@ -24,9 +24,16 @@ from relay.test.interop.compat.pipes import Pipe
 SYSTEM: Final = 1
 HANDSHAKE, HEARTBEAT, UNEXPECTED, LOGOUT = 1, 2, 3, 4
 NUMBERS: Final = {
-    2: "data_version", 3: "obj", 4: "mod", 5: "seq", 7: "index", 8: "conn_id", 9: "frag_id", 10: "frag_count",
+    2: "data_version",
+    3: "obj",
+    4: "mod",
+    5: "seq",
+    7: "index",
+    8: "conn_id",
+    9: "frag_id",
+    10: "frag_count",
     11: "frag_index",
-}  # fmt: skip
+}
 DATA, COMPRESS = 1, 20
 COMPRESS_FROM_BYTES: Final = 10_240
 SKEW_S_MAX: Final = 5

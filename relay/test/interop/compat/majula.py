@@ -23,9 +23,19 @@ from relay.test.interop.compat.pipes import Pipe
 HEARTBEAT, COST_REQUEST, COST_ACK, QUIT, HELLO, REGISTER, OTHER, TOPIC_INIT, TOPIC_EXIT, PUBLISH = range(10)
 TOPICS, RPC_REQUEST, RPC_RESPONSE, SERVICES, P2P, FRP_DATA, FRP_ACK, FRP_CLOSE, FRP_RESEND = range(10, 19)
 BLANK: Final = {
-    "Type": 0, "Data": "", "BundleTo": None, "Entity": "", "From": "", "To": "", "Route": "", "TTL": 0, "Lost": False,
-    "VersionSeq": 0, "LastSender": "", "InvokeId": 0,
-}  # fmt: skip
+    "Type": 0,
+    "Data": "",
+    "BundleTo": None,
+    "Entity": "",
+    "From": "",
+    "To": "",
+    "Route": "",
+    "TTL": 0,
+    "Lost": False,
+    "VersionSeq": 0,
+    "LastSender": "",
+    "InvokeId": 0,
+}
 FRAGMENT_BYTES_MAX: Final = 4092
 LAST, MORE = b"\2", b"\4"
 
@@ -72,9 +82,13 @@ class Node:
         await self.send(COST_REQUEST, str(began))
         assert (await self.next(COST_ACK))["Data"] == str(began)
         link = {
-            "source": self.name, "target": self.neighbour, "cost": time.time_ns() - began, "version": 1,
-            "Channel": f"{self.name}-1", "LastUpdateTime": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-        }  # fmt: skip
+            "source": self.name,
+            "target": self.neighbour,
+            "cost": time.time_ns() - began,
+            "version": 1,
+            "Channel": f"{self.name}-1",
+            "LastUpdateTime": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        }
         await self.flood(HEARTBEAT, {self.name: {self.neighbour: link}})
         await self.next(COST_REQUEST)
 
@@ -85,9 +99,13 @@ class Node:
     async def flood(self, kind: int, data: Any, **more: Any) -> None:
         """To all."""
         message = {
-            "Type": kind, "Data": data if isinstance(data, str) else json.dumps(data), "From": self.name, "TTL": 1,
-            "VersionSeq": next(self._numbers), "LastSender": self.name,
-        }  # fmt: skip
+            "Type": kind,
+            "Data": data if isinstance(data, str) else json.dumps(data),
+            "From": self.name,
+            "TTL": 1,
+            "VersionSeq": next(self._numbers),
+            "LastSender": self.name,
+        }
         await self.pipe.send(pack(message | more))
 
     async def next(self, kind: int, wanted: Callable[[Message], bool] = lambda message: True) -> Message:

@@ -276,15 +276,24 @@ async def datagrams(port: int, kind: Callable[[], Any] = Datagrams) -> Any:
 
 
 async def websocket(
-    port: int, tls: ssl.SSLContext | None = None, path: str = "/", subprotocol: str = "", origin: str = "",
+    port: int,
+    tls: ssl.SSLContext | None = None,
+    path: str = "/",
+    subprotocol: str = "",
+    origin: str = "",
     text: bool = False,
-) -> Pipe:  # fmt: skip
+) -> Pipe:
     """WebSocket; the server has to answer with the same subprotocol."""
     opening: Awaitable[Any] = connect(
-        f"{'wss' if tls else 'ws'}://{HOST}:{port}{path}", ssl=tls, proxy=None, compression=None, ping_interval=None,
-        subprotocols=[Subprotocol(subprotocol)] if subprotocol else None, origin=Origin(origin) if origin else None,
+        f"{'wss' if tls else 'ws'}://{HOST}:{port}{path}",
+        ssl=tls,
+        proxy=None,
+        compression=None,
+        ping_interval=None,
+        subprotocols=[Subprotocol(subprotocol)] if subprotocol else None,
+        origin=Origin(origin) if origin else None,
         open_timeout=None,
-    )  # fmt: skip
+    )
     connection = await opening
     assert (connection.subprotocol or "") == subprotocol, connection.subprotocol
     return WebSocket(connection, text)

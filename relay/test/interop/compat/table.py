@@ -1,6 +1,6 @@
 """Runs every compatibility scenario against one node and reports the results.
 
-    python -m relay.test.interop five [--only WORD]     prints a table; exit status 1 if any scenario fails
+python -m relay.test.interop five [--only WORD]     prints a table; exit status 1 if any scenario fails
 """
 
 from __future__ import annotations
@@ -36,9 +36,14 @@ from relay.test.support.fixtures.token import SECRET
 from relay.test.support.servers.node_process import NodeProcess
 
 ROWS: Final = [
-    *with_due.ROWS, *with_due_cluster.ROWS, *with_teleport.ROWS, *with_cable.ROWS, *with_fabrica.ROWS,
-    *with_majula.ROWS, *with_majula_api.ROWS,
-]  # fmt: skip
+    *with_due.ROWS,
+    *with_due_cluster.ROWS,
+    *with_teleport.ROWS,
+    *with_cable.ROWS,
+    *with_fabrica.ROWS,
+    *with_majula.ROWS,
+    *with_majula_api.ROWS,
+]
 """Those of the one node that need no Go."""
 SECOND_ROWS: Final = [*with_due_cluster.GATE_ROWS, *with_majula_api.CLUSTER_ROWS]
 """Those of a second node: it is a gate among those of due where the first is a node, and a cluster of one."""

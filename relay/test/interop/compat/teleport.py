@@ -34,9 +34,13 @@ from relay.test.interop.compat.pipes import Pipe
 CALL, REPLY, PUSH, AUTH_CALL, AUTH_REPLY = 1, 2, 3, 4, 5
 ERROR: Final = "X-Reply-Error"
 LAYOUTS: Final = {
-    "3": (b"f", 8, 4, 4), "3-late": (b"f", 4, 4, 4), "4": (b"r", 2, 2, 2), "5": (b"", 1, 1, 2), "6": (b"", 1, 1, 2),
+    "3": (b"f", 8, 4, 4),
+    "3-late": (b"f", 4, 4, 4),
+    "4": (b"r", 2, 2, 2),
+    "5": (b"", 1, 1, 2),
+    "6": (b"", 1, 1, 2),
     "7": (b"", 1, 1, 2),
-}  # fmt: skip
+}
 """The protocol's byte, and the bytes for seq and for the lengths of route and metadata."""
 STATUS: Final = ("6", "7")
 

@@ -125,9 +125,12 @@ async def before_a_node(stage: Stage, way: Way) -> None:
     same(await ask(its.GET_STATE), OK + b"\1")
     same(await ask(its.SUBSCRIBE, its.USER + b"\0\1" + uid + b"hall"), OK)
     for route, target, answer in (
-        (its.PUSH, its.CONNECTION + cid, OK), (its.PUSH, its.USER + uid, OK), (its.BROADCAST, its.USER, one),
-        (its.MULTICAST, its.USER + b"\0\2" + uid + i64(1), one), (its.PUBLISH, b"\4hall", one),
-    ):  # fmt: skip
+        (its.PUSH, its.CONNECTION + cid, OK),
+        (its.PUSH, its.USER + uid, OK),
+        (its.BROADCAST, its.USER, one),
+        (its.MULTICAST, its.USER + b"\0\2" + uid + i64(1), one),
+        (its.PUBLISH, b"\4hall", one),
+    ):
         same(await ask(route, target + pack(Frame(61, route, b"news"))), answer)
         same(await client.receive(), Frame(61, route, b"news"))
     same(await ask(its.UNSUBSCRIBE, its.USER + b"\0\1" + uid + b"hall"), OK)

@@ -98,11 +98,12 @@ async def requests(stage: Stage, way: Way) -> None:
     same(await ask("send/me", target | {"msg": "psst"}), (200, sent))
     assert "psst" in str((await anext(aiter(private))).value)
     for path, error in (
-        ("sub", "missing topic"), ("pub?topic=a", "missing topic or msg"),
+        ("sub", "missing topic"),
+        ("pub?topic=a", "missing topic or msg"),
         ("rpc", "missing required fields: fun, targetNode, provider"),
         (f"rpc?fun=a&target_node={RELAY}&provider=b&args=%7B", "invalid args JSON"),
         ("send", "missing required fields: to_node, to_client, msg"),
-    ):  # fmt: skip
+    ):
         same(await ask(path), (400, {"error": error}))
 
 

@@ -51,9 +51,12 @@ async def calls(stage: Stage, way: Way) -> None:
     same((await client.call("/group/home/test", b'{"a":1}')).body, b'{"a":1}')
     asked = await stage.provider("shop.look_up", lambda pull: Answer(pull.value, pull.codec, {"from": "a&b =é"}))
     for codec, name, body in (
-        ("j", "json", b"[1,2]"), ("s", "text", "é".encode()), ("p", "protobuf", b"\x08\x0a"), ("f", "form", b"a=1"),
+        ("j", "json", b"[1,2]"),
+        ("s", "text", "é".encode()),
+        ("p", "protobuf", b"\x08\x0a"),
+        ("f", "form", b"a=1"),
         ("x", "raw", b"<a/>"),
-    ):  # fmt: skip
+    ):
         reply = await client.call("/shop/look_up", body, codec=codec, metadata={"to": "c&d =é"})
         same((reply.code, reply.codec, reply.body, reply.metadata), (0, codec, body, {"from": "a&b =é"}))
         pull = await asked.get()

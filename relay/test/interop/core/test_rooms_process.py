@@ -24,12 +24,12 @@ from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.redis_process import linked
 
 ARENA = EXAMPLES / "arena"
-PATIENT = '''
+PATIENT = """
 from arena import Arena
 
 class Patient(Arena):
     hold_s = 600
-'''
+"""
 
 
 async def until(condition: Callable[[], object]) -> None:

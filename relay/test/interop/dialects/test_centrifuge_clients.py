@@ -53,18 +53,31 @@ class CentrifugeClients(SynchronousTestCase):
         require("npm")
         for transport in ("websocket", "http_stream", "sse"):
             self.program(
-                "node", "--experimental-websocket", str(JS / "centrifuge_node.mjs"),
-                str(npm.packages(npm.CENTRIFUGE)), str(BROWSER_MODULE.parent), self.node.websocket, self.ticket, SECRET,
-                transport, "restricted",
-            )  # fmt: skip
+                "node",
+                "--experimental-websocket",
+                str(JS / "centrifuge_node.mjs"),
+                str(npm.packages(npm.CENTRIFUGE)),
+                str(BROWSER_MODULE.parent),
+                self.node.websocket,
+                self.ticket,
+                SECRET,
+                transport,
+                "restricted",
+            )
 
     def test_centrifuge_python_interoperates(self) -> None:
         """Events, recovery, history, presence and calls."""
         place = self.node.websocket.replace("/ws", PATH)
         self.program(
-            sys.executable, "-m", "relay.test.interop.peers.centrifuge_python", self.node.tcp, place, self.ticket,
-            "json", "protobuf",
-        )  # fmt: skip
+            sys.executable,
+            "-m",
+            "relay.test.interop.peers.centrifuge_python",
+            self.node.tcp,
+            place,
+            self.ticket,
+            "json",
+            "protobuf",
+        )
 
     def test_centrifuge_go_interoperates(self) -> None:
         """Likewise."""

@@ -44,26 +44,40 @@ KEY, READER = "5c6c1e2b-e4ad-4b1a-a1f0-3a4a0d8f8b55", "only-reads"
 ALL = ["**"]
 CONFIG = {
     "auth": {
-        "jwt": [{
-            "algorithms": ["HS256"], "secret": SECRET,
-            "permissions": {"publish": ALL, "subscribe": ["news.**"], "call": ALL, "register": ALL, "presence": ALL},
-        }],
+        "jwt": [
+            {
+                "algorithms": ["HS256"],
+                "secret": SECRET,
+                "permissions": {
+                    "publish": ALL,
+                    "subscribe": ["news.**"],
+                    "call": ALL,
+                    "register": ALL,
+                    "presence": ALL,
+                },
+            }
+        ],
         "anonymous": {"names": True, "permissions": {"publish": ALL, "subscribe": ALL, "register": ALL}},
         "order": ["jwt", "anonymous"],
     },
-    "api": {"keys": [
-        {"name": "shop", "role": "operate", "hash": hash_of(KEY)},
-        {"name": "reader", "role": "read", "hash": hash_of(READER)},
-    ]},
+    "api": {
+        "keys": [
+            {"name": "shop", "role": "operate", "hash": hash_of(KEY)},
+            {"name": "reader", "role": "read", "hash": hash_of(READER)},
+        ]
+    },
     "channels": [{"pattern": "kept.**", "history": {}}, {"pattern": "news.**", "presence": True}],
-}  # fmt: skip
+}
 Json = dict[str, Any]
 """Any: as JSON has it."""
 SEEDS: tuple[Json, ...] = (
     {"channel": "kept:a", "data": {"a": 1}, "tags": {"a": "b"}, "idempotency_key": "k"},
     {"channel": "kept:a", "b64data": "AP8=", "limit": -1, "since": {"offset": 1, "epoch": "x"}, "reverse": True},
-    {"channels": ["a", "kept:b"], "data": 1}, {"user": "ann", "channel": "a", "client": "s-1", "whitelist": ["s-2"]},
-    {"user": "ann", "expired": True, "expire_at": 1}, {"pattern": "a*"}, {"method": "m", "params": [1]},
+    {"channels": ["a", "kept:b"], "data": 1},
+    {"user": "ann", "channel": "a", "client": "s-1", "whitelist": ["s-2"]},
+    {"user": "ann", "expired": True, "expire_at": 1},
+    {"pattern": "a*"},
+    {"method": "m", "params": [1]},
     {"commands": [{"publish": {"channel": "a", "data": 1}}, {"info": {}}, {"batch": {}}]},
 )
 
@@ -175,15 +189,21 @@ class BackEnds(SynchronousTestCase):
 
     def test_batches_node_info_and_errors_work(self) -> None:
         """Batches, the node, and what is refused."""
-        batch = self.back.batch(cent.BatchRequest(requests=[
-            cent.PublishRequest(channel="news:batch", data=1), cent.HistoryRequest(channel="kept:batch", limit=1),
-        ]))  # fmt: skip
+        batch = self.back.batch(
+            cent.BatchRequest(
+                requests=[
+                    cent.PublishRequest(channel="news:batch", data=1),
+                    cent.HistoryRequest(channel="kept:batch", limit=1),
+                ]
+            )
+        )
         self.assertEqual(len(batch.replies), 2)
         self.assertGreaterEqual(self.back.info(cent.InfoRequest()).nodes[0].uptime, 0)
         for attempt, code in (
-            (lambda: self.history("news:none", limit=1), 108), (lambda: self.publish("long" * 1000, 1), 107),
+            (lambda: self.history("news:none", limit=1), 108),
+            (lambda: self.publish("long" * 1000, 1), 107),
             (lambda: self.back.history_remove(cent.HistoryRemoveRequest(channel="news:none")), 108),
-        ):  # fmt: skip
+        ):
             with self.assertRaises(cent.CentApiResponseError) as caught:
                 attempt()
             self.assertEqual(caught.exception.code, code, str(caught.exception))
@@ -195,8 +215,10 @@ class BackEnds(SynchronousTestCase):
         """As older libraries write it, with each way to say the key; HTTP's errors for who wants them."""
         command = {"method": "publish", "params": {"channel": "news:old", "data": 1}}
         for headers, path in (
-            ({"Authorization": f"apikey {KEY}"}, "api"), ({"X_API_Key": KEY}, "api"), ({}, f"api?api_key={KEY}"),
-        ):  # fmt: skip
+            ({"Authorization": f"apikey {KEY}"}, "api"),
+            ({"X_API_Key": KEY}, "api"),
+            ({}, f"api?api_key={KEY}"),
+        ):
             self.assertEqual(self.raw(path, command, **headers), (200, {"result": {}}))
         self.assertEqual(self.raw("api/publish", command["params"])[0], 401)
         by = {"X_API_Key": KEY}
@@ -230,11 +252,13 @@ class Garbage(ApiCase):
         body = mutated(json.dumps(rng.choice(SEEDS)).encode(), rng)
         talk = Talk(*self.paths.routes(), client=HERE, wheel=self.core.hub.wheel)
         for path, data in (
-            (f"/api/{method}", body), ("/api", b'{"method":"%b","params":%b}' % (method.encode(), body)),
-        ):  # fmt: skip
-            talk.transport.feed(b"POST %b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (
-                path.encode(), len(data), data
-            ))  # fmt: skip
+            (f"/api/{method}", body),
+            ("/api", b'{"method":"%b","params":%b}' % (method.encode(), body)),
+        ):
+            talk.transport.feed(
+                b"POST %b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b"
+                % (path.encode(), len(data), data)
+            )
             self.core.pass_time(0.1)
             (answer,) = answers(talk.transport.take())
             self.assertIn(answer.status, (200, 400))

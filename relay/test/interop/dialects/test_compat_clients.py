@@ -34,32 +34,65 @@ class CapturedBytesTests(SynchronousTestCase):
         """Versions 3 and 7."""
         test, ok = "/group/home/test", "0006 |code=0|"
         for version, message, text in (
-            ("3", Message(CALL, 8, test, b"\x08\x0a\x10\x02", "p", {"a": "b"}),
-             f"0000002f 66 00 0000000000000008 01 00000010 |{test}| 00000003 613d62 70 080a1002"),
-            ("3", Message(REPLY, 8, test, b"\x08\x0c\x10\x08", "p"),
-             f"0000002c 66 00 0000000000000008 02 00000010 |{test}| 00000000 70 080c1008"),
-            ("3", Message(REPLY, 7, "/group/home/nosuch", code=404, text="Not Found"),
-             "00000072 66 00 0000000000000007 02 00000012 |/group/home/nosuch| 00000048"
-             "|X-Reply-Error=%7B%22code%22%3A404%2C%22message%22%3A%22Not%20Found%22%7D| 6a"),
-            ("3", Message(PUSH, 0, "/push/test?tag=from home-test", b'{"your_id":"call-1"}'),
-             '00000049 66 00 0000000000000000 03 0000001d |/push/test?tag=from home-test| 00000000 6a'
-             '|{"your_id":"call-1"}|'),
-            ("7", Message(CALL, 1, "Hello.Say", bytes(581), "p"),
-             f"00000262 00 0131 01 09 |Hello.Say| {ok} 0000 70 {bytes(581).hex()}"),
-            ("7", Message(CALL, 1, "/math/add", b"[1,2,3,4,5]", metadata={"author": "andeya"}),
-             f"00000035 00 0131 01 09 |/math/add| {ok} 000d |author=andeya| 6a |[1,2,3,4,5]|"),
-            ("7", Message(PUSH, 1, "/push/status", b'"x"'),
-             f"00000023 00 0131 03 0c |/push/status| {ok} 0000 6a 227822"),
-            ("7", Message(REPLY, 7, codec="\0", code=404, text="Not Found"),
-             "0000002d 00 0137 02 00 001f |code=404&msg=Not%20Found&cause=| 0000 00"),
-            ("7", Message(REPLY, 9, codec="\0", code=400, text="Bad Message", cause="unexpected EOF"),
-             "0000003f 00 0139 02 00 0031 |code=400&msg=Bad%20Message&cause=unexpected%20EOF| 0000 00"),
-            ("7", Message(AUTH_CALL, 1, "", b"client-auth-info-12345", "s"),
-             f"0000002a 00 0131 04 00 {ok} 0000 73 |client-auth-info-12345|"),
+            (
+                "3",
+                Message(CALL, 8, test, b"\x08\x0a\x10\x02", "p", {"a": "b"}),
+                f"0000002f 66 00 0000000000000008 01 00000010 |{test}| 00000003 613d62 70 080a1002",
+            ),
+            (
+                "3",
+                Message(REPLY, 8, test, b"\x08\x0c\x10\x08", "p"),
+                f"0000002c 66 00 0000000000000008 02 00000010 |{test}| 00000000 70 080c1008",
+            ),
+            (
+                "3",
+                Message(REPLY, 7, "/group/home/nosuch", code=404, text="Not Found"),
+                "00000072 66 00 0000000000000007 02 00000012 |/group/home/nosuch| 00000048"
+                "|X-Reply-Error=%7B%22code%22%3A404%2C%22message%22%3A%22Not%20Found%22%7D| 6a",
+            ),
+            (
+                "3",
+                Message(PUSH, 0, "/push/test?tag=from home-test", b'{"your_id":"call-1"}'),
+                "00000049 66 00 0000000000000000 03 0000001d |/push/test?tag=from home-test| 00000000 6a"
+                '|{"your_id":"call-1"}|',
+            ),
+            (
+                "7",
+                Message(CALL, 1, "Hello.Say", bytes(581), "p"),
+                f"00000262 00 0131 01 09 |Hello.Say| {ok} 0000 70 {bytes(581).hex()}",
+            ),
+            (
+                "7",
+                Message(CALL, 1, "/math/add", b"[1,2,3,4,5]", metadata={"author": "andeya"}),
+                f"00000035 00 0131 01 09 |/math/add| {ok} 000d |author=andeya| 6a |[1,2,3,4,5]|",
+            ),
+            (
+                "7",
+                Message(PUSH, 1, "/push/status", b'"x"'),
+                f"00000023 00 0131 03 0c |/push/status| {ok} 0000 6a 227822",
+            ),
+            (
+                "7",
+                Message(REPLY, 7, codec="\0", code=404, text="Not Found"),
+                "0000002d 00 0137 02 00 001f |code=404&msg=Not%20Found&cause=| 0000 00",
+            ),
+            (
+                "7",
+                Message(REPLY, 9, codec="\0", code=400, text="Bad Message", cause="unexpected EOF"),
+                "0000003f 00 0139 02 00 0031 |code=400&msg=Bad%20Message&cause=unexpected%20EOF| 0000 00",
+            ),
+            (
+                "7",
+                Message(AUTH_CALL, 1, "", b"client-auth-info-12345", "s"),
+                f"0000002a 00 0131 04 00 {ok} 0000 73 |client-auth-info-12345|",
+            ),
             ("7", Message(AUTH_REPLY, 1, "", b"pass", "s"), f"00000018 00 0131 05 00 {ok} 0000 73 |pass|"),
-            ("7", Message(CALL, 2, "/heartbeat", metadata={"hb_": "3"}),
-             f"00000023 00 0132 01 0a |/heartbeat| {ok} 0005 |hb_=3| 6a"),
-        ):  # fmt: skip
+            (
+                "7",
+                Message(CALL, 2, "/heartbeat", metadata={"hb_": "3"}),
+                f"00000023 00 0132 01 0a |/heartbeat| {ok} 0005 |hb_=3| 6a",
+            ),
+        ):
             data = spelled(text)
             self.assertEqual((teleport.pack(message, version), teleport.unpack(data, version)), (data, message))
 

@@ -173,9 +173,10 @@ class LinkedCase(FramedCase):
         self.core.clock.listenTCP = lambda port, links, *_: setattr(self, "links", links)  # type: ignore[attr-defined]
         peer = DuePeer(id="other", address="127.0.0.1:4001", routes=(1,), stateful=(2,))
         config = msgspec.structs.replace(
-            self.core.config, listeners=(self.door.listener_context.listener,),
+            self.core.config,
+            listeners=(self.door.listener_context.listener,),
             due_cluster=DueCluster(role=self.role, address="127.0.0.1:4000", peers=(peer,), **section),
-        )  # fmt: skip
+        )
         self.member = member_of(self.core, config, self.core.clock)
         self.member.startService()
         self.theirs = self.linked()
@@ -240,11 +241,16 @@ class GateTests(LinkedCase):
         self.theirs.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
         self.assertEqual((self.said(client), self.theirs.take()), (HI, b""))
         client.lose()
-        self.assertEqual(self.heard(), [
-            Request(link.TRIGGER, 0, link.CONNECTED, 1), Request(link.DELIVER, target=1, frame=HI),
-            Request(link.TRIGGER, 0, link.BOUND, 1, 7), Request(link.DELIVER, target=1, uid=7, frame=on_route(2)),
-            Request(link.TRIGGER, 0, link.DISCONNECTED, 1, 7),
-        ])  # fmt: skip
+        self.assertEqual(
+            self.heard(),
+            [
+                Request(link.TRIGGER, 0, link.CONNECTED, 1),
+                Request(link.DELIVER, target=1, frame=HI),
+                Request(link.TRIGGER, 0, link.BOUND, 1, 7),
+                Request(link.DELIVER, target=1, uid=7, frame=on_route(2)),
+                Request(link.TRIGGER, 0, link.DISCONNECTED, 1, 7),
+            ],
+        )
 
     def test_encrypted_frames_pass_in_both_directions(self) -> None:
         """With an encryptor, nodes still receive ciphertext, and their frames are not encrypted a second time."""
@@ -261,9 +267,12 @@ class GateTests(LinkedCase):
         """Return a client of user 7, the locator's cache, and the list of its lookups for the test to finish."""
         lookups: list[Deferred[bool]] = []
         locator = SimpleNamespace(
-            nodes={}, start=lambda: None, bind=lambda uid: succeed(True), unbind=lambda uid: None,
+            nodes={},
+            start=lambda: None,
+            bind=lambda uid: succeed(True),
+            unbind=lambda uid: None,
             refresh=lambda uid: lookups.append(Deferred()) or lookups[-1],
-        )  # fmt: skip
+        )
         self.patch(service, "Locator", lambda *_: locator)
         self.join(locator=DueLocator())
         client = self.door.connect()
@@ -327,9 +336,10 @@ class GateTests(LinkedCase):
         self.ask(link.UNSUBSCRIBE, link.CONNECTION, targets=(1,), text="hall/1")
         for route, whom, reached in (
             (link.MULTICAST, {"kind": link.CONNECTION, "targets": (1, 3, 9)}, [1, 0, 1]),
-            (link.BROADCAST, {"kind": link.CONNECTION}, [1, 1, 1]), (link.BROADCAST, {"kind": link.USER}, [0, 0, 1]),
+            (link.BROADCAST, {"kind": link.CONNECTION}, [1, 1, 1]),
+            (link.BROADCAST, {"kind": link.USER}, [0, 0, 1]),
             (link.PUBLISH, {"text": "hall/1"}, [0, 1, 0]),
-        ):  # fmt: skip
+        ):
             self.assertEqual(int(self.ask(route, frame=HI, **whom), 16), sum(reached))
             self.assertEqual([self.said(each) for each in clients], [HI * each for each in reached])
         self.assertEqual(self.ask(link.PUBLISH, text="empty", frame=HI), "0000")
@@ -517,11 +527,14 @@ class ServerTests(WithServers):
         etcd.start()
         etcd.put("/services/node/node-1", REGISTERED)
         address = f"127.0.0.1:{free_port()}"
-        config = msgspec.convert({
-            "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
-            "registry": {"kind": "etcd", "servers": [etcd.address], "look_s": 0.05, "timeout_s": 60, "ttl_s": 600},
-            "due_cluster": {"role": "gate", "address": address},
-        }, Config)  # fmt: skip
+        config = msgspec.convert(
+            {
+                "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
+                "registry": {"kind": "etcd", "servers": [etcd.address], "look_s": 0.05, "timeout_s": 60, "ttl_s": 600},
+                "due_cluster": {"role": "gate", "address": address},
+            },
+            Config,
+        )
         core = Core()
         member = member_of(core, config, self.reactor)
 
@@ -551,11 +564,20 @@ class ServerTests(WithServers):
         meta = {"id": "n1", "state": "work", "endpoint": "drpc://127.0.0.1:4001?is_secure=false", "routes-0": "1-0,3-2"}
         consul.ask("PUT", "/v1/agent/service/register", {"Name": "node", "Port": 4001, "Meta": meta})
         address = f"127.0.0.1:{free_port()}"
-        config = msgspec.convert({
-            "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
-            "registry": {"kind": "consul", "servers": [consul.address], "look_s": 0.05, "timeout_s": 60, "ttl_s": 600},
-            "due_cluster": {"role": "gate", "address": address},
-        }, Config)  # fmt: skip
+        config = msgspec.convert(
+            {
+                "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
+                "registry": {
+                    "kind": "consul",
+                    "servers": [consul.address],
+                    "look_s": 0.05,
+                    "timeout_s": 60,
+                    "ttl_s": 600,
+                },
+                "due_cluster": {"role": "gate", "address": address},
+            },
+            Config,
+        )
         core = Core()
         member = member_of(core, config, self.reactor)
 

@@ -65,10 +65,16 @@ class MqttClients(SynchronousTestCase):
         """Every QoS, tokens, aliases and identifiers, over TCP and WebSocket."""
         require("npm")
         self.program(
-            "node", "--experimental-websocket", str(JS / "mqtt_node.mjs"), str(npm.packages(npm.MQTT)),
-            str(BROWSER_MODULE.parent), node().websocket, ticket(), f"mqtt://127.0.0.1:{node().stream}",
+            "node",
+            "--experimental-websocket",
+            str(JS / "mqtt_node.mjs"),
+            str(npm.packages(npm.MQTT)),
+            str(BROWSER_MODULE.parent),
+            node().websocket,
+            ticket(),
+            f"mqtt://127.0.0.1:{node().stream}",
             f"ws://127.0.0.1:{node().web}/mqtt",
-        )  # fmt: skip
+        )
 
     def test_mosquitto_clients_interoperate(self) -> None:
         """The commands that everybody types, in each version and with each QoS."""

@@ -50,9 +50,15 @@ class WampClients(SynchronousTestCase):
     def node_program(self, script: str, packages: dict[str, str], *more: str) -> None:
         """Likewise, with packages of npm."""
         self.program(
-            "node", "--experimental-websocket", str(JS / script), str(npm.packages(packages)),
-            str(BROWSER_MODULE.parent), self.node.websocket, self.ticket, *more,
-        )  # fmt: skip
+            "node",
+            "--experimental-websocket",
+            str(JS / script),
+            str(npm.packages(packages)),
+            str(BROWSER_MODULE.parent),
+            self.node.websocket,
+            self.ticket,
+            *more,
+        )
 
     def test_autobahn_js_in_node(self) -> None:
         """Events, calls, errors, progress, cancel and tickets."""
@@ -85,8 +91,9 @@ class WampClients(SynchronousTestCase):
             const [url, ticket, done] = arguments;
             import("/relay.js").then(({{ connect }}) => scenario(window.autobahn, connect, url, ticket))
               .then(done, (error) => done(String(error.stack || error)));""",
-            self.node.websocket, self.ticket,
-        )  # fmt: skip
+            self.node.websocket,
+            self.ticket,
+        )
         self.assertEqual(found, "ok")
 
     def test_documented_example_works(self) -> None:

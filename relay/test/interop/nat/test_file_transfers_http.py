@@ -62,19 +62,27 @@ class Http(Transfers):
     def test_uploads_that_are_refused(self) -> None:
         """Each with the status that tus names."""
         answers = [
-            self.create(5, user=""), self.create(5, to=b"other"), self.create(5, b"\xff"), self.create(2**39),
-            self.ask("POST", "/files", "ann", b"", **TUS), self.ask("POST", "/files", "ann"),
-        ]  # fmt: skip
+            self.create(5, user=""),
+            self.create(5, to=b"other"),
+            self.create(5, b"\xff"),
+            self.create(2**39),
+            self.ask("POST", "/files", "ann", b"", **TUS),
+            self.ask("POST", "/files", "ann"),
+        ]
         self.assertEqual([each.status for each in answers], [401, 403, 400, 413, 400, 412])
         path = "/" + self.create(5).getheader("Location")
         answers = [
-            self.ask("PATCH", path, "ann", b"12", **PATCH), self.ask("PATCH", path, "ann", b"12", **PATCH),
-            self.ask("PATCH", path, "eve", b"12", **PATCH), self.ask("PATCH", path, "ann", b"12", **TUS),
-            self.ask("GET", path, "w2"), self.ask("HEAD", path, "ann", b"", **TUS),
-            self.ask("PATCH", path, "ann", b"too much", **{**PATCH, "Upload-Offset": "2"}),
-            self.ask("DELETE", path, "eve", b"", **TUS), self.ask("DELETE", path, "ann", b"", **TUS),
+            self.ask("PATCH", path, "ann", b"12", **PATCH),
+            self.ask("PATCH", path, "ann", b"12", **PATCH),
+            self.ask("PATCH", path, "eve", b"12", **PATCH),
+            self.ask("PATCH", path, "ann", b"12", **TUS),
+            self.ask("GET", path, "w2"),
             self.ask("HEAD", path, "ann", b"", **TUS),
-        ]  # fmt: skip
+            self.ask("PATCH", path, "ann", b"too much", **{**PATCH, "Upload-Offset": "2"}),
+            self.ask("DELETE", path, "eve", b"", **TUS),
+            self.ask("DELETE", path, "ann", b"", **TUS),
+            self.ask("HEAD", path, "ann", b"", **TUS),
+        ]
         self.assertEqual([each.status for each in answers], [204, 409, 404, 415, 404, 200, 400, 404, 204, 404])
         self.assertEqual(answers[5].getheader("Upload-Offset"), "2")
         self.assertEqual(self.ask("OPTIONS", "/files", Origin="https://other.example").status, 403)
@@ -107,9 +115,11 @@ class Http(Transfers):
             self.assertEqual((answer.status, sha(answer.content)), (206, sha(CONTENT[first:stop])))
             self.assertEqual(answer.getheader("Content-Range"), f"bytes {first}-{stop - 1}/{size}")
         conditions = [
-            {"Range": f"bytes={size}-"}, {"Range": "bytes=0-1", "If-Range": '"other"'}, {"Range": "bytes=0-1,5-6"},
+            {"Range": f"bytes={size}-"},
+            {"Range": "bytes=0-1", "If-Range": '"other"'},
+            {"Range": "bytes=0-1,5-6"},
             {"If-None-Match": f'"{stored.root}"'},
-        ]  # fmt: skip
+        ]
         statuses = [self.ask("HEAD", stored.path, "", b"", **each).status for each in conditions]
         self.assertEqual(statuses, [416, 200, 200, 304])
 

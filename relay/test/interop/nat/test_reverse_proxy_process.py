@@ -33,7 +33,7 @@ from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.tools.console_world import BOSS, operate
 
 LARGE = 20_000_000
-PLUGIN = '''
+PLUGIN = """
 from zope.interface import implementer
 from relay.interfaces import IRelayPlugin
 
@@ -47,7 +47,7 @@ class Plugin:
 
     def routes(self):
         return [Shop()]
-'''
+"""
 
 
 class Answers(BaseHTTPRequestHandler):
@@ -125,13 +125,14 @@ class ProxyNode(SynchronousTestCase):
                 {"host": "app.example", "pool": "app"},
                 {"host": "app.example", "path": "/admin", "pool": "app", "allow": ["10.0.0.0/8"]},
                 {"host": "*.example", "path": "/v1.0/u", "pool": "unix", "strip_prefix": True, "priority": 1},
-                {"host": "shop.example", "pool": "shop"}, {"path": "/ws", "pool": "node"},
+                {"host": "shop.example", "pool": "shop"},
+                {"path": "/ws", "pool": "node"},
             ],
             "pools": [
                 {"name": "app", "backends": [{"address": each} for each in addresses], **options},
                 *({"name": name, "backends": [{"address": each}]} for name, each in pools.items()),
             ],
-        }  # fmt: skip
+        }
 
     def do(self, name: str, **request: Any) -> Any:
         """An operation of the proxy."""
@@ -301,9 +302,7 @@ class OperatorTests(ProxyNode):
     def test_table_changes_survive_restart_and_reload(self):
         """Changes outlive a restart, here into two workers, and a reload, until the file's table changes."""
         node = self.prepare("builtin").start()
-        said = CliRunner().invoke(
-            cli, ["proxy", "add", "--pool", "app", "--backend", self.b, "--url", node.tcp]
-        )
+        said = CliRunner().invoke(cli, ["proxy", "add", "--pool", "app", "--backend", self.b, "--url", node.tcp])
         self.assertEqual(said.exit_code, 0, said.output)
         self.assertEqual(self.do("remove", pool="app", backend=self.a)["version"], 3)
         self.assertRegex(self.refused("set", table="routes: [{pool: x}]"), "409 routes.0..pool: there is no pool 'x'")

@@ -67,7 +67,7 @@ class ForeignClients(SynchronousTestCase):
             *({"name": name, "address": port, "transport": name, **more} for name, more in shared.items()),
             {"address": f"tcp:{self.tcp}:interface={HOST}", "transport": "stun"},
             {"address": f"tcp:{self.tls}:interface={HOST}", "transport": "stun", "tls": tls},
-        ]  # fmt: skip
+        ]
         self.stack.callback(self.node.close)
         self.node.start()
 
@@ -150,9 +150,12 @@ class Descriptors(SynchronousTestCase):
             async with await connect(node.tcp, user="ann") as client:
                 given = (await client.pull("$turn.credentials")).value
             allocate = partial(
-                aioice_turn.create_turn_endpoint, lambda: Echo(False), (HOST, port), given["username"],
+                aioice_turn.create_turn_endpoint,
+                lambda: Echo(False),
+                (HOST, port),
+                given["username"],
                 given["credential"],
-            )  # fmt: skip
+            )
             made = [(await allocate())[0] for _ in range(50)]
             with self.assertRaises(TransactionFailed) as refused:
                 await allocate()

@@ -99,8 +99,9 @@ class KafkaOutside(Outside):
             consumer.assign([self._kafka.TopicPartition(topic, at, self._kafka.OFFSET_BEGINNING) for at in range(3)])
         return [
             Sent(each.value() or b"", (each.key() or b"").decode(), {k: v.decode() for k, v in each.headers() or ()})
-            for each in self._consumers[topic].consume(10_000, 0.05) if each.error() is None
-        ]  # fmt: skip
+            for each in self._consumers[topic].consume(10_000, 0.05)
+            if each.error() is None
+        ]
 
     def committed(self, group: str, topic: str) -> list[int]:
         """Return a consumer group's offset in each partition. It is negative where the group has none."""
@@ -127,9 +128,13 @@ class NatsOutside(Outside):
         async def run() -> T:
             url = f"nats://127.0.0.1:{self.port}"
             client = await nats.connect(
-                url, allow_reconnect=False, error_cb=quiet, connect_timeout=WAIT_S, max_reconnect_attempts=1,
+                url,
+                allow_reconnect=False,
+                error_cb=quiet,
+                connect_timeout=WAIT_S,
+                max_reconnect_attempts=1,
                 reconnect_time_wait=0,
-            )  # fmt: skip
+            )
             try:
                 return await work(client.jetstream(timeout=5))
             finally:
@@ -279,5 +284,8 @@ def _properties(packet: int, **values: object) -> Any:
 
 
 OUTSIDES: Final[dict[str, type[Outside]]] = {
-    "kafka": KafkaOutside, "nats": NatsOutside, "rabbitmq": RabbitOutside, "mqtt": MosquittoOutside,
-}  # fmt: skip
+    "kafka": KafkaOutside,
+    "nats": NatsOutside,
+    "rabbitmq": RabbitOutside,
+    "mqtt": MosquittoOutside,
+}

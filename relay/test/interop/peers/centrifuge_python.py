@@ -1,6 +1,6 @@
 """Checks that centrifuge-python interoperates with relay's client. Prints each check that passes, then "ok".
 
-    python -m relay.test.interop.peers.centrifuge_python NATIVE_URL CENTRIFUGE_URL TICKET json|protobuf ...
+python -m relay.test.interop.peers.centrifuge_python NATIVE_URL CENTRIFUGE_URL TICKET json|protobuf ...
 """
 
 from __future__ import annotations

@@ -120,9 +120,15 @@ def listen(reactor: Any, settings: Kcp, serve: str = "echo", loss: int = 0) -> K
     wheel = TimerWheel(reactor)
     limits = Limits(connections_max=100_000, accepts_per_s_max=100_000)
     listener_context = ListenerContext(
-        listener, FakeGate(), Flusher(lambda function: reactor.callLater(0, function)), wheel, reactor,
-        limits, Timing(), Slow(),
-    )  # fmt: skip
+        listener,
+        FakeGate(),
+        Flusher(lambda function: reactor.callLater(0, function)),
+        wheel,
+        reactor,
+        limits,
+        Timing(),
+        Slow(),
+    )
     factory = PlainFactory(listener_context)
     factory.kind = PROTOCOLS[serve]
     port = KcpPort(factory, settings, options_of(settings), cipher_for(settings), reactor, time.monotonic, os.urandom)

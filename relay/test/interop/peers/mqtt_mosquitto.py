@@ -1,6 +1,6 @@
 """Runs mosquitto_pub and mosquitto_sub against a node with each MQTT version and QoS. Prints "ok" or the failure.
 
-    python -m relay.test.interop.peers.mqtt_mosquitto PORT
+python -m relay.test.interop.peers.mqtt_mosquitto PORT
 """
 
 from __future__ import annotations

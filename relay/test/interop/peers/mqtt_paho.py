@@ -44,9 +44,12 @@ class Paho:
         self.session_present = False
         old = {} if version == MQTTv5 else {"clean_session": clean}
         self.client = client = Client(
-            CallbackAPIVersion.VERSION2, name, transport="websockets" if transport == "ws" else "tcp",
-            protocol=MQTTProtocolVersion(version), **old,
-        )  # fmt: skip
+            CallbackAPIVersion.VERSION2,
+            name,
+            transport="websockets" if transport == "ws" else "tcp",
+            protocol=MQTTProtocolVersion(version),
+            **old,
+        )
         if transport == "ws":
             client.ws_set_options(path="/mqtt")
         if transport == "tls":
@@ -230,9 +233,15 @@ def request_and_response(where: str, version: int) -> None:
     one, two = Paho("one", where, version), Paho("two", where, version)
     one.subscribe("paho/ask")
     two.publish(
-        "paho/ask", b"?", 1, ResponseTopic="paho/answer", CorrelationData=b"\x00\x01", UserProperty=("a", "b"),
-        ContentType="text/plain", MessageExpiryInterval=30,
-    )  # fmt: skip
+        "paho/ask",
+        b"?",
+        1,
+        ResponseTopic="paho/answer",
+        CorrelationData=b"\x00\x01",
+        UserProperty=("a", "b"),
+        ContentType="text/plain",
+        MessageExpiryInterval=30,
+    )
     (got,) = one.take(1)
     found = got.properties
     assert found is not None
@@ -243,8 +252,16 @@ def request_and_response(where: str, version: int) -> None:
 
 
 BEHAVIOURS: Final[tuple[Callable[[str, int], None], ...]] = (
-    each_qos, burst, native, session, retained, shared, will, login, request_and_response,
-)  # fmt: skip
+    each_qos,
+    burst,
+    native,
+    session,
+    retained,
+    shared,
+    will,
+    login,
+    request_and_response,
+)
 
 
 def main() -> None:

@@ -27,7 +27,7 @@ def operator_settings(credentials: Path) -> str:
         f"-----BEGIN USER NKEY SEED-----\n{user.seed.decode()}\n------END USER NKEY SEED------\n"
     )
     accounts = {each.public_key.decode(): _jwt(operator, each, "account", limits=limits) for each in (account, system)}
-    return f"""operator: "{_jwt(operator, operator, 'operator')}"
+    return f"""operator: "{_jwt(operator, operator, "operator")}"
         system_account: {system.public_key.decode()}
         resolver: MEMORY
         resolver_preload: {json.dumps(accounts)}"""
@@ -35,9 +35,12 @@ def operator_settings(credentials: Path) -> str:
 
 def _jwt(issuer, subject, kind, **more):
     claims = {
-        "iat": int(time.time()), "iss": issuer.public_key.decode(), "sub": subject.public_key.decode(), "name": kind,
+        "iat": int(time.time()),
+        "iss": issuer.public_key.decode(),
+        "sub": subject.public_key.decode(),
+        "name": kind,
         "nats": {"type": kind, "version": 2, **more},
-    }  # fmt: skip
+    }
     signed = b".".join(_base64(json.dumps(each).encode()) for each in ({"typ": "JWT", "alg": "ed25519-nkey"}, claims))
     return (signed + b"." + _base64(issuer.sign(signed))).decode()
 

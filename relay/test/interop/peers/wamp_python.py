@@ -23,9 +23,12 @@ from twisted.internet.defer import Deferred
 from relay.client.tx import connect
 
 SERIALIZERS = {
-    "json": JsonSerializer, "msgpack": MsgPackSerializer, "cbor": CBORSerializer,
-    "json.batched": partial(JsonSerializer, batched=True), "cbor.batched": partial(CBORSerializer, batched=True),
-}  # fmt: skip
+    "json": JsonSerializer,
+    "msgpack": MsgPackSerializer,
+    "cbor": CBORSerializer,
+    "json.batched": partial(JsonSerializer, batched=True),
+    "cbor.batched": partial(CBORSerializer, batched=True),
+}
 GIVE_UP_S = 30
 
 

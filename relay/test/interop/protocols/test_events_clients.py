@@ -21,11 +21,12 @@ from relay.test.support.servers.node_process import NodeProcess
 CONFIG = {
     "auth": {
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": {"subscribe": ["room.**"]}}],
-        "anonymous": {"names": True}, "order": ["jwt", "anonymous"],
+        "anonymous": {"names": True},
+        "order": ["jwt", "anonymous"],
     },
     "api": {"this_machine": "operate"},
     "channels": [{"pattern": "kept.**", "history": {}}],
-}  # fmt: skip
+}
 
 
 @functools.cache

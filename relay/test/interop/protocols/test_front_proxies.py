@@ -152,9 +152,11 @@ class ProxyTests(SynchronousTestCase):
         """HAProxy; also for relay's own protocol, with the PROXY protocol."""
         port, programs = free_port(), free_port()
         ports = {
-            "bind :80 ": f"bind 127.0.0.1:{port} ", "127.0.0.1:8080": f"127.0.0.1:{self.node.web}",
-            "bind :8000": f"bind 127.0.0.1:{programs}", "127.0.0.1:8001": f"127.0.0.1:{self.behind}",
-        }  # fmt: skip
+            "bind :80 ": f"bind 127.0.0.1:{port} ",
+            "127.0.0.1:8080": f"127.0.0.1:{self.node.web}",
+            "bind :8000": f"bind 127.0.0.1:{programs}",
+            "127.0.0.1:8001": f"127.0.0.1:{self.behind}",
+        }
         self.proxy("haproxy", "haproxy.cfg", ports, "-db -f {file}", port)
         self.check(port)
         stranger = self.send(programs, b'{"kind":"hello","body":{"user":"admin"}}\n')

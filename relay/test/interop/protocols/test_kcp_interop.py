@@ -100,14 +100,28 @@ class NodeTests(SynchronousTestCase):
         for key, more in (("secret", []), ("other", ["--url", node.tcp, "--prefer"])):
             ran = subprocess.run(
                 [sys.executable, "-c", "from relay.cli.main import main; main()", *words, *more],
-                capture_output=True, text=True, check=False, env={**os.environ, "RELAY_KCP_KEY": key},
-            )  # fmt: skip
+                capture_output=True,
+                text=True,
+                check=False,
+                env={**os.environ, "RELAY_KCP_KEY": key},
+            )
             self.assertEqual(ran.returncode, 0, ran.stderr)
             self.assertEqual(json.loads(ran.stdout)["reached"], 0)
         wrong = subprocess.run(
-            [sys.executable, "-c", "from relay.cli.main import main; main()", "pub", "c", "x", "--url",
-             f"{url}?key=hidden&sypher=x"], capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            [
+                sys.executable,
+                "-c",
+                "from relay.cli.main import main; main()",
+                "pub",
+                "c",
+                "x",
+                "--url",
+                f"{url}?key=hidden&sypher=x",
+            ],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         self.assertEqual(wrong.returncode, 2)
         self.assertIn("sypher", wrong.stderr)
         self.assertNotIn("hidden", wrong.stderr)

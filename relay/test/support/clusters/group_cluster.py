@@ -181,9 +181,16 @@ class GroupCluster:
     """Fully linked nodes that run the Raft groups ``numbers``, bootstrapped by ``founders`` (default: all nodes)."""
 
     def __init__(
-        self, nodes: int = 3, numbers: Sequence[int] = (1,), *, founders: int = 0, seed: int = 1,
-        machine: Callable[[], Any] | None = None, clock: Clock | None = None, **options: Any,
-    ) -> None:  # fmt: skip
+        self,
+        nodes: int = 3,
+        numbers: Sequence[int] = (1,),
+        *,
+        founders: int = 0,
+        seed: int = 1,
+        machine: Callable[[], Any] | None = None,
+        clock: Clock | None = None,
+        **options: Any,
+    ) -> None:
         self.machine = machine
         self.clock = clock or Clock()
         self.dice = Random(seed)

@@ -1,5 +1,4 @@
-"""An in-process cluster of cores that exchange messages on one fake clock, over links that tests can cut and inspect.
-"""
+"""An in-process cluster of cores that exchange messages on one fake clock, over links that tests can cut and inspect."""
 
 from __future__ import annotations
 
@@ -111,10 +110,18 @@ class MessageCluster:
         transport = self.transport(node)
         here = LocalNode(core.hub, core.router, core.sessions, f"s{self.boots}")
         messages = MessageExchange(
-            node, self.boots, f"s{self.boots}", here, transport, core.clock, core.hub.wheel,
+            node,
+            self.boots,
+            f"s{self.boots}",
+            here,
+            transport,
+            core.clock,
+            core.hub.wheel,
             lambda function: core.clock.callLater(0, function),
-            lambda: core.hub.on_lifecycle_event is not None, core.rng.random, self.options,
-        )  # fmt: skip
+            lambda: core.hub.on_lifecycle_event is not None,
+            core.rng.random,
+            self.options,
+        )
         transport.receiver = messages.peers
         core.add_collaborators(
             directory=messages.announcements, remote_nodes=messages.delivery, migrations=here.migrations

@@ -1,5 +1,4 @@
-"""An in-process cluster with durable histories, using real SQLite files, in-memory disks and links, and a fake clock.
-"""
+"""An in-process cluster with durable histories, using real SQLite files, in-memory disks and links, and a fake clock."""
 
 from __future__ import annotations
 
@@ -97,17 +96,27 @@ class SlotNode:
 
         dice = cluster.groups.dice
         self.slots = SlotManager(
-            clock, open_view, _never, told, lambda: dice.getrandbits(63), cluster.slot_options,
-            self.refused.append, lambda: None, self.time,
-        )  # fmt: skip
+            clock,
+            open_view,
+            _never,
+            told,
+            lambda: dice.getrandbits(63),
+            cluster.slot_options,
+            self.refused.append,
+            lambda: None,
+            self.time,
+        )
         self.history = SlotHistory(self.slots, COMMAND_BYTES_MAX)
         self.queues = SlotQueues(self.slots, COMMAND_BYTES_MAX)
         assert member.groups is not None
         log = member.log
         self.slots.start(
-            member.groups, member.stores, self.keys, lambda: log.counters.segments * log.options.segment_bytes,
+            member.groups,
+            member.stores,
+            self.keys,
+            lambda: log.counters.segments * log.options.segment_bytes,
             lambda voters: cluster.importers,
-        )  # fmt: skip
+        )
 
     def now_ms(self) -> int:
         """Return the time that this node uses."""
@@ -123,9 +132,15 @@ class SlotCluster:
     """A ``GroupCluster`` with a ``SlotNode`` on each node. Extra ``options`` are passed to ``GroupCluster``."""
 
     def __init__(
-        self, directory: str, nodes: int = 3, seed: int = 1, store: Store | None = None,
-        slot_options: SlotOptions = SLOT_OPTIONS, importers: Sequence[int] = (), **options: Any,
-    ) -> None:  # fmt: skip
+        self,
+        directory: str,
+        nodes: int = 3,
+        seed: int = 1,
+        store: Store | None = None,
+        slot_options: SlotOptions = SLOT_OPTIONS,
+        importers: Sequence[int] = (),
+        **options: Any,
+    ) -> None:
         self.importers = importers
         """The founders whose imports the cluster waits for."""
         self.slot_options = slot_options

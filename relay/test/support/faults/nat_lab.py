@@ -200,14 +200,21 @@ class Lab:
         self._homes[number] = host
         inside = f"192.168.{number}"
         _ip(
-            nat, "link set eth0 down", "link set eth0 name wan up", f"route add {NETWORK}.0/25 via {ROUTER}",
-            f"link add lan type veth peer name eth0 netns {host}", f"address add {inside}.1/24 dev lan",
+            nat,
+            "link set eth0 down",
+            "link set eth0 name wan up",
+            f"route add {NETWORK}.0/25 via {ROUTER}",
+            f"link add lan type veth peer name eth0 netns {host}",
+            f"address add {inside}.1/24 dev lan",
             "link set lan up",
-        )  # fmt: skip
+        )
         _ip(
-            host, "link set lo up", "link set eth0 up", f"address add {inside}.2/24 dev eth0",
+            host,
+            "link set lo up",
+            "link set eth0 up",
+            f"address add {inside}.2/24 dev eth0",
             f"route add default via {inside}.1",
-        )  # fmt: skip
+        )
         run("ip", "netns", "exec", nat, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         self.nft(number, rules(kind, network.address(number)))
 

@@ -48,7 +48,10 @@ class Linked:
         left, self.left = self.left, []
         delivery, calls = self.exchange.delivery, self.exchange.delivery.calls
         return (
-            left, self.exchange.arrivals.failed, dict(delivery.providers.in_flight), len(delivery.queries),
+            left,
+            self.exchange.arrivals.failed,
+            dict(delivery.providers.in_flight),
+            len(delivery.queries),
             [(number, each.node, each.load) for number, each in calls._outgoing.items()],
             [(each.sent, each.dropped, list(calls.link_to(each).incoming)) for each in self.exchange.peers.all],
-        )  # fmt: skip
+        )

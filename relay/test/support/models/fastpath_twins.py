@@ -55,9 +55,13 @@ RULES = (
     ChannelRule(pattern="safe", history=ChannelHistory(kind="durable")),
 )
 COMPILED = (
-    (hub, "spread"), (session, "release"), (binary, "compiled_take"), (binary, "compiled_frame"),
-    (websocket, "compiled_mask"), (websocket, "compiled_messages"),
-)  # fmt: skip
+    (hub, "spread"),
+    (session, "release"),
+    (binary, "compiled_take"),
+    (binary, "compiled_frame"),
+    (websocket, "compiled_mask"),
+    (websocket, "compiled_messages"),
+)
 _COMPARED = frozenset(
     (list, deque, session.EmptyResumeBuffer, int, bool, float, str, bytes, Message, Sender, type(None))
 )
@@ -118,8 +122,7 @@ class Joining(WireTransport):
 
 
 class Side:
-    """One of the two nodes. ``routed`` counts session frames on the Python path, and ``waiting`` has pending handlers.
-    """
+    """One of the two nodes. ``routed`` counts session frames on the Python path, and ``waiting`` has pending handlers."""
 
     def __init__(self, config: Config, compiled: bool) -> None:
         core = self.core = Core(config, ANYTHING)

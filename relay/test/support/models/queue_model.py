@@ -286,9 +286,10 @@ class Run:
                 del other.held[number]
         if key and at_once:
             behind = [
-                each for each, (its_key, its_time) in self.known.items()
+                each
+                for each, (its_key, its_time) in self.known.items()
                 if each < number and its_key == key and its_time and each not in self.done and not self._is_dead(each)
-            ]  # fmt: skip
+            ]
             assert not behind, f"{number} came before {behind} of the key {key}"
         worker.held[number] = count
 
@@ -368,9 +369,13 @@ def campaign(examples: int, seed: int) -> dict[str, Any]:
     except Exception as error:  # noqa: BLE001 - any error is reported as the campaign's failure
         failure = f"{type(error).__name__}: {error}"
     return {
-        "histories": drawn, "messages": messages, "deliveries": deliveries, "seed": seed, "failure": failure,
+        "histories": drawn,
+        "messages": messages,
+        "deliveries": deliveries,
+        "seed": seed,
+        "failure": failure,
         "ok": not failure,
-    }  # fmt: skip
+    }
 
 
 def main() -> int:

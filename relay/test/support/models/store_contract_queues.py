@@ -268,8 +268,7 @@ class QueueContract(Contract):
         self.assertEqual([type(each.error) for each in batch], [type(None), type(None), Full])
 
     async def test_empty_queues_are_evicted(self) -> None:
-        """Near ``queues_max``, empty queues are evicted unless they are paused or have keys. Numbers are never reused.
-        """
+        """Near ``queues_max``, empty queues are evicted unless they are paused or have keys. Numbers are never reused."""
         store = self.store(queues_max=10)
         await self.put(store, *[self.message(queue=f"q{n % 8}") for n in range(24)], self.message(queue="full"))
         key: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 1000}

@@ -46,9 +46,7 @@ async def a_lost_session_misses_nothing(shell: Shell) -> None:
     """After losing its session, the client receives the missed events once and in order, and is notified."""
     ann = await shell.connect(shell.url(), user="ann")
     told = shell.future()
-    bob = await shell.connect(
-        shell.url(), user="bob", options=FAST, on_recovered=lambda *what: told.succeed(what)
-    )
+    bob = await shell.connect(shell.url(), user="bob", options=FAST, on_recovered=lambda *what: told.succeed(what))
     inbox = await bob.subscribe("lobby")
     await ann.publish("lobby", 0)
     Check.equal((await anext(inbox)).value, 0)

@@ -142,8 +142,9 @@ async def inboxes(shell: Shell) -> None:
     inbox = await bob.consume(INBOX, ack="explicit")
     for value in ("one", "two"):
         delivery = await anext(inbox)
-        Check.equal((delivery.value, delivery.name, delivery.sender_user, delivery.queue),
-                    (value, "news", "ann", INBOX))  # fmt: skip
+        Check.equal(
+            (delivery.value, delivery.name, delivery.sender_user, delivery.queue), (value, "news", "ann", INBOX)
+        )
         await delivery.ack()
     Check.equal((await bob.queue(INBOX, "info"))["waiting"], 0)
     nobody = await shell.connect(shell.url())

@@ -106,8 +106,9 @@ async def channels(shell: Shell) -> None:
         event = await first(inbox)
         Check.equal((event.kind, event.member.user), ("joined", "bob"))
         members = await bob.presence("chat")
-        Check.equal((members.count, min((each.user, each.info) for each in members.members)),
-                    (2, ("ann", {"mood": "fine"})))  # fmt: skip
+        Check.equal(
+            (members.count, min((each.user, each.info) for each in members.members)), (2, ("ann", {"mood": "fine"}))
+        )
         Check.equal((await ann.online("bob")).sessions, 1)
         for number in range(50):
             Check.equal(await bob.publish("chat", number, ack=False, flags=("no_echo",)), None)
@@ -165,8 +166,10 @@ async def presence(shell: Shell) -> None:
     await there.unsubscribe()
     Check.equal([(await first(rooms)).kind for _ in range(2)], ["left", "vacated"])
     await eve.close()
-    Check.equal([((event := await first(watched)).kind, event.name) for _ in range(2)],
-                [("occupied", "$user.eve"), ("vacated", "$user.eve")])  # fmt: skip
+    Check.equal(
+        [((event := await first(watched)).kind, event.name) for _ in range(2)],
+        [("occupied", "$user.eve"), ("vacated", "$user.eve")],
+    )
 
 
 @Scenarios.add
@@ -231,8 +234,7 @@ async def procedures(shell: Shell) -> None:
     Check.equal((await caller.pull("several", 3)).value, 2)
     Check.equal([reply.value async for reply in caller.pull_stream("echo", "one")], ["one"])
     error = await Check.raises(ApplicationError, caller.pull("broken", 7))
-    Check.equal((str(error), error.app_code, error.data, error.outcome),
-                ("no such thing", 1404, {"id": 7}, "not_done"))  # fmt: skip
+    Check.equal((str(error), error.app_code, error.data, error.outcome), ("no such thing", 1404, {"id": 7}, "not_done"))
     await Check.raises(InternalError, caller.pull("broken", 0))
     await provider.register("given_up", given_up)
     await Check.raises(InternalError, caller.pull("given_up"))
@@ -281,8 +283,7 @@ async def pulls_of_a_user(shell: Shell) -> None:
 
 @Scenarios.add
 async def refusals(shell: Shell) -> None:
-    """A denial raises from a call, produces a notice if no reply is expected, and raises when a subscription is used.
-    """
+    """A denial raises from a call, produces a notice if no reply is expected, and raises when a subscription is used."""
     notices: list[tuple[str, str]] = []
     client = await shell.connect(
         shell.url(), user="limited", on_notice=lambda name, error: notices.append((name, error.label))

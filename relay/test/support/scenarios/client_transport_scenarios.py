@@ -24,18 +24,35 @@ async def every_transport_in_both_forms(shell: Shell) -> None:
         for scheme in ("tcp", "unix", "ws", "tls", "wss", "secure", "quic", "udp", "udps")
         for form in ("binary", "json")
         if form == "binary" or not scheme.startswith("udp")
-    ]  # fmt: skip
+    ]
     subscriptions = [await client.subscribe("room.*") for client in clients]
     values: tuple[Any, ...] = (
-        "text", b"\xff\x00", {"a": [1, None]}, 5, "é", b"", [], True, None, 1.5, -1, "", 2, 3, 4, 6
-    )  # fmt: skip
+        "text",
+        b"\xff\x00",
+        {"a": [1, None]},
+        5,
+        "é",
+        b"",
+        [],
+        True,
+        None,
+        1.5,
+        -1,
+        "",
+        2,
+        3,
+        4,
+        6,
+    )
     for client, value in zip(clients, values, strict=True):
         done = await client.publish("room.1", value, metadata={"k": "v"})
         Check.equal(done and done.reached, len(clients))
         for subscription in subscriptions:
             event = await first(subscription)
-            Check.equal((event.name, event.value, event.sender_user, event.metadata),
-                        ("room.1", value, client.welcome.user, {"k": "v"}))  # fmt: skip
+            Check.equal(
+                (event.name, event.value, event.sender_user, event.metadata),
+                ("room.1", value, client.welcome.user, {"k": "v"}),
+            )
 
 
 PLACES = ("::1", "127.0.0.1")
@@ -67,9 +84,11 @@ async def quic_apart_and_back(shell: Shell) -> None:
         bob = await shell.connect(shell.url("quic"), user="bob", options=tls)
         events = await bob.subscribe("room")
         for names, flags in (
-            (("unreliable",), kinds.UNRELIABLE), (("independent",), kinds.INDEPENDENT),
-            (("unreliable", "independent"), APART), ((), 0),
-        ):  # fmt: skip
+            (("unreliable",), kinds.UNRELIABLE),
+            (("independent",), kinds.INDEPENDENT),
+            (("unreliable", "independent"), APART),
+            ((), 0),
+        ):
             # These sizes fit a DATAGRAM frame, need their own stream, and exceed the server's limit for such a stream.
             for size in (100, 20_000, 600_000):
                 await ann.publish("room", "x" * size, flags=names, ack=False)

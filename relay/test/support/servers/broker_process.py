@@ -139,11 +139,18 @@ class MosquittoProcess(BrokerProcess):
         subprocess.run(["mosquitto_passwd", "-b", "-c", passwords, USER, PASSWORD], check=True)
         lines = (
             "user root",  # applies only when started as root
-            "allow_anonymous true", f"password_file {passwords}", "max_queued_messages 100000", "persistence true",
-            f"persistence_location {self.folder}/", "set_tcp_nodelay true", "max_packet_size 1000000",
-            f"listener {self.broker_port} 127.0.0.1", f"listener {self.secure_port} 127.0.0.1",
-            f"certfile {self.certificate}", f"keyfile {self.key}",
-        )  # fmt: skip
+            "allow_anonymous true",
+            f"password_file {passwords}",
+            "max_queued_messages 100000",
+            "persistence true",
+            f"persistence_location {self.folder}/",
+            "set_tcp_nodelay true",
+            "max_packet_size 1000000",
+            f"listener {self.broker_port} 127.0.0.1",
+            f"listener {self.secure_port} 127.0.0.1",
+            f"certfile {self.certificate}",
+            f"keyfile {self.key}",
+        )
         text = "\n".join(lines)
         return [self.program, "-c", self._file("mosquitto.conf", text)]
 
@@ -175,26 +182,37 @@ class RabbitProcess(BrokerProcess):
             epmd = str(self._prefix / "bin" / "epmd")
             self._mapper = self._run([epmd, "-port", str(self._mapper_port), "-address", "127.0.0.1"])
         lines = (
-            f"listeners.tcp.1 = 127.0.0.1:{self.port}", f"listeners.ssl.1 = 127.0.0.1:{self.secure_port}",
-            f"ssl_options.certfile = {self.certificate}", f"ssl_options.keyfile = {self.key}",
-            "distribution.listener.interface = 127.0.0.1", "max_message_size = 1045000",
-        )  # fmt: skip
+            f"listeners.tcp.1 = 127.0.0.1:{self.port}",
+            f"listeners.ssl.1 = 127.0.0.1:{self.secure_port}",
+            f"ssl_options.certfile = {self.certificate}",
+            f"ssl_options.keyfile = {self.key}",
+            "distribution.listener.interface = 127.0.0.1",
+            "max_message_size = 1045000",
+        )
         text = "\n".join(lines)
         folder = self.folder
         (folder / "plugins").write_text("[].")
         settings = {
-            "CONFIG_FILE": self._file("rabbitmq.conf", text), "CONF_ENV_FILE": folder / "none", "LOGS": "-",
-            "MNESIA_BASE": folder / "data", "LOG_BASE": folder, "ENABLED_PLUGINS_FILE": folder / "plugins",
-            "NODENAME": "relay@localhost", "DIST_PORT": self._nodes_port,
+            "CONFIG_FILE": self._file("rabbitmq.conf", text),
+            "CONF_ENV_FILE": folder / "none",
+            "LOGS": "-",
+            "MNESIA_BASE": folder / "data",
+            "LOG_BASE": folder,
+            "ENABLED_PLUGINS_FILE": folder / "plugins",
+            "NODENAME": "relay@localhost",
+            "DIST_PORT": self._nodes_port,
             "SERVER_ADDITIONAL_ERL_ARGS": "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none -start_epmd false",
-        }  # fmt: skip
+        }
         return [
-            "env", f"HOME={folder}", f"ERL_EPMD_PORT={self._mapper_port}", "ERL_EPMD_ADDRESS=127.0.0.1",
+            "env",
+            f"HOME={folder}",
+            f"ERL_EPMD_PORT={self._mapper_port}",
+            "ERL_EPMD_ADDRESS=127.0.0.1",
             f"PATH={self._prefix / 'bin'}{os.pathsep}{os.environ['PATH']}",
             "RUNNING_UNDER_SYSTEMD=true",  # makes the script exec the server, so signals reach it
             *(f"RABBITMQ_{name}={value}" for name, value in settings.items()),
             str(self._prefix / "lib" / "rabbitmq" / "sbin" / "rabbitmq-server"),
-        ]  # fmt: skip
+        ]
 
     def close(self) -> None:
         super().close()
@@ -221,27 +239,47 @@ class KafkaProcess(BrokerProcess):
         both.write_bytes(Path(self.key).read_bytes() + Path(self.certificate).read_bytes())
         login = f'org.apache.kafka.common.security.plain.PlainLoginModule required user_{USER}="{PASSWORD}";'
         settings = {
-            "ssl.keystore.type": "PEM", "ssl.keystore.location": both, "sasl.enabled.mechanisms": "PLAIN",
+            "ssl.keystore.type": "PEM",
+            "ssl.keystore.location": both,
+            "sasl.enabled.mechanisms": "PLAIN",
             "listener.name.sasl_ssl.plain.sasl.jaas.config": login,
             "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
-            "process.roles": "broker,controller", "node.id": 1, "controller.quorum.voters": f"1@{controller}",
+            "process.roles": "broker,controller",
+            "node.id": 1,
+            "controller.quorum.voters": f"1@{controller}",
             "listeners": f"{listeners},CONTROLLER://{controller}",
-            "advertised.listeners": listeners, "controller.listener.names": "CONTROLLER",
-            "log.dirs": self.folder / "data", "auto.create.topics.enable": "false", "log.cleaner.enable": "false",
-            "group.consumer.heartbeat.interval.ms": 500, "group.consumer.min.heartbeat.interval.ms": 500,
-            "offsets.topic.replication.factor": 1, "offsets.topic.num.partitions": 1,
-            "transaction.state.log.replication.factor": 1, "transaction.state.log.min.isr": 1,
-            "transaction.state.log.num.partitions": 1, "group.initial.rebalance.delay.ms": 0,
-            "group.min.session.timeout.ms": 1000, "num.io.threads": 2, "num.network.threads": 1,
-            "broker.heartbeat.interval.ms": 500, "broker.session.timeout.ms": 4000,
+            "advertised.listeners": listeners,
+            "controller.listener.names": "CONTROLLER",
+            "log.dirs": self.folder / "data",
+            "auto.create.topics.enable": "false",
+            "log.cleaner.enable": "false",
+            "group.consumer.heartbeat.interval.ms": 500,
+            "group.consumer.min.heartbeat.interval.ms": 500,
+            "offsets.topic.replication.factor": 1,
+            "offsets.topic.num.partitions": 1,
+            "transaction.state.log.replication.factor": 1,
+            "transaction.state.log.min.isr": 1,
+            "transaction.state.log.num.partitions": 1,
+            "group.initial.rebalance.delay.ms": 0,
+            "group.min.session.timeout.ms": 1000,
+            "num.io.threads": 2,
+            "num.network.threads": 1,
+            "broker.heartbeat.interval.ms": 500,
+            "broker.session.timeout.ms": 4000,
             "initial.broker.registration.timeout.ms": int(START_S * 1000),
-        }  # fmt: skip
+        }
         file = self._file("kafka.properties", "\n".join(f"{name}={value}" for name, value in settings.items()))
         java = [
-            "java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData",
-            f"-Djava.io.tmpdir={self.folder}", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
-            "-cp", f"{_kafka_jars()}/*",
-        ]  # fmt: skip
+            "java",
+            "-Xmx256m",
+            "-XX:+UseSerialGC",
+            "-XX:TieredStopAtLevel=1",
+            "-XX:-UsePerfData",
+            f"-Djava.io.tmpdir={self.folder}",
+            "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+            "-cp",
+            f"{_kafka_jars()}/*",
+        ]
         if not (self.folder / "data").exists():
             tool = [*java, "kafka.tools.StorageTool", "format", "-t", "cmVsYXktdGVzdC1rYWZrYQ", "-c", file]
             if self._run(tool).wait(START_S):
@@ -269,8 +307,12 @@ def _kafka_jars() -> Path:
             goal = "org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies"
             done = subprocess.run(
                 ["mvn", "-q", "-B", goal, "-DoutputDirectory=coming", "-DincludeScope=runtime"],
-                cwd=cache, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
-            )  # fmt: skip
+                cwd=cache,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                check=False,
+            )
             if done.returncode:
                 raise RuntimeError(f"Maven did not fetch Kafka:\n{done.stdout[-4000:]}{done.stderr[-1000:]}")
             (cache / "coming").rename(cache / "jars")

@@ -18,9 +18,17 @@ from relay.test.support.requirements import require
 WAIT_S = 20.0
 T = TypeVar("T")
 QUIET = (
-    "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync",
-    "--disable-background-networking", "--disable-component-update", "--window-size=1280,800", "--lang=en",
-)  # fmt: skip
+    "--headless",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-sync",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--window-size=1280,800",
+    "--lang=en",
+)
 
 
 class Tab:

@@ -37,9 +37,7 @@ from relay.wire.handshake import Hello
 from relay.wire.secure import fingerprint, public_identity
 
 QUEUES = (
-    QueueRule(
-        pattern="quick.**", backoff_s_min=0.0, backoff_s_max=0.0, deliveries_max=2, dead_letter="dead.letters"
-    ),
+    QueueRule(pattern="quick.**", backoff_s_min=0.0, backoff_s_max=0.0, deliveries_max=2, dead_letter="dead.letters"),
     QueueRule(pattern="patient.**", backoff_s_min=0.0, backoff_s_max=0.0, deliveries_max=1000),
 )
 """Queue rules for the scenarios. Failed or expired deliveries are retried immediately, and ``quick.**`` dead-letters a
@@ -108,9 +106,16 @@ class ClientNode:
         self.router.queues.open(self.queue_store)
         for listener in listeners:
             service = self.services[listener.name] = ListenerService(
-                listener, self.reactor, self.gate, self.flusher, self.hub.wheel,
-                self.config.limits, self.config.timing, self.config.slow, pages,
-            )  # fmt: skip
+                listener,
+                self.reactor,
+                self.gate,
+                self.flusher,
+                self.hub.wheel,
+                self.config.limits,
+                self.config.timing,
+                self.config.slow,
+                pages,
+            )
             service.listener_context.identity = IDENTITY if listener.secure is not None else b""
             await service.listen()
         self.gate.listeners(tuple(listeners))
@@ -161,9 +166,16 @@ class ClientNode:
         """Start another listener on ``port``."""
         listener = Listener(name="late", address=f"tcp:{port}:interface=127.0.0.1")
         service = self.services["late"] = ListenerService(
-            listener, self.reactor, self.gate, self.flusher, self.hub.wheel, self.config.limits, self.config.timing,
-            self.config.slow, site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine),
-        )  # fmt: skip
+            listener,
+            self.reactor,
+            self.gate,
+            self.flusher,
+            self.hub.wheel,
+            self.config.limits,
+            self.config.timing,
+            self.config.slow,
+            site((), MetricsEndpoint(self.gate).serve, self._fine, self._fine),
+        )
         return service.listen()
 
     def break_connections(self, user: str | None = None) -> None:
@@ -199,8 +211,7 @@ class ClientNode:
                 peer._io.abortConnection()
 
     def lose(self, watcher: str, user: str) -> None:
-        """End the session of ``watcher``, who reconnects, and meanwhile kick ``user``, so that the watcher misses it.
-        """
+        """End the session of ``watcher``, who reconnects, and meanwhile kick ``user``, so that the watcher misses it."""
         self.end_session(watcher)
         for session in list(self.hub.realms["default"].users[user]):
             self.sessions.close(session, kinds.KICKED)

@@ -30,17 +30,25 @@ class KubernetesApiServer(Server):
         tokens = data / "tokens.csv"
         tokens.write_text(f"{self._token},test,test,system:masters\n")
         return [
-            str(conda_prefix(KUBERNETES) / "bin" / "kube-apiserver"), f"--etcd-servers={self._etcd.address}",
-            "--bind-address=127.0.0.1", f"--secure-port={self.port}", f"--cert-dir={data}",
+            str(conda_prefix(KUBERNETES) / "bin" / "kube-apiserver"),
+            f"--etcd-servers={self._etcd.address}",
+            "--bind-address=127.0.0.1",
+            f"--secure-port={self.port}",
+            f"--cert-dir={data}",
             # A loopback address cannot be advertised unless nothing publishes it as an endpoint.
-            "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none",
-            f"--tls-cert-file={self._certificate}", f"--tls-private-key-file={self._key}",
-            f"--token-auth-file={tokens}", "--authorization-mode=AlwaysAllow",
-            f"--service-account-key-file={self._certificate}", f"--service-account-signing-key-file={self._key}",
-            f"--service-account-issuer={self.address}", "--service-cluster-ip-range=10.96.0.0/24",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+            f"--tls-cert-file={self._certificate}",
+            f"--tls-private-key-file={self._key}",
+            f"--token-auth-file={tokens}",
+            "--authorization-mode=AlwaysAllow",
+            f"--service-account-key-file={self._certificate}",
+            f"--service-account-signing-key-file={self._key}",
+            f"--service-account-issuer={self.address}",
+            "--service-cluster-ip-range=10.96.0.0/24",
             # No controller creates the default service account that this plugin would require of pods.
             "--disable-admission-plugins=ServiceAccount",
-        ]  # fmt: skip
+        ]
 
     def answers(self):
         return self._request("GET", "/readyz") == b"ok"

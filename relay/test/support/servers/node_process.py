@@ -137,9 +137,13 @@ class NodeProcess:
         environment["PYTHONPATH"] = str(self.folder)  # for plugins that a test writes there
         environment |= self.environment
         self.process = subprocess.Popen(
-            self.inside(twistd), cwd=self.folder, env=environment,
-            stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log,
-        )  # fmt: skip
+            self.inside(twistd),
+            cwd=self.folder,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=self._log,
+            stderr=self._log,
+        )
         deadline = time.monotonic() + START_S
         while not self.ready():
             if self.process.poll() is not None or time.monotonic() > deadline:
@@ -164,8 +168,7 @@ class NodeProcess:
             return False
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait until ``condition()`` is true. On a timeout or if the node exits, raise ``AssertionError`` with the log.
-        """
+        """Wait until ``condition()`` is true. On a timeout or if the node exits, raise ``AssertionError`` with the log."""
         assert self.process is not None
         deadline = time.monotonic() + WAIT_S
         while not condition():

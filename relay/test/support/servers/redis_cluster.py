@@ -25,9 +25,16 @@ class RedisClusterProcesses:
         self._valkey = valkey
         self._bus_ports = {}
         self._settings = (
-            "--cluster-enabled", "yes", "--cluster-node-timeout", str(node_timeout_ms),
-            "--cluster-replica-validity-factor", "0", "--repl-diskless-sync-delay", "0", *settings,
-        )  # fmt: skip
+            "--cluster-enabled",
+            "yes",
+            "--cluster-node-timeout",
+            str(node_timeout_ms),
+            "--cluster-replica-validity-factor",
+            "0",
+            "--repl-diskless-sync-delay",
+            "0",
+            *settings,
+        )
         self.primaries = [self._server() for _ in range(shards)]
         self.replicas = [self._server() for _ in range(shards if replicas else 0)]
 
@@ -121,10 +128,23 @@ class RedisClusterProcesses:
         names = [self.primaries[each].call("CLUSTER", "MYID").decode() for each in (source, target)]
         tool = Path(server.program).with_name("valkey-cli" if self._valkey else "redis-cli")
         done = subprocess.run(
-            [tool, "--cluster", "reshard", f"127.0.0.1:{server.port}", "--cluster-from", names[0], "--cluster-to",
-             names[1], "--cluster-slots", str(slots), "--cluster-yes"],
-            capture_output=True, text=True, timeout=10 * WAIT_S,
-        )  # fmt: skip
+            [
+                tool,
+                "--cluster",
+                "reshard",
+                f"127.0.0.1:{server.port}",
+                "--cluster-from",
+                names[0],
+                "--cluster-to",
+                names[1],
+                "--cluster-slots",
+                str(slots),
+                "--cluster-yes",
+            ],
+            capture_output=True,
+            text=True,
+            timeout=10 * WAIT_S,
+        )
         assert done.returncode == 0, done.stdout[-2000:] + done.stderr
         self.settle()
 

@@ -96,10 +96,17 @@ class EtcdServer(Server):
     def command(self, data: Path) -> list[str]:
         peer = f"http://127.0.0.1:{self.second}"
         return [
-            "etcd", f"--data-dir={data}", f"--listen-client-urls={self.address}", f"--listen-peer-urls={peer}",
-            f"--advertise-client-urls={self.address}", f"--initial-advertise-peer-urls={peer}", "--bcrypt-cost=4",
-            f"--initial-cluster=default={peer}", "--heartbeat-interval=20", "--election-timeout=200",
-        ]  # fmt: skip
+            "etcd",
+            f"--data-dir={data}",
+            f"--listen-client-urls={self.address}",
+            f"--listen-peer-urls={peer}",
+            f"--advertise-client-urls={self.address}",
+            f"--initial-advertise-peer-urls={peer}",
+            "--bcrypt-cost=4",
+            f"--initial-cluster=default={peer}",
+            "--heartbeat-interval=20",
+            "--election-timeout=200",
+        ]
 
     def answers(self) -> bool:
         return "header" in self.ask("POST", "/v3/kv/range", {"key": "AA=="})
@@ -118,10 +125,16 @@ class ConsulServer(Server):
     def command(self, data: Path) -> list[str]:
         ports = f"http={self.port} serf_lan={self.second} server={self.third} serf_wan=-1 dns=-1 grpc=-1"
         return [
-            str(conda_prefix(CONSUL) / "bin" / "consul"), "agent", "-dev", "-bind=127.0.0.1", "-node=test",
-            "-log-level=warn", f"-hcl=ports {{ {ports} }}", "-hcl=disable_update_check=true",
+            str(conda_prefix(CONSUL) / "bin" / "consul"),
+            "agent",
+            "-dev",
+            "-bind=127.0.0.1",
+            "-node=test",
+            "-log-level=warn",
+            f"-hcl=ports {{ {ports} }}",
+            "-hcl=disable_update_check=true",
             "-hcl=connect { enabled=false }",
-        ]  # fmt: skip
+        ]
 
     def answers(self) -> bool:
         return bool(self.ask("GET", "/v1/health/service/consul?passing=true"))

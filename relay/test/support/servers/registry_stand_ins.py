@@ -76,9 +76,14 @@ class NacosStandIn(StandIn):
         if (method, path) == ("POST", "/nacos/v1/ns/instance"):
             self.registrations += 1
             self.instances[key] = {
-                "ip": key[2], "port": key[3], "clusterName": key[1], "weight": float(query.get("weight", 1)),
-                "healthy": True, "enabled": True, "metadata": json.loads(query.get("metadata", "{}")),
-            }  # fmt: skip
+                "ip": key[2],
+                "port": key[3],
+                "clusterName": key[1],
+                "weight": float(query.get("weight", 1)),
+                "healthy": True,
+                "enabled": True,
+                "metadata": json.loads(query.get("metadata", "{}")),
+            }
         elif (method, path) != ("PUT", "/nacos/v1/ns/instance/beat"):
             return 404, b""
         elif key not in self.instances:

@@ -62,12 +62,17 @@ def page() -> str:
     classes = [each for _, each in sorted(errors.BY_CODE.items()) if each.__module__ == errors.__name__]
     codes = [
         (
-            str(each.code), f"`{each.label}`", f"`{each.__name__}`", _yes(each.temporary), f"`{each.outcome}`",
-            str(problem_of(each()).status), docstring(each.__doc__).partition("\n\n")[0],
+            str(each.code),
+            f"`{each.label}`",
+            f"`{each.__name__}`",
+            _yes(each.temporary),
+            f"`{each.outcome}`",
+            str(problem_of(each()).status),
+            docstring(each.__doc__).partition("\n\n")[0],
         )
         for each in (*classes, errors.ApplicationError)
         if each is not errors.ConfigError  # It is raised locally, and is not part of the protocol.
-    ]  # fmt: skip
+    ]
     reasons = [
         (str(number), f"`{name}`", str(_websocket_code(number)), _yes(reconnect), MEANINGS[number])
         for number, (name, reconnect) in kinds.CLOSE_REASONS.items()

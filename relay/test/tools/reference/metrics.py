@@ -32,16 +32,25 @@ SECTIONS: Final = {
     "History and storage": ("relay_history", "relay_recoveries", "relay_last_value", "relay_store"),
     "Handlers, hooks and rooms": ("relay_handler", "relay_hook", "relay_room"),
     "Webhooks, brokers and external services": (
-        "relay_webhook", "relay_bridge", "relay_bus", "relay_service", "relay_trace", "relay_log",
+        "relay_webhook",
+        "relay_bridge",
+        "relay_bus",
+        "relay_service",
+        "relay_trace",
+        "relay_log",
     ),
     "Cluster: Raft groups": ("relay_cluster_",),
     "Cluster: links and messages": ("relay_cluster_link", "relay_cluster_messages", "relay_cluster_sessions"),
     "Cluster: write-ahead log": ("relay_cluster_log",),
     "Peer-to-peer, tunnels, files and reverse proxy": (
-        "relay_direct", "relay_turn", "relay_tunnel", "relay_files", "relay_proxy",
+        "relay_direct",
+        "relay_turn",
+        "relay_tunnel",
+        "relay_files",
+        "relay_proxy",
     ),
     "Process": ("process_", "python_", "relay_event_loop", "relay_workers"),
-}  # fmt: skip
+}
 """The name prefixes of each section. The longest matching prefix wins."""
 
 

@@ -28,12 +28,18 @@ CLIENT_SECTIONS: Final = {
     "The client": ("relay.client:Client", "relay.client.api:Extras"),
     "Objects and options": (),  # Everything else that relay.client exports.
     "Rooms, files, tunnels and tracing": (
-        "relay.client.rooms:Rooms", "relay.client.rooms:JoinOptions", "relay.client.files.sending:send",
-        "relay.client.files.receiving:Receiver", "relay.client.files.receiving:Incoming",
-        "relay.client.files.receiving:Received", "relay.client.tunnels.tunnels:Tunnels",
-        "relay.client.tunnels.tunnels:Tunnel", "relay.client.tunnels.options:Exposure", "relay.client.tracing:Tracing",
+        "relay.client.rooms:Rooms",
+        "relay.client.rooms:JoinOptions",
+        "relay.client.files.sending:send",
+        "relay.client.files.receiving:Receiver",
+        "relay.client.files.receiving:Incoming",
+        "relay.client.files.receiving:Received",
+        "relay.client.tunnels.tunnels:Tunnels",
+        "relay.client.tunnels.tunnels:Tunnel",
+        "relay.client.tunnels.options:Exposure",
+        "relay.client.tracing:Tracing",
     ),
-}  # fmt: skip
+}
 PLUGIN: Final = """\
 # Plugin API
 
@@ -43,15 +49,22 @@ The interfaces for Python code that runs inside a node. The guides to [plugins](
 PLUGIN_SECTIONS: Final = {
     "Plugins and hooks": ("relay.interfaces:IRelayPlugin", "relay.interfaces:INode", "relay.interfaces:IPeer"),
     "Handlers": (
-        "relay.app:call", "relay.app:push", "relay.app:unknown", "relay.app:route", "relay.app:alias",
-        "relay.app:Context", "relay.app:Reply",
+        "relay.app:call",
+        "relay.app:push",
+        "relay.app:unknown",
+        "relay.app:route",
+        "relay.app:alias",
+        "relay.app:Context",
+        "relay.app:Reply",
     ),
     "Authentication": (
-        "relay.interfaces:IAuthenticator", "relay.core.identity:Identity", "relay.core.permissions:permissions_for",
+        "relay.interfaces:IAuthenticator",
+        "relay.core.identity:Identity",
+        "relay.core.permissions:permissions_for",
     ),
     "Messages and errors": ("relay.wire.message:Message", "relay.errors:ApplicationError"),
     "Game rooms": ("relay.rooms:Room", "relay.rooms:Member", "relay.rooms:Grid"),
-}  # fmt: skip
+}
 INTERNAL: Final = {
     "ClientOptions": "traced",
     "Consumption": "deliver fail end acknowledge give_back settle goes_on succeed renew",

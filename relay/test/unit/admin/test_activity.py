@@ -53,9 +53,13 @@ class ChannelListTests(ApiCase):
         self.addCleanup(self.sqlite.stop)
         core, self.dispatcher = self.core, AdminDispatcher(self.core.clock)
         self.activity = ChannelOperations(
-            self.dispatcher, core.hub, core.router, core.sessions.memberships, self.asking,
+            self.dispatcher,
+            core.hub,
+            core.router,
+            core.sessions.memberships,
+            self.asking,
             lambda: (self.memory.history, self.sqlite.history),
-        ).activity  # fmt: skip
+        ).activity
         self.use(Api(this_machine="read"))
         self.guest = core.guest("ann")
 

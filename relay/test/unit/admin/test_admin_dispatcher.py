@@ -90,9 +90,13 @@ class OperationsCase(SynchronousTestCase):
     def checked(self, hello: Any) -> Identity:
         """The token is the user's and has an id, issued now; ``info`` may say other things."""
         identity = Identity(
-            hello.user, hello.realm or "default", permissions_for(self.core.permit, hello.user),
-            "jwt" if hello.token else "anonymous", token_id=hello.token, issued_at=self.core.hub.wall(),
-        )  # fmt: skip
+            hello.user,
+            hello.realm or "default",
+            permissions_for(self.core.permit, hello.user),
+            "jwt" if hello.token else "anonymous",
+            token_id=hello.token,
+            issued_at=self.core.hub.wall(),
+        )
         self.revocations.check(identity)
         return identity
 
@@ -161,9 +165,11 @@ class SessionTests(OperationsCase):
         guest = self.guest("ann", client="relay-js/2.1")
         self.guest("bob", client="other/1")
         for wanted, users in (
-            ({"client": "relay-js"}, ["ann"]), ({"client": "js"}, []), ({"dialect": "other"}, []),
+            ({"client": "relay-js"}, ["ann"]),
+            ({"client": "js"}, []),
+            ({"dialect": "other"}, []),
             ({"dialect": guest.peer.dialect}, ["bob", "ann"]),
-        ):  # fmt: skip
+        ):
             self.assertEqual(self.users(OPERATOR, **wanted), users, wanted)
         heartbeat_s = self.core.hub.config.timing.heartbeat_s
         for _ in range(4):

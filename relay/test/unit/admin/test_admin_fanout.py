@@ -173,9 +173,10 @@ class PageTests(SynchronousTestCase):
     """Pages of nodes that have some of the same names."""
 
     @given(
-        st.lists(st.tuples(*[st.integers(0, 4)] * 3), max_size=30), st.integers(1, 5),
+        st.lists(st.tuples(*[st.integers(0, 4)] * 3), max_size=30),
+        st.integers(1, 5),
         st.sampled_from(("name", "members")),
-    )  # fmt: skip
+    )
     def test_pages(self, counts: list[tuple[int, ...]], limit: int, order: Literal["name", "members"]) -> None:
         """Every channel is on one page, once, with its sum, whichever way they are sorted."""
         pages_of = LIST_CHANNELS.pages

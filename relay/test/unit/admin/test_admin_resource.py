@@ -63,9 +63,15 @@ class OverResource:
 
 
 for _module in (
-    test_api, test_api_channels, test_api_config, test_api_keys, test_api_lists, test_api_node, test_api_queues,
+    test_api,
+    test_api_channels,
+    test_api_config,
+    test_api_keys,
+    test_api_lists,
+    test_api_node,
+    test_api_queues,
     test_traces,
-):  # fmt: skip
+):
     for _name, _case in vars(_module).items():
         if isinstance(_case, type) and issubclass(_case, api.ApiCase) and _case.__module__ == _module.__name__:
             _name = f"{_module.__name__.rpartition('.test_')[2]}_{_name}"

@@ -38,13 +38,18 @@ class MessageTests(ApiCase):
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "**")
         for content_type, body, codec in (
-            (FORM, b'{"text": "hi"}', kinds.JSON), (FORM, b"hi there", kinds.TEXT), (FORM, b"5", kinds.JSON),
-            (FORM, b"\xff", kinds.RAW), (FORM, b"", kinds.TEXT),
+            (FORM, b'{"text": "hi"}', kinds.JSON),
+            (FORM, b"hi there", kinds.TEXT),
+            (FORM, b"5", kinds.JSON),
+            (FORM, b"\xff", kinds.RAW),
+            (FORM, b"", kinds.TEXT),
             ("application/json; charset=utf-8", b"[1 ]", kinds.JSON),
-            ("text/plain", b"5", kinds.TEXT), ("application/msgpack", b"\x01", kinds.MSGPACK),
-            ("application/octet-stream", b"5", kinds.RAW), ("image/png", b"\x89PNG", kinds.RAW),
+            ("text/plain", b"5", kinds.TEXT),
+            ("application/msgpack", b"\x01", kinds.MSGPACK),
+            ("application/octet-stream", b"5", kinds.RAW),
+            ("image/png", b"\x89PNG", kinds.RAW),
             ("application/cloudevents+json", b"{}", kinds.JSON),
-        ):  # fmt: skip
+        ):
             guest.take()
             self.assertEqual(self.json("publish/room/1%20%C3%BC", body, Content_Type=content_type), {"reached": 1})
             (event,) = guest.take(kinds.EVENT)
@@ -56,9 +61,11 @@ class MessageTests(ApiCase):
     def test_body_must_match_content_type(self):
         """A body that is not what its type says is refused, before anybody gets it."""
         for content_type, body, status in (
-            ("application/json", b"{", 400), ("application/json", b'"\xff"', 400), ("text/plain", b"\xff", 400),
+            ("application/json", b"{", 400),
+            ("application/json", b'"\xff"', 400),
+            ("text/plain", b"\xff", 400),
             ("multipart/form-data; boundary=x", b"--x", 415),
-        ):  # fmt: skip
+        ):
             self.problem(status, "publish/room.1", body, Content_Type=content_type)
 
     def test_publish_returns_history_position(self):
@@ -81,8 +88,10 @@ class MessageTests(ApiCase):
         guest = self.core.guest("ann", device="phone")
         other = self.core.guest("bob")
         for fields, reached in (
-            ({"user": "ann"}, 1), ({"user": "ann", "device": "phone"}, 1), ({"everybody": True}, 2),
-        ):  # fmt: skip
+            ({"user": "ann"}, 1),
+            ({"user": "ann", "device": "phone"}, 1),
+            ({"everybody": True}, 2),
+        ):
             body = msgspec.json.encode({"name": "order.ready", "text": "17", **fields})
             self.assertEqual(self.json("push", body), {"addressed": reached, "reached": reached})
             self.assertEqual([each.body for each in guest.take(kinds.PUSH)], [b"17"])
@@ -97,10 +106,12 @@ class MessageTests(ApiCase):
         guest.send(kinds.REGISTER, "price.of")
         guest.take()
         for codec, body, answer in (
-            (kinds.JSON, b'{"cents": 5}', {"body": {"cents": 5}}), (kinds.TEXT, b"5", {"text": "5"}),
-            (kinds.RAW, b"\x00", {"data": "AA=="}), (kinds.RAW, b"", {}),
+            (kinds.JSON, b'{"cents": 5}', {"body": {"cents": 5}}),
+            (kinds.TEXT, b"5", {"text": "5"}),
+            (kinds.RAW, b"\x00", {"data": "AA=="}),
+            (kinds.RAW, b"", {}),
             (kinds.CBOR, b"\x01", {"data": "AQ==", "codec": "cbor"}),
-        ):  # fmt: skip
+        ):
             self.send("call/price.of", b'{"item": "tea"}')
             (asked,) = guest.take(kinds.PULL)
             self.assertEqual((asked.name, asked.body, asked.codec), ("price.of", b'{"item": "tea"}', kinds.JSON))
@@ -157,10 +168,13 @@ class ManyTests(ApiCase):
         guest.send(kinds.REGISTER, "price")
         guest.take()
         steps = [
-            {"call": {"name": "price"}}, {"publish": {"channel": "durable.1", "text": "a"}},
-            {"push": {"name": "nobody"}}, {"publish": {"channel": "a"}}, {},
+            {"call": {"name": "price"}},
+            {"publish": {"channel": "durable.1", "text": "a"}},
+            {"push": {"name": "nobody"}},
+            {"publish": {"channel": "a"}},
+            {},
             {"publish": {"channel": "a"}, "push": {"name": "b"}},
-        ]  # fmt: skip
+        ]
         self.send("batch", msgspec.json.encode({"steps": steps}))
         (asked,) = guest.take(kinds.PULL)
         guest.send(kinds.REPLY, "", b"5", codec=kinds.JSON, seq=asked.seq)

@@ -86,8 +86,11 @@ class ListTests(ApiCase):
         guest.send(kinds.SUBSCRIBE, "news")
         guest.send(kinds.REGISTER, "price.of")
         for query, users in (
-            ("search=pHo", ["ann"]), ("state=away", []), ("transport=memory", ["bob", "ann"]), ("state=slow", []),
-        ):  # fmt: skip
+            ("search=pHo", ["ann"]),
+            ("state=away", []),
+            ("transport=memory", ["bob", "ann"]),
+            ("state=slow", []),
+        ):
             found = self.json(f"session.list?{query}", method="GET")["sessions"]
             self.assertEqual([each["user"] for each in found], users, query)
         (session,) = self.json("session.list?search=ann", method="GET")["sessions"]

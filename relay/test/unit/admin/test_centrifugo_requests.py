@@ -21,9 +21,12 @@ class RequestTests(ApiCase):
 
     def test_empty_values_of_php_go_and_python(self):
         for path, body in (
-            ("/api/channels", "[]"), ("/api/channels/", "null"), ("/api/channels", '{"pattern": null}'),
-            ("/api", '{"method": "channels", "params": []}'), ("/api/", '{"method": "channels", "params": null}'),
-        ):  # fmt: skip
+            ("/api/channels", "[]"),
+            ("/api/channels/", "null"),
+            ("/api/channels", '{"pattern": null}'),
+            ("/api", '{"method": "channels", "params": []}'),
+            ("/api/", '{"method": "channels", "params": null}'),
+        ):
             self.assertEqual(self.post(path, body), {"result": {"channels": {}}}, (path, body))
         body = '{"channel": "a", "data": [], "tags": [], "b64data": null, "idempotency_key": null}'
         self.assertIn("result", self.post("/api/publish", body))

@@ -58,11 +58,17 @@ class LongNameTests(SynchronousTestCase):
         rejections = RejectionLog(lambda: 0.0, 100)
         permissions = permissions_for(Permit(publish=("only",)), "")
         for use in (
-            channels.name_of, channels.channel_of, uris.name_of, topics.name_of, topics.topic_of, mapping.name_of,
-            lambda name: topics.filter_of(f"$share/{name}/a"), names.PatternTable().match,
+            channels.name_of,
+            channels.channel_of,
+            uris.name_of,
+            topics.name_of,
+            topics.topic_of,
+            mapping.name_of,
+            lambda name: topics.filter_of(f"$share/{name}/a"),
+            names.PatternTable().match,
             lambda name: permissions.allows("publish", name),
             lambda name: rejections.record("page", "unauthorized", name, name=name, user=name, realm=name),
-        ):  # fmt: skip
+        ):
             tracemalloc.start()
             self.addCleanup(tracemalloc.stop)
             for number in range(10):
@@ -113,9 +119,11 @@ class KeyBeforeBodyTests(ApiCase):
         keys = self.api.keys
         cable = cable_api.CableContext(self.dispatcher, keys, Config(), dict)
         talk = Talk(
-            *self.api.routes(), *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.wall).routes(),
-            *cable_api.routes(cable, lambda: True), wheel=self.core.hub.wheel,
-        )  # fmt: skip
+            *self.api.routes(),
+            *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.wall).routes(),
+            *cable_api.routes(cable, lambda: True),
+            wheel=self.core.hub.wheel,
+        )
         talk.transport.feed(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode())
         self.core.pass_time(WRONG_KEY_S + 0.2)
         return talk, [each.status for each in talk.ask(b"")]

@@ -40,9 +40,10 @@ class SchemaTests(SynchronousTestCase):
     def test_reused_field_number_is_detected(self):
         """A number that means something else is found, whatever the field's name."""
         now = {"Publish 1": "string channel = 1", "Publish 2": "string text = 2"}
-        self.assertEqual(broken({"Publish 1": "string text = 1"}, now), [
-            "Publish 1 was 'string text = 1' and is 'string channel = 1'"
-        ])  # fmt: skip
+        self.assertEqual(
+            broken({"Publish 1": "string text = 1"}, now),
+            ["Publish 1 was 'string text = 1' and is 'string channel = 1'"],
+        )
         self.assertEqual(broken({"Publish 2": "string text = 2"}, now), [])
 
     def test_proto_file_matches_operation_table(self):
@@ -126,8 +127,14 @@ class FrameTests(SynchronousTestCase):
     def test_invalid_large_or_compressed_frames_are_refused(self):
         """What no frame can have, and what is too large or compressed."""
         frame = grpc_frames.Frame
-        for wrong in (frame(), frame(kind=32, body="1", text="1"), frame(kind=32, outcome="?"), frame(kind=300),
-                      frame(kind=32, metadata={"": "a"}), frame(kind=32, name="a" * 256)):  # fmt: skip
+        for wrong in (
+            frame(),
+            frame(kind=32, body="1", text="1"),
+            frame(kind=32, outcome="?"),
+            frame(kind=300),
+            frame(kind=32, metadata={"": "a"}),
+            frame(kind=32, name="a" * 256),
+        ):
             machine = GrpcFrames()
             data = wrong.SerializeToString()
             self.assertEqual(machine.receive(framed(data)), [])

@@ -23,10 +23,13 @@ class UnusualBodyTests(ApiCase):
         ann, bob = self.core.guest("ann"), self.core.guest("bob")
         bob.send(kinds.SUBSCRIBE, "g.room")
         for body, codec in (
-            (b"18446744073709551616", kinds.JSON), (b"1e999", kinds.JSON), (b"\xd4\x01\x00", kinds.MSGPACK),
-            (b"\x81\xc0\x01", kinds.MSGPACK), (b"\x91" * 700 + b"\0", kinds.MSGPACK),
+            (b"18446744073709551616", kinds.JSON),
+            (b"1e999", kinds.JSON),
+            (b"\xd4\x01\x00", kinds.MSGPACK),
+            (b"\x81\xc0\x01", kinds.MSGPACK),
+            (b"\x91" * 700 + b"\0", kinds.MSGPACK),
             (b'{"args":' + b"[" * 1500 + b"]" * 1500 + b"}", kinds.WAMP),
-        ):  # fmt: skip
+        ):
             ann.send(kinds.PUBLISH, "g.room", body, codec=codec)
             self.assertEqual([each.body for each in bob.take(kinds.EVENT)], [body])
 

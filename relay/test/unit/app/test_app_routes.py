@@ -105,14 +105,26 @@ class RouteTests(AppTestCase):
         self.assertEqual(
             set(self.app.providers()),
             {
-                "group.home.test", "group.home.get_user2", "group.home.short", "group.home.now", "old.name",
-                "older.name", "group.home.both", "group.home.only_pull", "group.home.only_push", "group.home.fixed",
+                "group.home.test",
+                "group.home.get_user2",
+                "group.home.short",
+                "group.home.now",
+                "old.name",
+                "older.name",
+                "group.home.both",
+                "group.home.only_pull",
+                "group.home.only_push",
+                "group.home.fixed",
             },
-        )  # fmt: skip
+        )
         for name, expected in [
-            ("group.home.test", "test"), ("group.home.get_user2", "user"), ("group.home.short", "short"),
-            ("old.name", "now"), ("older.name", "now"), ("group.home.fixed", "fixed"),
-        ]:  # fmt: skip
+            ("group.home.test", "test"),
+            ("group.home.get_user2", "user"),
+            ("group.home.short", "short"),
+            ("old.name", "now"),
+            ("older.name", "now"),
+            ("group.home.fixed", "fixed"),
+        ]:
             self.assertEqual(self.result(name), expected)
         verifyObject(ILocalProvider, self.provider("old.name"))
         verifyObject(IResponder, FakeAnswer())

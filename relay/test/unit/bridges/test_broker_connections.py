@@ -46,9 +46,11 @@ class RabbitMQTests(SynchronousTestCase):
         (connection,) = connections
         for channel, method in (
             (0, spec.Connection.Start(server_properties={}, mechanisms="PLAIN")),
-            (0, spec.Connection.Tune(10, 131_072, 0)), (0, spec.Connection.OpenOk()), (1, spec.Channel.OpenOk()),
+            (0, spec.Connection.Tune(10, 131_072, 0)),
+            (0, spec.Connection.OpenOk()),
+            (1, spec.Channel.OpenOk()),
             (1, spec.Basic.QosOk()),
-        ):  # fmt: skip
+        ):
             connection.dataReceived(frame.Method(channel, method).marshal())
         (tag,) = connection.channel.consumer_tags
         connection.dataReceived(frame.Method(1, spec.Basic.ConsumeOk(tag)).marshal())

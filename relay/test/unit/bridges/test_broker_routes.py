@@ -119,10 +119,17 @@ class World:
         feed: Feed = QueueFeed(config, core.queues, outgoing, 10.0, self.counts, bell.set)
         if config.channel:
             outbox = DurableOutbox(
-                config, core.queue_store, core.hub.wheel, now_ms=lambda: int(core.hub.wall() * 1000), random=lambda: 1,
-                later=partial(core.clock.callLater, 0), counts=self.counts, changed=bell.set, prefix=SINKS,
+                config,
+                core.queue_store,
+                core.hub.wheel,
+                now_ms=lambda: int(core.hub.wall() * 1000),
+                random=lambda: 1,
+                later=partial(core.clock.callLater, 0),
+                counts=self.counts,
+                changed=bell.set,
+                prefix=SINKS,
                 client_percent=config.client_percent,
-            )  # fmt: skip
+            )
             feed = kept = OutboxFeed(outbox)
             outbox.start()
 

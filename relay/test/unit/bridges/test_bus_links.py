@@ -219,10 +219,11 @@ class NatsBytesTests(SynchronousTestCase):
         for piece in map(STREAM.__getitem__, map(slice, [0, *cuts], [*cuts, None])):
             protocol.dataReceived(piece)
         wanted: list[Any] = [
-            NatsMessage("a.b", "", b"\r\n\r\n", {}), NatsMessage("a.c", "back", b"", {}),
+            NatsMessage("a.b", "", b"\r\n\r\n", {}),
+            NatsMessage("a.c", "back", b"", {}),
             NatsMessage("a.d", "", b"hi", {"k": "v"}),
             NatsMessage("a", "", b"", {}, "503"),
-        ]  # fmt: skip
+        ]
         self.assertEqual((came, protocol.info.max_payload, protocol.error), (wanted, 9, ""))
 
     def test_other_protocol_ends_connection(self):

@@ -121,8 +121,11 @@ class ServiceCombTests(CatalogTests, SynchronousTestCase):
 
     def test_unusable_instances_are_skipped(self):
         for change in (
-            {"status": "DOWN"}, {"endpoints": []}, {"endpoints": ["rest://h:x"]}, {"properties": {"weight": "x"}},
-        ):  # fmt: skip
+            {"status": "DOWN"},
+            {"endpoints": []},
+            {"endpoints": ["rest://h:x"]},
+            {"properties": {"weight": "x"}},
+        ):
             self.entry(FIRST).update(change)
         self.assertEqual(self.listed(), [])
 

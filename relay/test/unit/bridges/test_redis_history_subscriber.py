@@ -32,9 +32,14 @@ class Missed(SynchronousTestCase):
         self.lineage = "one"
         history = cast(IHistory, self)
         self.told = RedisHistorySubscriber(
-            history, self.give, lambda known: {("r", "a"), *known}, self.clock, self.now_ms,
-            lambda realm, channel: int(channel == "z"), silent_s=30,
-        )  # fmt: skip
+            history,
+            self.give,
+            lambda known: {("r", "a"), *known},
+            self.clock,
+            self.now_ms,
+            lambda realm, channel: int(channel == "z"),
+            silent_s=30,
+        )
 
     def now_ms(self) -> int:
         """Of all clocks."""
@@ -168,7 +173,7 @@ class Missed(SynchronousTestCase):
         followed: set[tuple[str, str]] = set()
         self.told = RedisHistorySubscriber(
             cast(IHistory, self), self.give, lambda known: followed, self.clock, self.now_ms
-        )  # fmt: skip
+        )
         self.store("a", 1)
         self.told.set_subscribed(False)
         self.store("a", 1, heard=False)

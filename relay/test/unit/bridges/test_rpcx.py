@@ -114,10 +114,12 @@ class RpcxTests(SynchronousTestCase):
 
     def test_bad_responses_fail_the_call(self):
         for data, words in (
-            (b"HTTP/1.1 400 Bad Request\r\n", "does not speak rpcx"), (response(1)[:12] + b"\xff" * 4, "100 bytes"),
-            (response(1, bytes(101)), "100 bytes"), (response(1, flags=0x84), "compressed"),
+            (b"HTTP/1.1 400 Bad Request\r\n", "does not speak rpcx"),
+            (response(1)[:12] + b"\xff" * 4, "100 bytes"),
+            (response(1, bytes(101)), "100 bytes"),
+            (response(1, flags=0x84), "compressed"),
             (response(1, metadata=b"\0\0\0\x09x"), "truncated"),
-        ):  # fmt: skip
+        ):
             self.use()
             call = self.call()
             self.accept()

@@ -214,8 +214,10 @@ class SpanTests(ApiCase):
             self.ann.send(kinds.PUBLISH, "a")
         begun = self.memory.names().count("accept publish")
         self.assertTrue(5 <= begun <= 30, begun)
-        self.assertEqual(sum(each.fields is not None and kinds.TRACEPARENT in each.fields
-                             for each in self.bob.take(kinds.EVENT)), begun)  # fmt: skip
+        self.assertEqual(
+            sum(each.fields is not None and kinds.TRACEPARENT in each.fields for each in self.bob.take(kinds.EVENT)),
+            begun,
+        )
 
     def test_malformed_traceparent_is_ignored(self):
         """A client's ``traceparent`` that is none begins nothing, goes nowhere, and refuses nothing."""

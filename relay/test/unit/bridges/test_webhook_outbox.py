@@ -43,9 +43,15 @@ class World:
         self.counts = DeliveryCounts()
         self.changes = 0
         self.outbox = DurableOutbox(
-            self.config, self.store, self.wheel, now_ms=self.now_ms, random=lambda: 1.0,
-            later=lambda function: self.clock.callLater(0, function), counts=self.counts, changed=self.changed,
-        )  # fmt: skip
+            self.config,
+            self.store,
+            self.wheel,
+            now_ms=self.now_ms,
+            random=lambda: 1.0,
+            later=lambda function: self.clock.callLater(0, function),
+            counts=self.counts,
+            changed=self.changed,
+        )
         self.outbox.start()
 
     def changed(self) -> None:

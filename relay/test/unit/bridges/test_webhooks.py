@@ -45,10 +45,16 @@ class TellingTests(SynchronousTestCase):
         """Webhooks of the core, started."""
         core = self.core
         made = self.webhooks = WebhookDispatcher(
-            configs, store=self.store, agent=lambda: self.agent, clock=core.clock, wheel=core.hub.wheel,
-            unix_time=core.hub.wall, random=lambda: 1.0, random_bytes=lambda size: b"\x01" * size,
+            configs,
+            store=self.store,
+            agent=lambda: self.agent,
+            clock=core.clock,
+            wheel=core.hub.wheel,
+            unix_time=core.hub.wall,
+            random=lambda: 1.0,
+            random_bytes=lambda size: b"\x01" * size,
             metrics=core.hub.metrics,
-        )  # fmt: skip
+        )
         made.startService()
         core.hub.on_lifecycle_event = made.enqueue
         return made
@@ -80,16 +86,26 @@ class TellingTests(SynchronousTestCase):
             found["events"],
             [
                 {"id": "010101010101010101-2", "event": "user_online", **common},
-                {"id": "010101010101010101-4", "event": "joined", **common, "channel": "room.1", "session": session,
-                 "device": "phone", "info": {"x": 1}, "since": at},
+                {
+                    "id": "010101010101010101-4",
+                    "event": "joined",
+                    **common,
+                    "channel": "room.1",
+                    "session": session,
+                    "device": "phone",
+                    "info": {"x": 1},
+                    "since": at,
+                },
             ],
-        )  # fmt: skip
+        )
         stamp = str(int(self.core.hub.wall())).encode()
         digest = hmac.new(SECRET.encode(), stamp + b"." + body, hashlib.sha256).hexdigest()
         for name, value in (
-            ("Content-Type", "application/json"), ("Relay-Webhook", "w"), ("Relay-Delivery", found["id"]),
+            ("Content-Type", "application/json"),
+            ("Relay-Webhook", "w"),
+            ("Relay-Delivery", found["id"]),
             ("Relay-Signature", f"t={stamp.decode()},v1={digest}"),
-        ):  # fmt: skip
+        ):
             self.assertEqual(headers.getRawHeaders(name), [value])
         self.assertEqual((found["webhook"], len(found["id"])), ("w", 32))
 
@@ -98,7 +114,7 @@ class TellingTests(SynchronousTestCase):
         self.hooks(
             webhook(events=("joined", "left", "session_ended"), channels=("room.*", "hall")),
             webhook(name="other", realm="tenant", events=("user_online",)),
-        )  # fmt: skip
+        )
         ann, tenant = self.core.guest("ann"), self.core.guest("eve", realm="tenant")
         for guest in (ann, tenant):
             for name in ("room.1", "hall", "kitchen"):
@@ -234,10 +250,13 @@ class TellingTests(SynchronousTestCase):
         """The status counts, not the body: one that is long, broken off or never ends is no reason to tell it again."""
         self.hooks(webhook(timeout_s=5.0))
         counts = self.core.hub.metrics.webhooks["w"]
-        for number, answer in enumerate((
-            lambda: self.agent.answer(200, bytes(ANSWER_BYTES_MAX), b"x", ends=False),
-            lambda: self.agent.answer(200, b"x", ends=False),
-        ), 1):  # fmt: skip
+        for number, answer in enumerate(
+            (
+                lambda: self.agent.answer(200, bytes(ANSWER_BYTES_MAX), b"x", ends=False),
+                lambda: self.agent.answer(200, b"x", ends=False),
+            ),
+            1,
+        ):
             self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), "c"))
             self.turn()
             answer()
@@ -294,8 +313,12 @@ class TellingTests(SynchronousTestCase):
     def test_configuration_changes_apply_to_next_request(self):
         """Another URL and secret count from the next request; one that is gone is told nothing; a new one begins."""
         hooks = self.hooks(webhook(events=("user_online",)), webhook(name="gone"))
-        hooks.reconfigure((webhook(events=("user_online",), url="http://127.0.0.1:2/", secret="t" * 16),
-                           webhook(name="new", events=("user_offline",))))  # fmt: skip
+        hooks.reconfigure(
+            (
+                webhook(events=("user_online",), url="http://127.0.0.1:2/", secret="t" * 16),
+                webhook(name="new", events=("user_offline",)),
+            )
+        )
         ann = self.core.guest("ann")
         ann.vanish()
         self.turn()
@@ -317,10 +340,13 @@ class TellingTests(SynchronousTestCase):
         registry.register(NodeCollector(self.core.gate, 0.0, tuple, lambda: {"commits": 3, "full": 1}))
         page = generate_latest(registry).decode()
         for line in (
-            'relay_webhook_delivered_total{webhook="w"} 0.0', 'relay_webhook_failures_total{webhook="w"} 1.0',
-            'relay_webhook_waiting{webhook="w"} 2.0', 'relay_webhook_dropped_total{reason="full",webhook="w"} 1.0',
-            "relay_store_commits_total 3.0", "relay_store_full 1.0",
-        ):  # fmt: skip
+            'relay_webhook_delivered_total{webhook="w"} 0.0',
+            'relay_webhook_failures_total{webhook="w"} 1.0',
+            'relay_webhook_waiting{webhook="w"} 2.0',
+            'relay_webhook_dropped_total{reason="full",webhook="w"} 1.0',
+            "relay_store_commits_total 3.0",
+            "relay_store_full 1.0",
+        ):
             self.assertIn(line, page)
 
 
@@ -330,11 +356,16 @@ class ConfigurationTests(SynchronousTestCase):
     def test_errors_name_their_setting(self):
         """Each mistake has a sentence that names the setting."""
         for wrong, setting in (
-            ({"url": "ftp://host/"}, "url"), ({"url": "http:///path"}, "url"), ({"url": "https://hé/"}, "url"),
-            ({"url": "http://user:secret@host/"}, "url"), ({"secret": "short"}, "secret"),
+            ({"url": "ftp://host/"}, "url"),
+            ({"url": "http:///path"}, "url"),
+            ({"url": "https://hé/"}, "url"),
+            ({"url": "http://user:secret@host/"}, "url"),
+            ({"secret": "short"}, "secret"),
             ({"retry_s_min": 9.0, "retry_s_max": 1.0}, "retry_s_min"),
-            ({"channels": ("**.a",)}, "channels[0]"), ({"name": "a\nb"}, "name"), ({"realm": "\x7f"}, "realm"),
-        ):  # fmt: skip
+            ({"channels": ("**.a",)}, "channels[0]"),
+            ({"name": "a\nb"}, "name"),
+            ({"realm": "\x7f"}, "realm"),
+        ):
             found = problems(Config(webhooks=(webhook(**wrong),)))
             self.assertEqual([each.partition(":")[0] for each in found], [f"webhooks[0].{setting}"], found)
         found = problems(Config(webhooks=(webhook(), webhook(realm="other"))))

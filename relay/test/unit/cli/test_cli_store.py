@@ -178,9 +178,14 @@ class StoreCommandTests(TestCase):
         (line,) = (each for each in lines if each.get("channel") == "c3" and each["offset"] == 5)
         self.assertEqual(base64.b64decode(line["frame"]), b"3 4 " * 20)
         lines = [json.loads(line) for line in self.run_command("dump", "--queue=q", self.path).output.splitlines()]
-        self.assertEqual([(each["number"], each["dead"], each["reason"]) for each in lines], [
-            (1, False, ""), (3, False, ""), (2, True, "too often"),
-        ])  # fmt: skip
+        self.assertEqual(
+            [(each["number"], each["dead"], each["reason"]) for each in lines],
+            [
+                (1, False, ""),
+                (3, False, ""),
+                (2, True, "too often"),
+            ],
+        )
         result = self.run_command("dump", "--channel=c4", "--realm=r", self.path)
         self.assertEqual(len(result.output.splitlines()), EACH)
         self.assertEqual(self.run_command("dump", "--realm=other", self.path).output, "")

@@ -40,8 +40,9 @@ class ConsumerTests(SynchronousTestCase):
         self.bench.say(delivery(1), delivery(2, "other"))
         self.assertEqual(self.bench.delivered(), [(("listener",), b"x")])
         back = self.bench.last(kinds.NACK)
-        self.assertEqual((back.name, back.fields, msgspec.json.decode(back.body)),
-                         ("other", {kinds.OFFSET: 2}, {"released": True}))  # fmt: skip
+        self.assertEqual(
+            (back.name, back.fields, msgspec.json.decode(back.body)), ("other", {kinds.OFFSET: 2}, {"released": True})
+        )
 
     def test_queue_is_consumed_once_per_client(self):
         """A queue is consumed once by a client; a refusal is the end of it."""

@@ -121,8 +121,10 @@ class GoodbyeTests(unittest.TestCase):
     def test_reconnect_false_ends_the_client(self) -> None:
         """A goodbye that forbids to come back closes the client with the reason."""
         for reason, type_ in (
-            (kinds.KICKED, ConnectionClosed), (kinds.UNAUTHORIZED, Unauthenticated), (kinds.EXPIRED, Expired),
-        ):  # fmt: skip
+            (kinds.KICKED, ConnectionClosed),
+            (kinds.UNAUTHORIZED, Unauthenticated),
+            (kinds.EXPIRED, Expired),
+        ):
             bench = Bench().start()
             bench.ask(kinds.PUBLISH, "c", "w")
             bench.goodbye(reason, False, text="go")

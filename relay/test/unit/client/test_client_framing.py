@@ -60,9 +60,15 @@ class AddressTests(unittest.TestCase):
     def test_invalid_address_gives_clear_error(self) -> None:
         """An address that cannot be used is one clear sentence."""
         for url, word in {
-            "http://h": "tcp://", "h:8000": "tcp://", "tcp://:8000": "host", "tcp://h:x": "port", "unix:": "path",
-            "tcp://h?form=xml": "form", "tcp://a:b@h": "user", "tcp://h/path": "path",
-        }.items():  # fmt: skip
+            "http://h": "tcp://",
+            "h:8000": "tcp://",
+            "tcp://:8000": "host",
+            "tcp://h:x": "port",
+            "unix:": "path",
+            "tcp://h?form=xml": "form",
+            "tcp://a:b@h": "user",
+            "tcp://h/path": "path",
+        }.items():
             self.assertIn(word, str(self.assertRaises(ConfigError, parse, url)))
 
     def test_limits_are_checked(self) -> None:
@@ -77,8 +83,9 @@ class StreamTests(unittest.TestCase):
     def test_each_encoding_has_its_opening_bytes(self) -> None:
         """The binary form begins with the preface, the JSON form with its first object."""
         for form, opening, encode in (
-            ("binary", kinds.PREFACE, binary.encode_stream), ("json", b"", text.encode_line),
-        ):  # fmt: skip
+            ("binary", kinds.PREFACE, binary.encode_stream),
+            ("json", b"", text.encode_line),
+        ):
             framing = framing_for(Address("tcp", "h", 1, "", form), ClientOptions(frame_bytes_max=65_536), fixed)
             self.assertEqual((framing.opening, framing.ready), (opening, True))
             data = b"".join(map(encode, MESSAGES))
@@ -113,9 +120,12 @@ class WebSocketTests(unittest.TestCase):
         lines = self.framing().opening.decode().split("\r\n")
         self.assertEqual(lines[0], "GET /path HTTP/1.1")
         for line in (
-            "Host: host:81", "Upgrade: websocket", "Sec-WebSocket-Version: 13",
-            "Sec-WebSocket-Protocol: relay.v1.bin", "Sec-WebSocket-Key: AAECAwQFBgcICQoLDA0ODw==",
-        ):  # fmt: skip
+            "Host: host:81",
+            "Upgrade: websocket",
+            "Sec-WebSocket-Version: 13",
+            "Sec-WebSocket-Protocol: relay.v1.bin",
+            "Sec-WebSocket-Key: AAECAwQFBgcICQoLDA0ODw==",
+        ):
             self.assertIn(line, lines)
         self.assertEqual(lines[-2:], ["", ""])
 
@@ -127,10 +137,15 @@ class WebSocketTests(unittest.TestCase):
         opcode = websocket.TEXT if form == "json" else websocket.BINARY
         frames = [websocket.server_frame(opcode, encode(each)) for each in MESSAGES]
         close = websocket.close_payload(4002, "drain")
-        data = b"".join([
-            answer(kinds.SUBPROTOCOL_JSON if form == "json" else kinds.SUBPROTOCOL_BINARY), frames[0],
-            websocket.server_frame(websocket.PING, b"hi"), frames[1], websocket.server_frame(websocket.CLOSE, close),
-        ])  # fmt: skip
+        data = b"".join(
+            [
+                answer(kinds.SUBPROTOCOL_JSON if form == "json" else kinds.SUBPROTOCOL_BINARY),
+                frames[0],
+                websocket.server_frame(websocket.PING, b"hi"),
+                frames[1],
+                websocket.server_frame(websocket.CLOSE, close),
+            ]
+        )
         framing = self.framing(form)
         ends = sorted({min(cut, len(data)) for cut in cuts} | {0, len(data)})
         messages = []
@@ -206,10 +221,16 @@ class ComposeTests(unittest.TestCase):
         from relay.client.events import compose
 
         for value, extras, codec, flags, filters in (
-            (1, {"nope": 1}, None, (), ()), (1, {"ttl_ms": -1}, None, (), ()), (1, {"ttl_ms": True}, None, (), ()),
-            (1, {}, "nope", (), ()), (1, {}, None, ("nope",), ()), (1, {}, None, (), ("nope",)),
-            (object(), {}, None, (), ()), (1, {}, "text", (), ()), (1, {}, 300, (), ()),
-        ):  # fmt: skip
+            (1, {"nope": 1}, None, (), ()),
+            (1, {"ttl_ms": -1}, None, (), ()),
+            (1, {"ttl_ms": True}, None, (), ()),
+            (1, {}, "nope", (), ()),
+            (1, {}, None, ("nope",), ()),
+            (1, {}, None, (), ("nope",)),
+            (object(), {}, None, (), ()),
+            (1, {}, "text", (), ()),
+            (1, {}, 300, (), ()),
+        ):
             self.assertRaises(BadBody, compose, kinds.PUBLISH, "c", value, extras, codec, flags, filters)
 
 

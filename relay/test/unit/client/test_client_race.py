@@ -217,8 +217,11 @@ class RaceTests(unittest.TestCase):
         self.assertEqual(track.attempts[4:], ["udp://one:1"])
 
     @settings(max_examples=100, deadline=None)
-    @given(st.lists(st.tuples(st.sampled_from(("open", "maybe", "lost", "welcome", "wait")),
-                              st.integers(1, 8)), max_size=40))  # fmt: skip
+    @given(
+        st.lists(
+            st.tuples(st.sampled_from(("open", "maybe", "lost", "welcome", "wait")), st.integers(1, 8)), max_size=40
+        )
+    )
     def test_invariants_hold_in_any_event_order(self, steps: list[tuple[str, int]]) -> None:
         """Whatever the transports do: at most one is in use, each attempt is hung up or lost or chosen once at most,
         and no timer is overdue."""
@@ -265,9 +268,14 @@ class AddressTests(unittest.TestCase):
     def test_redirect_cannot_lower_protection(self) -> None:
         """A client is sent only where it is protected as well as where it was told to go."""
         for url, expected in (
-            ("tcp://a", OPEN), ("kcp://a", FENCED), ("tcp://a?key=first-use", FENCED), (f"udp://a?key={KEY}", PROVED),
-            ("tls://a", PROVED), ("unix:/a", PROVED), ("auto://a", OPEN),
-        ):  # fmt: skip
+            ("tcp://a", OPEN),
+            ("kcp://a", FENCED),
+            ("tcp://a?key=first-use", FENCED),
+            (f"udp://a?key={KEY}", PROVED),
+            ("tls://a", PROVED),
+            ("unix:/a", PROVED),
+            ("auto://a", OPEN),
+        ):
             self.assertEqual(parse(url).protection, expected, url)
         mixed = preferred([parse("tls://a"), parse("ws://a/ws")])
         self.assertEqual(mixed.protection, OPEN)
@@ -289,14 +297,26 @@ class AddressTests(unittest.TestCase):
     def test_kcp_options_come_from_query(self) -> None:
         """The query of a kcp address says its options; secrets are in no message."""
         address = parse("kcp://host?key=s+ecret&cipher=aes-128-gcm&profile=game&mtu=1200&form=json")
-        self.assertEqual(dict(address.kcp), {
-            "key": "s+ecret", "cipher": "aes-128-gcm", "profile": "game", "mtu": "1200",
-        })  # fmt: skip
+        self.assertEqual(
+            dict(address.kcp),
+            {
+                "key": "s+ecret",
+                "cipher": "aes-128-gcm",
+                "profile": "game",
+                "mtu": "1200",
+            },
+        )
         self.assertEqual((address.port, address.form), (8000, "json"))
         for shown in (str(address), repr(address)):
             self.assertNotIn("ecret", shown)
-        for wrong in ("kcp://host?key=secret&nope=1", "kcp://host?key=secret&mtu=x", "kcp://host:x?key=secret",
-                      "kcp://?key=secret", "kcp://host/path?key=secret", "kcp://host?key=secret&form=x"):  # fmt: skip
+        for wrong in (
+            "kcp://host?key=secret&nope=1",
+            "kcp://host?key=secret&mtu=x",
+            "kcp://host:x?key=secret",
+            "kcp://?key=secret",
+            "kcp://host/path?key=secret",
+            "kcp://host?key=secret&form=x",
+        ):
             error = self.assertRaises(ConfigError, parse, wrong)
             self.assertNotIn("secret", str(error))
 

@@ -52,8 +52,10 @@ class ResumeTests(unittest.TestCase):
         error = bench.result("sent")
         self.assertIsInstance(error, ConnectionClosed)
         self.assertEqual(error.outcome, "unknown")
-        self.assertEqual([(kinds.KINDS[each.kind], each.body) for each in bench.sent[1:]],
-                         [("presence", b""), ("publish", b"unsent")])  # fmt: skip
+        self.assertEqual(
+            [(kinds.KINDS[each.kind], each.body) for each in bench.sent[1:]],
+            [("presence", b""), ("publish", b"unsent")],
+        )
         self.assertEqual(bench.of(effects.Changed)[-1].lost, 1)
         bench.reply(bench.last(kinds.PRESENCE))
         bench.reply(bench.last(kinds.PUBLISH))

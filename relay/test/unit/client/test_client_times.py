@@ -32,6 +32,11 @@ class DueTests(SynchronousTestCase):
 
     def test_ambiguous_time_is_refused(self) -> None:
         """What leaves the time open."""
-        for wrong in ({"deliver_at": datetime(2026, 9, 21)}, {"deliver_at": 5, "delay_s": 5},
-                      {"delay_s": -1}, {"delay_s": float("inf")}, {"delay_s": float("nan")}):  # fmt: skip
+        for wrong in (
+            {"deliver_at": datetime(2026, 9, 21)},
+            {"deliver_at": 5, "delay_s": 5},
+            {"delay_s": -1},
+            {"delay_s": float("inf")},
+            {"delay_s": float("nan")},
+        ):
             self.assertRaises(BadBody, set_due, dict(wrong))

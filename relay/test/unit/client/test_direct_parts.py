@@ -227,6 +227,13 @@ class PuncherTests(SynchronousTestCase):
 
     def test_nat_type_follows_observed_ports(self):
         """By the ports that servers saw."""
-        seen = {(): "silent", (5,): "unknown", (5, 5): "easy", (5, 7, 8): "stepping", (8, 7): "stepping",
-                (5, 900): "random", (5, 7, 6): "random"}  # fmt: skip
+        seen = {
+            (): "silent",
+            (5,): "unknown",
+            (5, 5): "easy",
+            (5, 7, 8): "stepping",
+            (8, 7): "stepping",
+            (5, 900): "random",
+            (5, 7, 6): "random",
+        }
         self.assertEqual({ports: profile_of([(HERE, each) for each in ports]).kind for ports in seen}, seen)

@@ -42,14 +42,24 @@ class ClientSide(SynchronousTestCase):
             line: Any = None  # nothing is to reach it
             runtime: Any = Runtime()
             connection = UdpConnection(
-                parse(f"udp://192.0.2.1{secure}"), SecureChannel(), runtime, line, sent.extend,
+                parse(f"udp://192.0.2.1{secure}"),
+                SecureChannel(),
+                runtime,
+                line,
+                sent.extend,
                 lambda: shut.append(True),  # noqa: B023 - this round's
-            )  # fmt: skip
+            )
             connection.start()
-            for forged in (bytes((packets.GONE,)), bytes((packets.GONE,)) + bytes(8), b"", bytes((packets.ACCEPT,)),
-                           packets.encode_accept(packets.Accept(b"whatever", b"12345678")),
-                           packets.encode_retry(b"whatever", bytes(range(24))), bytes((packets.PACKET,)) + bytes(40),
-                           packets.encode_hello(packets.Hello(bytes(range(8))))):  # fmt: skip
+            for forged in (
+                bytes((packets.GONE,)),
+                bytes((packets.GONE,)) + bytes(8),
+                b"",
+                bytes((packets.ACCEPT,)),
+                packets.encode_accept(packets.Accept(b"whatever", b"12345678")),
+                packets.encode_retry(b"whatever", bytes(range(24))),
+                bytes((packets.PACKET,)) + bytes(40),
+                packets.encode_hello(packets.Hello(bytes(range(8)))),
+            ):
                 connection.datagram(forged)
             self.assertEqual((len(sent), shut, connection.link), (1, [], None))
             connection.abort()

@@ -31,9 +31,14 @@ class ClusterHealthTests(SynchronousTestCase):
         groups = self.cluster.groups
         clock = groups.clock_of(groups[node])
         health = ClusterHealth(
-            node, node in groups.founders, lambda: groups[node].groups, self.cluster.nodes[node].slots,
-            lambda: [other for other in groups.members if groups.joined(node, other)], clock.seconds, UNREADY_AFTER_S,
-        )  # fmt: skip
+            node,
+            node in groups.founders,
+            lambda: groups[node].groups,
+            self.cluster.nodes[node].slots,
+            lambda: [other for other in groups.members if groups.joined(node, other)],
+            clock.seconds,
+            UNREADY_AFTER_S,
+        )
         poller = LoopingCall(health.poll)
         poller.clock = clock
         poller.start(0.5)

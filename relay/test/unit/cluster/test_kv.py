@@ -117,9 +117,14 @@ class KeyTests(MachineTests):
     def test_key_and_transaction_limits_are_enforced(self) -> None:
         """Each limit of keys and transactions refuses, and what is refused changes nothing."""
         self.limit(
-            keys_max=2, bytes_max=20, key_bytes_max=3, value_bytes_max=10, txn_operations_max=2, delete_keys_max=1,
+            keys_max=2,
+            bytes_max=20,
+            key_bytes_max=3,
+            value_bytes_max=10,
+            txn_operations_max=2,
+            delete_keys_max=1,
             result_bytes_max=10,
-        )  # fmt: skip
+        )
         self.assertEqual(self.put("ü", b"123456789").error, "")
         self.assertEqual(self.put("üü").error, "limit")
         self.assertEqual(self.put("").error, "limit")

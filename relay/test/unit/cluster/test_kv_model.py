@@ -23,11 +23,14 @@ keys = st.sampled_from(KEYS)
 values = st.binary(max_size=3)
 compares = st.one_of(
     st.builds(
-        c.Compare, keys, st.sampled_from(("create", "mod", "version", "lease")), st.sampled_from(("=", "!=", "<", ">")),
+        c.Compare,
+        keys,
+        st.sampled_from(("create", "mod", "version", "lease")),
+        st.sampled_from(("=", "!=", "<", ">")),
         st.integers(0, 6),
     ),
     st.builds(c.Compare, keys, st.just("value"), st.sampled_from(("=", "!=", "<", ">")), values),
-)  # fmt: skip
+)
 steps = st.one_of(
     st.builds(c.Put, keys, values, st.one_of(st.just(0), st.sampled_from(LEASES))),
     st.builds(c.Delete, keys),

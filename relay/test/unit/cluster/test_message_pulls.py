@@ -263,8 +263,9 @@ class PartsTests(PullTestCase):
                 else:
                     callees[name].say(8, 68, found[0][1], {}, "wamp.error.unavailable")
             answer = self.heard(self.caller)[0]
-            self.assertEqual(answer[4] if request < 4 else answer[:2], "wamp.error.no_available_callee"
-                             if request < 4 else [50, 4])  # fmt: skip
+            self.assertEqual(
+                answer[4] if request < 4 else answer[:2], "wamp.error.no_available_callee" if request < 4 else [50, 4]
+            )
         self.assertEqual([self.heard(each) for each in callees.values()], [[], [], [], []])
         self.nothing_is_left()
 

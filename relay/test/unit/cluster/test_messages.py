@@ -350,10 +350,12 @@ class DeviceTests(MessageTestCase):
         self.assertEqual((one.peer.closed is None, two.peer.closed is None), (False, True))
 
 
-KEPT = Config(channels=(
-    ChannelRule(pattern="mem.**", history=ChannelHistory(kind="memory")),
-    ChannelRule(pattern="disk.**", history=ChannelHistory(kind="durable")),
-))  # fmt: skip
+KEPT = Config(
+    channels=(
+        ChannelRule(pattern="mem.**", history=ChannelHistory(kind="memory")),
+        ChannelRule(pattern="disk.**", history=ChannelHistory(kind="durable")),
+    )
+)
 
 
 class HistoryTests(MessageTestCase):

@@ -253,9 +253,16 @@ class Ways(SynchronousTestCase):
             for _ in range(200):
                 pair = dice.choice(pairs)
                 faults: list[Callable[[Pair], object]] = [
-                    world.cut, world.link, world.link, world.held.add, world.held.discard, world.held.discard,
-                    world.full.add, world.full.discard, partial(_delay, world, dice.random() / 4),
-                ]  # fmt: skip
+                    world.cut,
+                    world.link,
+                    world.link,
+                    world.held.add,
+                    world.held.discard,
+                    world.held.discard,
+                    world.full.add,
+                    world.full.discard,
+                    partial(_delay, world, dice.random() / 4),
+                ]
                 dice.choice(faults)(pair)
                 for source, target in pairs:
                     world.nodes[source].say(target)
@@ -291,9 +298,11 @@ class Bytes(SynchronousTestCase):
         whole = codec.forwarded_frame(1, 1, 0, (2, 1, 3), b"")
         paths = ((3, 1), (1, 2), (2, 3), (2, 1, 2), (2, 1, 3, 4, 5), (1,))
         for frame in (
-            *(codec.forwarded_frame(1, 1, 0, path, b"x") for path in paths), whole[:-1], whole[:12],
+            *(codec.forwarded_frame(1, 1, 0, path, b"x") for path in paths),
+            whole[:-1],
+            whole[:12],
             *(codec.control_frame(op, "text") for op in (codec.PROBE, codec.ECHO, codec.PATHS)),
             codec.control_frame(codec.PATHS, [[2, 0, 1]] * (codec.PATHS_MAX + 1)),
-        ):  # fmt: skip
+        ):
             self.assertRaises(RemoteProtocolError, routes.received, 2, frame)
         self.assertEqual(routes.forwarded, 0)

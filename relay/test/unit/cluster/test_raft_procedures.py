@@ -371,14 +371,18 @@ class ProcedureTests(SynchronousTestCase):
     def test_transaction_takes_conditions_and_steps(self) -> None:
         """As an object: conditions, steps, outputs."""
         answer = self.call(
-            "txn", compare=[{"key": "a", "what": "create"}], then=[{"do": "put", "key": "a", "value": "1"}],
+            "txn",
+            compare=[{"key": "a", "what": "create"}],
+            then=[{"do": "put", "key": "a", "value": "1"}],
             otherwise=[{"do": "get", "key": "a"}],
-        )  # fmt: skip
+        )
         self.assertEqual(answer, {"revision": 1, "succeeded": True, "outputs": [0]})
         answer = self.call(
-            "txn", compare=[{"key": "a", "what": "value", "relation": "!=", "value": "1"}], then=[],
+            "txn",
+            compare=[{"key": "a", "what": "value", "relation": "!=", "value": "1"}],
+            then=[],
             otherwise=[{"do": "get", "key": "a"}, {"do": "delete_prefix", "key": "b"}, {"do": "delete", "key": "x"}],
-        )  # fmt: skip
+        )
         self.assertEqual(answer["succeeded"], False)
         self.assertEqual((answer["outputs"][0]["value"], answer["outputs"][2]), ("1", 0))
 
@@ -410,9 +414,14 @@ class ProcedureTests(SynchronousTestCase):
         answers = [decode_body(m.body, m.codec, Any) for m in self.guest.got if m.seq == seq]
         events = [event for answer in answers for event in answer["events"]]
         self.assertEqual(answers[0], {"revision": 1, "events": []})
-        self.assertEqual([(event["type"], event["key"]) for event in events], [
-            ("put", "a/1"), ("put", "a/2"), ("delete", "a/1"),
-        ])  # fmt: skip
+        self.assertEqual(
+            [(event["type"], event["key"]) for event in events],
+            [
+                ("put", "a/1"),
+                ("put", "a/2"),
+                ("delete", "a/1"),
+            ],
+        )
         self.assertEqual(answers[-1]["revision"], 5)
         self.assertEqual(self.application.running, 1)
         self.guest.send(kinds.CANCEL, seq=seq)

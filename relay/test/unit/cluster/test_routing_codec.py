@@ -46,8 +46,9 @@ SENDER = Sender("r", "ann", "s-1", "phone", stamp(SENDER), stamp_json(SENDER))
 NAMES = st.lists(st.sampled_from("ab"), min_size=1, max_size=3).map(".".join)
 PATTERNS = st.builds(
     lambda segments, end: ".".join([*segments, *end]),
-    st.lists(st.sampled_from("ab*"), min_size=1, max_size=2), st.sampled_from(((), ("**",))),
-)  # fmt: skip
+    st.lists(st.sampled_from("ab*"), min_size=1, max_size=2),
+    st.sampled_from(((), ("**",))),
+)
 READERS = (read_counts, read_number, read_interest, read_interest_ack, read_peer_info, OriginCache().read)
 
 
@@ -84,10 +85,14 @@ class BatchTests(SynchronousTestCase):
         """Counts, questions and what a node has; an op that nobody knows is passed over."""
         changes = [(CHANNEL, "r", "a", HERE), (USER, "r", "ann", 0)]
         unknown = b"\x05\x00\x00\x00\xfa\x00abc"
-        frame = frame_of([
-            counts_record([(1, 2, 3), (4, 5, 6)]), unknown, interest_record(7, changes, reset=True),
-            numbered_record(ASK, 8, 9),
-        ])  # fmt: skip
+        frame = frame_of(
+            [
+                counts_record([(1, 2, 3), (4, 5, 6)]),
+                unknown,
+                interest_record(7, changes, reset=True),
+                numbered_record(ASK, 8, 9),
+            ]
+        )
         (_, _, *counts), (op, *_), (_, flags, *have), (_, _, *ask) = records_of(frame)
         self.assertEqual(read_counts(frame, *counts), [(1, 2, 3), (4, 5, 6)])
         self.assertEqual(op, 0xFA)

@@ -22,13 +22,9 @@ from relay.test.unit.dialects.test_payloads import Socket
 from relay.wire import kinds
 
 # Written by mosquitto_passwd 2.0.11. Both passwords are "secret".
-SHA512 = (
-    "$6$ce4v+ODklujizITr$"
-    "CLmrpgEFzX/42vsCD0Vb7/UxHOFqqccuXdHDsH4UbacTO4Zu7nZN+nzYDTSaDKWTpn3uKfPBFdwhdPEHoOzRLA=="
-)
+SHA512 = "$6$ce4v+ODklujizITr$CLmrpgEFzX/42vsCD0Vb7/UxHOFqqccuXdHDsH4UbacTO4Zu7nZN+nzYDTSaDKWTpn3uKfPBFdwhdPEHoOzRLA=="
 PBKDF2 = (
-    "$7$101$dPNjRbNHU9koWA4L$"
-    "E8xzwoxcIagam6RWCGozIpoNVm/TcZyU20BcELCO+NEmpG1Q3pXdPVxzyMkgWObJV1IunUwh1/edtCQRxjxU9A=="
+    "$7$101$dPNjRbNHU9koWA4L$E8xzwoxcIagam6RWCGozIpoNVm/TcZyU20BcELCO+NEmpG1Q3pXdPVxzyMkgWObJV1IunUwh1/edtCQRxjxU9A=="
 )
 PASSWORDS = f"ann:{SHA512}\r\n# comment\nb.b:{PBKDF2}\nplain:hunter2\n"
 SECURED = "listener 1883\npassword_file passwords\nacl_file acl\n"
@@ -43,9 +39,13 @@ def upgrades(listener):
     """Return the kinds of WebSocket that ``listener`` accepts."""
     door, accepted = door_for(listener), []
     for name, path, subprotocol in (
-        ("binary", "/ws", kinds.SUBPROTOCOL_BINARY), ("json", "/ws", kinds.SUBPROTOCOL_JSON), ("bare", "/ws", ""),
-        ("mqtt", "/", "mqtt"), ("websocket", "/connection/websocket", ""), ("uni", "/connection/uni_websocket", ""),
-    ):  # fmt: skip
+        ("binary", "/ws", kinds.SUBPROTOCOL_BINARY),
+        ("json", "/ws", kinds.SUBPROTOCOL_JSON),
+        ("bare", "/ws", ""),
+        ("mqtt", "/", "mqtt"),
+        ("websocket", "/connection/websocket", ""),
+        ("uni", "/connection/uni_websocket", ""),
+    ):
         transport = door.connect()
         transport.feed(request_head(path, subprotocol))
         door.turn()
@@ -133,9 +133,15 @@ class MosquittoTests(ImportCase):
 
     def test_unconverted_limit_closes_the_listener(self):
         for line in (
-            "tls_version tlsv1.3", "ciphers X", "max_qos 1", "retain_available false", "message_size_limit 100",
-            "allow_zero_length_clientid false", "future false", "max_future 1",
-        ):  # fmt: skip
+            "tls_version tlsv1.3",
+            "ciphers X",
+            "max_qos 1",
+            "retain_available false",
+            "message_size_limit 100",
+            "allow_zero_length_clientid false",
+            "future false",
+            "max_future 1",
+        ):
             config, notes = self.mosquitto(f"listener 1883\nallow_anonymous true\n{line}")
             self.assertTrue(config.listeners[0].deny, line)
             self.assertIn(line.split()[0], notes)
@@ -180,15 +186,25 @@ class CentrifugoTests(ImportCase):
 
     def test_versions_and_formats_agree(self):
         options = "name: chat, allow_subscribe_for_client: true, history_size: 9, history_ttl: 5m, force_recovery: true"
-        old, notes = self.convert("centrifugo", {"config.yaml": (
-            f"{{port: '9000', token_hmac_secret_key: {SECRET}, Token_Audience: a, api_key: k, admin_password: hunter2,"
-            f" allowed_origins: ['https://a'], namespaces: [{{{options}}}]}}"
-        )})  # fmt: skip
-        new, _ = self.convert("centrifugo", {"config.toml": (
-            f"http_server.port = 9000\nhttp_api.key = 'k'\nclient.allowed_origins = ['https://a']\n"
-            f"client.token = {{hmac_secret_key = '{SECRET}', audience = 'a'}}\n[[channel.namespaces]]\nname = 'chat'\n"
-            "allow_subscribe_for_client = true\nhistory_size = 9\nhistory_ttl = '300s'\nforce_recovery = true"
-        )})  # fmt: skip
+        old, notes = self.convert(
+            "centrifugo",
+            {
+                "config.yaml": (
+                    f"{{port: '9000', token_hmac_secret_key: {SECRET}, Token_Audience: a, api_key: k, admin_password: hunter2,"
+                    f" allowed_origins: ['https://a'], namespaces: [{{{options}}}]}}"
+                )
+            },
+        )
+        new, _ = self.convert(
+            "centrifugo",
+            {
+                "config.toml": (
+                    f"http_server.port = 9000\nhttp_api.key = 'k'\nclient.allowed_origins = ['https://a']\n"
+                    f"client.token = {{hmac_secret_key = '{SECRET}', audience = 'a'}}\n[[channel.namespaces]]\nname = 'chat'\n"
+                    "allow_subscribe_for_client = true\nhistory_size = 9\nhistory_ttl = '300s'\nforce_recovery = true"
+                )
+            },
+        )
         self.assertEqual(old, new)
         self.assertEqual((new.auth.jwt[0].permissions, new.auth.jwt[0].audience), (Permit(subscribe=("chat.**",)), "a"))
         self.assertEqual((new.listeners[0].address, new.listeners[0].anonymous), ("tcp:9000", None))
@@ -257,9 +273,12 @@ class CentrifugoTests(ImportCase):
 
     def test_unconverted_restriction_closes_the_listener(self):
         for key, value in (
-            ("separate_subscription_token_config", True), ("client_connection_rate_limit", 5), ("future", "x"),
-            ("channel_max_length", 20), ("namespaces", [{"name": "n", "subscribe_cel": "false"}]),
-        ):  # fmt: skip
+            ("separate_subscription_token_config", True),
+            ("client_connection_rate_limit", 5),
+            ("future", "x"),
+            ("channel_max_length", 20),
+            ("namespaces", [{"name": "n", "subscribe_cel": "false"}]),
+        ):
             self.assertTrue(self.centrifugo(**{key: value}).listeners[0].deny, key)
         usual = self.centrifugo(admin=True, log_level="info", engine="redis", redis_address="a", future=False)
         self.assertEqual((usual.listeners[0].deny, usual.auth.jwt[0].leeway_s), ((), 0))

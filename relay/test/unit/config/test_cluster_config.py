@@ -50,9 +50,12 @@ class OptionTests(SynchronousTestCase):
     def test_group_options_derive_from_settings(self):
         """The limits arrive, times as ticks of the profile."""
         config = cluster(
-            proposal_bytes_max=2000, proposals_max=7, uncommitted_bytes_max=3000, snapshot_log_bytes=4000,
+            proposal_bytes_max=2000,
+            proposals_max=7,
+            uncommitted_bytes_max=3000,
+            snapshot_log_bytes=4000,
             request_timeout_s=2.0,
-        )  # fmt: skip
+        )
         found = group_options(config)
         self.assertEqual(
             (found.proposal_bytes_max, found.proposals_max, found.uncommitted_bytes_max, found.snapshot_log_bytes),

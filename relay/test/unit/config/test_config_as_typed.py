@@ -14,11 +14,21 @@ from relay.test.support.fixtures.config import ConfigCase
 class CoercionTests(ConfigCase):
     def test_quantities_with_units_are_parsed(self):
         for name, text, number in (
-            ("drain_s", "2m", 120), ("drain_s", "1h 30min", 5400), ("drain_s", "250ms", 0.25), ("ttl_ms", "1.1s", 1100),
-            ("frame_bytes_max", "1MB", 2**20), ("bytes_per_s_max", "64 KiB", 65_536), ("channels_max", "1e3", 1000),
-            ("frames_per_s_max", "2m", None), ("drain_s", "2M", None), ("drain_s", "1m30", None), ("a_s", "", None),
-            ("drain_s", "1MB", None), ("channels_max", "1,000", None), ("channels_max", "1 000", None),
-        ):  # fmt: skip
+            ("drain_s", "2m", 120),
+            ("drain_s", "1h 30min", 5400),
+            ("drain_s", "250ms", 0.25),
+            ("ttl_ms", "1.1s", 1100),
+            ("frame_bytes_max", "1MB", 2**20),
+            ("bytes_per_s_max", "64 KiB", 65_536),
+            ("channels_max", "1e3", 1000),
+            ("frames_per_s_max", "2m", None),
+            ("drain_s", "2M", None),
+            ("drain_s", "1m30", None),
+            ("a_s", "", None),
+            ("drain_s", "1MB", None),
+            ("channels_max", "1,000", None),
+            ("channels_max", "1 000", None),
+        ):
             self.assertEqual(quantity(name, text), number, (name, text))
 
     def test_files_and_variables_agree(self):
@@ -33,10 +43,15 @@ class CoercionTests(ConfigCase):
             "listeners: [{address: '127.0.0.1:80', protocols: mqtt, http: {metrics: off}}]"
         )
         variables = {
-            "TIMING__DRAIN_S": "2m", "LIMITS": "{frame_bytes_max: 1MB, channels_max: '200'}", "LOG__LEVEL": "WARN",
-            "AUTH__ALLOW_ANONYMOUS": "1", "REDIS__ADDRESS": "db:6379", "LISTENERS": "[{address: 'localhost:80'}]",
-            "LISTENERS__0__PROTOCOLS": "mqtt", "LISTENERS__0__HTTP__METRICS": "off",
-        }  # fmt: skip
+            "TIMING__DRAIN_S": "2m",
+            "LIMITS": "{frame_bytes_max: 1MB, channels_max: '200'}",
+            "LOG__LEVEL": "WARN",
+            "AUTH__ALLOW_ANONYMOUS": "1",
+            "REDIS__ADDRESS": "db:6379",
+            "LISTENERS": "[{address: 'localhost:80'}]",
+            "LISTENERS__0__PROTOCOLS": "mqtt",
+            "LISTENERS__0__HTTP__METRICS": "off",
+        }
         self.assertEqual(typed, strict)
         self.assertEqual(read(None, {f"RELAY_{name}": value for name, value in variables.items()}), strict)
 
@@ -45,11 +60,14 @@ class CoercionTests(ConfigCase):
 
     def test_address_shorthands_are_expanded(self):
         for settings, address in (
-            ({"address": 8080}, "tcp:8080"), ({"address": "[::1]:80"}, r"tcp6:80:interface=\:\:1"),
-            ({"address": "tcp:localhost:80"}, "tcp:80:interface=127.0.0.1"), ({"address": "unix:80"}, "unix:80"),
-            ({"address": ":80", "transport": "udp"}, "udp:0.0.0.0:80"), ({"address": "tcp:80:50"}, "tcp:80:50"),
+            ({"address": 8080}, "tcp:8080"),
+            ({"address": "[::1]:80"}, r"tcp6:80:interface=\:\:1"),
+            ({"address": "tcp:localhost:80"}, "tcp:80:interface=127.0.0.1"),
+            ({"address": "unix:80"}, "unix:80"),
+            ({"address": ":80", "transport": "udp"}, "udp:0.0.0.0:80"),
+            ({"address": "tcp:80:50"}, "tcp:80:50"),
             ({"address": "https://127.0.0.1:80"}, "https://127.0.0.1:80"),
-        ):  # fmt: skip
+        ):
             self.assertEqual(read_listener("a", settings, {}).address, address)
 
     def test_value_out_of_range_is_quoted_as_written(self):

@@ -103,8 +103,10 @@ class FileTests(ConfigCase):
 
     def test_yaml_merge_is_not_a_duplicate_key(self):
         """YAML's merge of one section into another is no name given twice."""
-        loaded = self.load("slow: &slow {policy: latest, stalled_s_max: 3}\nlisteners:\n- address: unix:a\n"
-                           "  slow: {<<: *slow, policy: disconnect}\n")  # fmt: skip
+        loaded = self.load(
+            "slow: &slow {policy: latest, stalled_s_max: 3}\nlisteners:\n- address: unix:a\n"
+            "  slow: {<<: *slow, policy: disconnect}\n"
+        )
         self.assertEqual(loaded.listeners[0].slow, Slow(policy="disconnect", stalled_s_max=3))
 
     def test_unrepresentable_values_give_clear_errors(self):
@@ -151,24 +153,30 @@ class SentenceTests(ConfigCase):
     def test_wrong_type_names_expected_type(self):
         """A value of another kind is told with what was expected."""
         for text, expected in (
-            ("limits: {frame_bytes_max: x}", "limits.frame_bytes_max: expected a whole number of at least 1024 and at "
-             'most 2147483647, got "x"'),
+            (
+                "limits: {frame_bytes_max: x}",
+                'limits.frame_bytes_max: expected a whole number of at least 1024 and at most 2147483647, got "x"',
+            ),
             ("limits: {channels_max: 1.5}", "limits.channels_max: expected a whole number above 0, got 1.5"),
             ("limits: {channels_max: true}", "limits.channels_max: expected a whole number above 0, got true"),
-            ("timing: {drain_s: soon}", "timing.drain_s: expected a number of at least 0 and at most 31622400 or "
-             'null, got "soon"'),
+            (
+                "timing: {drain_s: soon}",
+                'timing.drain_s: expected a number of at least 0 and at most 31622400 or null, got "soon"',
+            ),
             ("auth: {allow_anonymous: 2}", "auth.allow_anonymous: expected true or false, got 2"),
             ("data: 5", "data: expected text that is not empty, got 5; write `data: '5'`"),
             ("data: 2020-01-01", 'data: expected text that is not empty, got "2020-01-01"'),
             ("addresses: a, b", 'addresses: expected a list, got "a, b"; write `addresses: [a, b]`'),
-            ("due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60s', '61']}]}",
-             "due_cluster.peers[0].routes[1]: expected a whole number of at least -2147483648 and at most 2147483647, "
-             'got "60s"'),
+            (
+                "due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60s', '61']}]}",
+                "due_cluster.peers[0].routes[1]: expected a whole number of at least -2147483648 and at most 2147483647, "
+                'got "60s"',
+            ),
             ("limits: 5", "limits: expected a section of settings, got 5"),
             ("listeners: [{address: a, tls: 5}]", "listeners[0].tls: expected a section of settings or null, got 5"),
             ("listeners:", "listeners: expected a list, got null"),
             ("log: {levels: [a]}", 'log.levels: expected a section of settings, got ["a"]'),
-        ):  # fmt: skip
+        ):
             self.assertEqual(self.sentence(text), f"FILE:1: {expected}")
 
     def test_top_level_must_be_a_mapping(self):
@@ -403,8 +411,12 @@ class DifferenceTests(ConfigCase):
     def test_secrets_are_not_named(self):
         """A changed secret is a difference whose text does not show it."""
         old, new = (
-            Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret=secret),), static=(
-                StaticUser(name="ann", password_scrypt=secret),)))
+            Config(
+                auth=Auth(
+                    jwt=(Jwt(algorithms=("HS256",), secret=secret),),
+                    static=(StaticUser(name="ann", password_scrypt=secret),),
+                )
+            )
             for secret in ("hunter1", "hunter2")
-        )  # fmt: skip
+        )
         self.assertEqual(self.changed(old, new), (["auth.static", "auth.jwt"], []))

@@ -11,9 +11,13 @@ from relay.config.loader.load import read, review
 from relay.errors import ConfigError
 
 VARIABLES = {
-    "REGION": "west", "ZONE": "west-a", "DEPLOY_ENV": "staging", "ADDRS": "192.0.2.1, 192.0.2.2", "WEIGHT": "100",
+    "REGION": "west",
+    "ZONE": "west-a",
+    "DEPLOY_ENV": "staging",
+    "ADDRS": "192.0.2.1, 192.0.2.2",
+    "WEIGHT": "100",
     "OFFLINE": "True",
-}  # fmt: skip
+}
 
 
 class FabricaVariableTests(SynchronousTestCase):

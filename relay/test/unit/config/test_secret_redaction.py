@@ -39,9 +39,13 @@ class RedactTests(SynchronousTestCase):
 
     def test_logs_and_errors_are_redacted(self):
         event = {
-            "log_format": "{url}: {error}", "url": URL, "error": ValueError(URL), "log_level": LogLevel.warn,
-            "log_time": 0.0, "log_failure": Failure(ValueError(URL)),
-        }  # fmt: skip
+            "log_format": "{url}: {error}",
+            "url": URL,
+            "error": ValueError(URL),
+            "log_level": LogLevel.warn,
+            "log_time": 0.0,
+            "log_failure": Failure(ValueError(URL)),
+        }
         recent, rejections = LogBuffer(1, lambda event: True), RejectionLog(lambda: 0.0, 1)
         recent(event)
         rejections.key("", URL)

@@ -123,9 +123,12 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         self.addCleanup(application.stop)
         signaling = SignalingService(hub, core.node, hub.config.direct, None, None)
         for procedures in (
-            RoomProcedures(hub, None, None, None), TunnelProcedures(None), FileProcedures(None),
-            DirectProcedures(signaling, None), AppConfig(None, None),
-        ):  # fmt: skip
+            RoomProcedures(hub, None, None, None),
+            TunnelProcedures(None),
+            FileProcedures(None),
+            DirectProcedures(signaling, None),
+            AppConfig(None, None),
+        ):
             application.add(procedures, own=True)
         hub.provide(application.providers())
         tunnel = {"number": 1, "wanted": {"kind": "tcp", "name": "db"}}

@@ -82,8 +82,12 @@ class InMemory(SynchronousTestCase):
 
         self.assertEqual(publish(b'{"a": 1}').get(kinds.OFFSET), 1)
         zipped = (kinds.FILTER_NUMBERS["gzip"],)
-        for same in ({}, {"metadata": {"attempt": "2"}}, {"body": b'{"a":1}'},
-                     {"body": wrap(b'{"a":1}', zipped), "filters": zipped}):  # fmt: skip
+        for same in (
+            {},
+            {"metadata": {"attempt": "2"}},
+            {"body": b'{"a":1}'},
+            {"body": wrap(b'{"a":1}', zipped), "filters": zipped},
+        ):
             self.assertEqual(publish(**{"body": b'{"a": 1}', **same}).get(kinds.REPEATED), True, same)
         for body, codec in ((b'{"a": 2}', kinds.JSON), (b'{"a": 1}', kinds.TEXT), (b"{", kinds.JSON)):
             self.assertEqual(outcome(publish(body, codec)), (errors.Conflict.code, False, "not_done"))
@@ -154,7 +158,6 @@ class InPassing(SynchronousTestCase):
             self.assertEqual(plan is not None and plan.fast_append is not None, passing)
         self.assertEqual(*seen)
         self.assertEqual(offsets(seen[0][2]), list(range(1, 17)))
-
 
     def test_unencodable_publication_is_refused_and_not_stored(self):
         """What cannot be written is refused to who publishes it, and nobody meets it in the history."""

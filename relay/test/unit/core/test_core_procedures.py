@@ -65,14 +65,22 @@ class Pulling(SynchronousTestCase):
         self.bob.send(kinds.REPLY, "", 3, seq=pull.seq)
         self.bob.send(kinds.REPLY, "", 4, seq=pull.seq)
         got = self.ann.take()
-        self.assertEqual([(m.seq, m.body, m.flags) for m in got],
-                         [(seq, b"%d" % n, kinds.MORE if n < 3 else 0) for n in range(4)])  # fmt: skip
+        self.assertEqual(
+            [(m.seq, m.body, m.flags) for m in got], [(seq, b"%d" % n, kinds.MORE if n < 3 else 0) for n in range(4)]
+        )
 
     def test_provider_error_keeps_code_and_data(self):
         """A provider's error keeps its code, outcome and data; one without a code is the application's."""
         seq = self.ann.send(kinds.PULL, "add")
-        self.bob.send(kinds.ERROR, "", {"message": "no", "data": 7}, seq=asked(self.bob).seq, error=1234,
-                      outcome="not_done", temporary=True)  # fmt: skip
+        self.bob.send(
+            kinds.ERROR,
+            "",
+            {"message": "no", "data": 7},
+            seq=asked(self.bob).seq,
+            error=1234,
+            outcome="not_done",
+            temporary=True,
+        )
         error = self.ann.answer(seq)
         self.assertEqual((code(error), error.get(kinds.OUTCOME), error.get(kinds.TEMPORARY)), (1234, "not_done", True))
         seq = self.ann.send(kinds.PULL, "add")
@@ -237,9 +245,14 @@ class Registering(SynchronousTestCase):
         ann.send(kinds.REGISTER, "one")
         ann.send(kinds.REGISTER, "many", {"policy": "random"})
         for guest, name, options, expected in (
-            (bob, "one", {}, 36), (bob, "many", {"policy": "sticky"}, 36), (ann, "many", {"policy": "random"}, 36),
-            (bob, "x", {"policy": "guess"}, 14), (bob, "x", {"weight": 0}, 14), (bob, "$x", {}, 21), (bob, "", {}, 13),
-        ):  # fmt: skip
+            (bob, "one", {}, 36),
+            (bob, "many", {"policy": "sticky"}, 36),
+            (ann, "many", {"policy": "random"}, 36),
+            (bob, "x", {"policy": "guess"}, 14),
+            (bob, "x", {"weight": 0}, 14),
+            (bob, "$x", {}, 21),
+            (bob, "", {}, 13),
+        ):
             self.assertEqual(code(guest.answer(guest.send(kinds.REGISTER, name, options))), expected, (name, options))
         ann.send(kinds.UNREGISTER, "one")
         self.assertIsNone(code(bob.answer(bob.send(kinds.REGISTER, "one"))))
@@ -256,10 +269,16 @@ class Registering(SynchronousTestCase):
         """At ``patterns_max`` a further pattern is refused, a plain name is not; one given up makes room."""
         ann = Core(Config(limits=Limits(patterns_max=2))).guest("ann")
         for kind, name, expected in (
-            (kinds.REGISTER, "a.*", None), (kinds.REGISTER, "b.**", None), (kinds.REGISTER, "plain", None),
-            (kinds.REGISTER, "c.*", 41), (kinds.UNREGISTER, "plain", None), (kinds.REGISTER, "c.*", 41),
-            (kinds.UNREGISTER, "a.*", None), (kinds.REGISTER, "c.*", None), (kinds.REGISTER, "a.*", 41),
-        ):  # fmt: skip
+            (kinds.REGISTER, "a.*", None),
+            (kinds.REGISTER, "b.**", None),
+            (kinds.REGISTER, "plain", None),
+            (kinds.REGISTER, "c.*", 41),
+            (kinds.UNREGISTER, "plain", None),
+            (kinds.REGISTER, "c.*", 41),
+            (kinds.UNREGISTER, "a.*", None),
+            (kinds.REGISTER, "c.*", None),
+            (kinds.REGISTER, "a.*", 41),
+        ):
             self.assertEqual(code(ann.answer(ann.send(kind, name))), expected, (kind, name))
 
     def test_most_specific_registration_wins(self):
@@ -380,9 +399,11 @@ class Pushing(SynchronousTestCase):
         laptop.take()
         session = next(s.id for s in core.hub.sessions.values() if s.device == "phone")
         for target, phones, laptops in (
-            ({"user": "bob"}, 1, 1), ({"user": "bob", "device": "phone"}, 1, 0), ({"session": session}, 1, 0),
+            ({"user": "bob"}, 1, 1),
+            ({"user": "bob", "device": "phone"}, 1, 0),
+            ({"session": session}, 1, 0),
             ({"procedure": "job"}, 0, 1),
-        ):  # fmt: skip
+        ):
             reply = ann.answer(ann.send(kinds.PUSH, "note", b"x", **target))
             total = phones + laptops
             self.assertEqual(reply.fields, {kinds.ADDRESSED: total, kinds.REACHED: total}, target)
@@ -397,8 +418,13 @@ class Pushing(SynchronousTestCase):
         core = Core(permit=Permit(push=("bob", "{user}"), broadcast=("news",)))
         ann = core.guest("ann")
         core.guest("eve")
-        for target, expected in (({"user": "eve"}, 21), ({"user": "bob"}, 30), ({"session": "s-2"}, 21),
-                                 ({"all": True}, 21), ({"procedure": "x"}, 21)):  # fmt: skip
+        for target, expected in (
+            ({"user": "eve"}, 21),
+            ({"user": "bob"}, 30),
+            ({"session": "s-2"}, 21),
+            ({"all": True}, 21),
+            ({"procedure": "x"}, 21),
+        ):
             self.assertEqual(code(ann.answer(ann.send(kinds.PUSH, "note", b"", **target))), expected, target)
         self.assertIsNone(code(ann.answer(ann.send(kinds.PUSH, "news", b"", all=True))))
         self.assertIsNone(code(ann.answer(ann.send(kinds.PUSH, "note", b"", user="ann"))))
@@ -485,8 +511,10 @@ class NodeAsks(SynchronousTestCase):
         node = self.core.node
         node.subscribe(self.session, "a", "host")
         node.subscribe_user("default", "ann", "b.*", "guest")
-        self.assertEqual({name: each.options.role for name, each in self.session.subscriptions.items()},
-                         {"a": "host", "b.*": "guest"})  # fmt: skip
+        self.assertEqual(
+            {name: each.options.role for name, each in self.session.subscriptions.items()},
+            {"a": "host", "b.*": "guest"},
+        )
         later = Guest(self.core)
         self.assertEqual(later.hello(user="ann").subscriptions, ("b.*",))
         node.bind(self.session, "eve")
@@ -518,9 +546,13 @@ class Deciding(SynchronousTestCase):
         core = Core(Config(auth=Auth(procedures=procedures)))
         ann = core.guest("ann")
         for name, allowed in (
-            ("com.example.authenticate", False), ("com.example.authorize", False), ("com.example.*", False),
-            ("**", False), ("com.example.other", True), ("com.*", True),
-        ):  # fmt: skip
+            ("com.example.authenticate", False),
+            ("com.example.authorize", False),
+            ("com.example.*", False),
+            ("**", False),
+            ("com.example.other", True),
+            ("com.*", True),
+        ):
             answer = ann.answer(ann.send(kinds.REGISTER, name))
             self.assertEqual(code(answer), None if allowed else errors.Denied.code, name)
         core.permit = Permit(register=("**", "com.example.authenticate"))
@@ -543,10 +575,11 @@ class Deciding(SynchronousTestCase):
         ann = core.guest("ann")
         seq = ann.send(kinds.PULL, "slow")
         for message in (
-            Message(kinds.PULL, "slow", seq=seq), Message(kinds.SUBSCRIBE, "secret", seq=seq),
+            Message(kinds.PULL, "slow", seq=seq),
+            Message(kinds.SUBSCRIBE, "secret", seq=seq),
             Message(kinds.PULL, "harmless", seq=99, fields={kinds.PROCEDURE: "hidden"}),
             Message(kinds.SUBSCRIBE, "with.token", seq=98, fields={kinds.BEYOND: True}),
-        ):  # fmt: skip
+        ):
             waiting = authorizer.before_message(ann.connection.session, message)
             if waiting is not None:
                 self.successResultOf(Deferred.fromCoroutine(waiting))

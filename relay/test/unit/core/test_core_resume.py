@@ -179,8 +179,11 @@ class Resuming(SynchronousTestCase):
         plain_id = next(s.id for s in core.hub.sessions.values() if s.user == "plain")
         good = device.welcome
         for session, secret, received in (
-            (good.session, "guess", 0), ("s-99", good.secret, 0), (good.session, good.secret, 7), (plain_id, "", 0),
-        ):  # fmt: skip
+            (good.session, "guess", 0),
+            ("s-99", good.secret, 0),
+            (good.session, good.secret, 7),
+            (plain_id, "", 0),
+        ):
             guest = Guest(core)
             resume = {"session": session, "secret": secret, "received": received}
             welcome = guest.hello(user="new", resume=resume)

@@ -65,10 +65,12 @@ class Handshake(SynchronousTestCase):
     def test_hello_comes_first(self):
         """Anything else, a bad body, or another major version ends it with the reason."""
         for kind, body, reason in (
-            (kinds.PUBLISH, None, kinds.PROTOCOL), (kinds.WELCOME, None, kinds.PROTOCOL),
-            (kinds.HELLO, b"[1", kinds.PROTOCOL), (kinds.HELLO, {"user": 7}, kinds.PROTOCOL),
+            (kinds.PUBLISH, None, kinds.PROTOCOL),
+            (kinds.WELCOME, None, kinds.PROTOCOL),
+            (kinds.HELLO, b"[1", kinds.PROTOCOL),
+            (kinds.HELLO, {"user": 7}, kinds.PROTOCOL),
             (kinds.HELLO, {"version": "2.0"}, kinds.VERSION_MISMATCH),
-        ):  # fmt: skip
+        ):
             guest = Guest(Core())
             guest.send(kind, "", body, codec=kinds.JSON, seq=0)
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason), (kind, body))
@@ -104,9 +106,11 @@ class Handshake(SynchronousTestCase):
     def test_each_refusal_has_its_reason(self):
         """Each way of being refused has its reason; our own mistake is logged and said as such."""
         for error, reason in (
-            (errors.Unauthenticated("no"), kinds.UNAUTHORIZED), (errors.Expired(), kinds.EXPIRED),
-            (errors.AuthUnavailable(), kinds.UNAVAILABLE), (errors.LimitExceeded(), kinds.LIMIT),
-        ):  # fmt: skip
+            (errors.Unauthenticated("no"), kinds.UNAUTHORIZED),
+            (errors.Expired(), kinds.EXPIRED),
+            (errors.AuthUnavailable(), kinds.UNAVAILABLE),
+            (errors.LimitExceeded(), kinds.LIMIT),
+        ):
             for later in (False, True):
                 core = Core()
 

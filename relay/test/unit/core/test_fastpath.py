@@ -170,8 +170,10 @@ class TakenTests(LaneCase):
         sent = self.bob.take()
         self.bob.received -= 3
         back = self.twins.client("json", "bob", was=self.bob)
-        self.assertEqual([(each.kind, each.seq, each.fields) for each in back.got[1:]],
-                         [(each.kind, each.seq, each.fields) for each in sent])  # fmt: skip
+        self.assertEqual(
+            [(each.kind, each.seq, each.fields) for each in back.got[1:]],
+            [(each.kind, each.seq, each.fields) for each in sent],
+        )
 
     def test_empty_resume_buffer_is_released(self) -> None:
         """A session whose client has everything gives back what it has kept frames in, until the next one."""
@@ -416,9 +418,20 @@ class SafetyTests(LaneCase):
         peer: Any = bob.peer
         self.pending: Any = bob.pending[1]
         things: Any = (
-            core.hub, core.hub.metrics, *core.gate.lane.routes.values(), core.gate.lane, *core.gate.connections, ann,
-            bob, ann.realm, peer, peer.outbox, bob.registrations["add"], ann.realm.procedures["add"], self.pending,
-        )  # fmt: skip
+            core.hub,
+            core.hub.metrics,
+            *core.gate.lane.routes.values(),
+            core.gate.lane,
+            *core.gate.connections,
+            ann,
+            bob,
+            ann.realm,
+            peer,
+            peer.outbox,
+            bob.registrations["add"],
+            ann.realm.procedures["add"],
+            self.pending,
+        )
         delivered = core.hub.metrics.delivered
         for thing in things:
             for name in slots_of(thing.__class__):

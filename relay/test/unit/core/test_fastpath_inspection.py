@@ -128,8 +128,9 @@ class LiveTraceTests(LaneCase):
         room, add = self.follow(tracer, channel="room"), self.follow(tracer, procedure="add")
         self.assertEqual(self.long_ways(), {"publish", "pull"})
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
-        self.assertEqual([[trace.steps[-1].step for trace in each.traces] for each in (room, add)],
-                         [["delivered"], ["answered"]])
+        self.assertEqual(
+            [[trace.steps[-1].step for trace in each.traces] for each in (room, add)], [["delivered"], ["answered"]]
+        )
         tracer.remove_subscriber(room)
         self.assertEqual(self.long_ways(), {"pull"})
 

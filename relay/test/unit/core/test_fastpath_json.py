@@ -21,21 +21,33 @@ VALUES = st.recursive(
     max_leaves=8,
 )
 METADATA = st.dictionaries(TEXT.filter(lambda key: key and not key.startswith(("relay.", "wamp."))), TEXT, max_size=3)
-HEADS = st.sampled_from((
-    {"kind": "publish", "name": "room"}, {"kind": "publish", "seq": 4, "name": "room"},
-    {"kind": "push", "name": "m", "user": "bob"}, {"name": "add", "kind": "pull", "deadline_ms": 500, "seq": 9},
-))  # fmt: skip
+HEADS = st.sampled_from(
+    (
+        {"kind": "publish", "name": "room"},
+        {"kind": "publish", "seq": 4, "name": "room"},
+        {"kind": "push", "name": "m", "user": "bob"},
+        {"name": "add", "kind": "pull", "deadline_ms": 500, "seq": 9},
+    )
+)
 BODIES = st.just({}) | st.fixed_dictionaries({"body": VALUES}) | st.fixed_dictionaries({"text": TEXT})
 STYLES = st.sampled_from(({"separators": (",", ":"), "ensure_ascii": False}, {}, {"indent": 1}))
 INVALID = (
-    b'{"kind":"publish","name":"room","name":"room"}', b'{"kind":"publish","name":"room","body":1,"text":""}',
-    b'{"kind":"publish","name":"room","body":01}', b'{"kind":"publish","name":"room","body":[1,]}',
-    b'{"kind":"publish","name":"room","seq":4294967296}', b'{"kind":"publish","name":"room","seq":1.5}',
-    b'{"kind":"publish","name":"room"} x', b'{"kind":"publish","name":"room",}', b'{"name":"room"}', b"",
-    b'{"kind":"publish","name":"room","metadata":{"a":"b","a":"c"}}', b'{"kind":"publish","name":"room","text":"\n"}',
-    b'{"kind":"publish","name":"room","metadata":{"":"b"}}', b'{"kind":"publish","name":"room","text":"\xc0\x80"}',
+    b'{"kind":"publish","name":"room","name":"room"}',
+    b'{"kind":"publish","name":"room","body":1,"text":""}',
+    b'{"kind":"publish","name":"room","body":01}',
+    b'{"kind":"publish","name":"room","body":[1,]}',
+    b'{"kind":"publish","name":"room","seq":4294967296}',
+    b'{"kind":"publish","name":"room","seq":1.5}',
+    b'{"kind":"publish","name":"room"} x',
+    b'{"kind":"publish","name":"room",}',
+    b'{"name":"room"}',
+    b"",
+    b'{"kind":"publish","name":"room","metadata":{"a":"b","a":"c"}}',
+    b'{"kind":"publish","name":"room","text":"\n"}',
+    b'{"kind":"publish","name":"room","metadata":{"":"b"}}',
+    b'{"kind":"publish","name":"room","text":"\xc0\x80"}',
     b'{"kind":"publish","name":"room","metadata":{"%b":"b"}}' % (b"k" * 256),
-)  # fmt: skip
+)
 
 
 class BrowserCase(LaneCase):

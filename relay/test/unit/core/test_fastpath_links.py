@@ -152,11 +152,13 @@ class ArrivingTests(LinksCase):
         """Each of the others goes the long way, in its place."""
         session = session_of(self.twins.sides[0], "bob").id
         others: tuple[Callable[..., bytes], ...] = (
-            partial(record, flags=kinds.LATEST), partial(record, sender=None),
+            partial(record, flags=kinds.LATEST),
+            partial(record, sender=None),
             partial(record, fields={kinds.ORDERING_KEY: "a"}),
             partial(record, Target(internode.USER, "bob", way="w")),
-            partial(record, Target(internode.SESSION, session, may=("**",))), partial(record, name="$own"),
-        )  # fmt: skip
+            partial(record, Target(internode.SESSION, session, may=("**",))),
+            partial(record, name="$own"),
+        )
         makers = [each for other in others for each in (record, other)]
         records = [make(body=b"%d" % number) for number, make in enumerate(makers)]
         self.assertEqual(self.arrive(plain_record(99, 0), *records), len(others))

@@ -107,10 +107,17 @@ class MqttTests(LaneCase):
 
     def test_malformed_packets_close_the_connection(self) -> None:
         for level, packet in (
-            (V3, b"\x30\x86\x00\0\4room"), (V3, b"\x30\x05\0\4roo"), (V3, b"\x30\x01\0"), (V3, b"\x32\x08\0\4room\0\0"),
-            (V3, b"\x32\x07\0\4room\1"), (V5, b"\x30\x06\0\4room"), (V3, b"\x40\x02\0\0"), (V3, b"\x40\x01\1"),
-            (V3, b"\x30\xff\xff\xff\xff\1"), (V3, publish("room", b"x" * 5000)),
-        ):  # fmt: skip
+            (V3, b"\x30\x86\x00\0\4room"),
+            (V3, b"\x30\x05\0\4roo"),
+            (V3, b"\x30\x01\0"),
+            (V3, b"\x32\x08\0\4room\0\0"),
+            (V3, b"\x32\x07\0\4room\1"),
+            (V5, b"\x30\x06\0\4room"),
+            (V3, b"\x40\x02\0\0"),
+            (V3, b"\x40\x01\1"),
+            (V3, b"\x30\xff\xff\xff\xff\1"),
+            (V3, publish("room", b"x" * 5000)),
+        ):
             self.meet(config=Config(limits=Limits(frame_bytes_max=4096)))
             sender, receiver = self.pair(0, level)
             good = publish("room", b"x", level=level)

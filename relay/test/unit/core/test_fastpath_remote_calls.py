@@ -188,9 +188,13 @@ class InboundTests(CallsCase):
 
     def test_other_calls_take_the_python_path_in_order(self):
         records = (
-            call_record(1), call_record(2, flags=kinds.UNORDERED), call_record(3, "nobody"), call_record(4, "own.echo"),
-            call_record(5, fields={kinds.LABEL: "x"}), call_record(6),
-        )  # fmt: skip
+            call_record(1),
+            call_record(2, flags=kinds.UNORDERED),
+            call_record(3, "nobody"),
+            call_record(4, "own.echo"),
+            call_record(5, fields={kinds.LABEL: "x"}),
+            call_record(6),
+        )
         self.assertEqual(self.arrive(*records), 4)
         self.assertEqual([each.flags for each in self.bob.take()], [0, kinds.UNORDERED, 0])
 

@@ -272,7 +272,6 @@ class Asking(SynchronousTestCase):
         self.assertEqual(asked(core, ann, "a.*", limit=2), ({"a.0": b"a.0", "a.1": b"a.1"}, "a.1"))
         self.assertEqual(asked(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
 
-
     def test_pages_share_one_name_listing(self) -> None:
         """The pages of one reader share a listing of the names; the values are those of now."""
         self.patch(last_value_requests, "LISTED_S", 600.0)

@@ -162,9 +162,12 @@ class Straight(SynchronousTestCase):
                     box.send(*step)
                 else:
                     {
-                        "turn": turn.end, "pause": box.pauseProducing, "resume": box.resumeProducing,
-                        "close": box.close, "lost": box.stopProducing,
-                    }[step]()  # fmt: skip
+                        "turn": turn.end,
+                        "pause": box.pauseProducing,
+                        "resume": box.resumeProducing,
+                        "close": box.close,
+                        "lost": box.stopProducing,
+                    }[step]()
         seen = []
         for box, turn, written, overflows in twins:
             turn.end()

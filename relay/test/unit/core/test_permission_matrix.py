@@ -89,10 +89,12 @@ BOB = "s-1"
 
 def only(*requests):
     """Return the permissions for exactly these requests."""
-    return Permit(**{
-        action: tuple("bob" if each.kind == "session" else each.name for each in requests if each.action == action)
-        for action in ACTIONS
-    })  # fmt: skip
+    return Permit(
+        **{
+            action: tuple("bob" if each.kind == "session" else each.name for each in requests if each.action == action)
+            for action in ACTIONS
+        }
+    )
 
 
 def all_but(missing, requests=()):
@@ -217,9 +219,18 @@ FRAMES = {
 }
 """Frames, each followed by the permissions that it needs."""
 NEEDS_NO_PERMISSION = {
-    kinds.REPLY, kinds.ERROR, kinds.CANCEL, kinds.UNSUBSCRIBE, kinds.UNREGISTER, kinds.UNCONSUME, kinds.CREDIT,
-    kinds.ACK, kinds.NACK, kinds.RENEW, kinds.REFRESH,
-}  # fmt: skip
+    kinds.REPLY,
+    kinds.ERROR,
+    kinds.CANCEL,
+    kinds.UNSUBSCRIBE,
+    kinds.UNREGISTER,
+    kinds.UNCONSUME,
+    kinds.CREDIT,
+    kinds.ACK,
+    kinds.NACK,
+    kinds.RENEW,
+    kinds.REFRESH,
+}
 """The frame kinds that only use or give up something that the session already has."""
 
 
@@ -241,9 +252,14 @@ def tunnel(**wanted):
         core, hub = world.core, world.core.hub
         ingress = SimpleNamespace(port=1, url="", changed=tuple, close=tuple, secret_for=lambda tunnel: b"")
         tunnels = TunnelRegistry(
-            Tunnels(domain="example.org"), core.node, hub.wheel, lambda call: None, lambda name, ports: ingress,
-            os.urandom, bool,
-        )  # fmt: skip
+            Tunnels(domain="example.org"),
+            core.node,
+            hub.wheel,
+            lambda call: None,
+            lambda name, ports: ingress,
+            os.urandom,
+            bool,
+        )
         application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
         application.add(TunnelProcedures(tunnels), own=True)
         hub.provide(application.providers())
@@ -418,9 +434,7 @@ PROTOCOLS = {
     "cable": {
         "push_user": Row((PUSH_USER,), cable_message(1, "bob")),
         "publish": Row((PUBLISH,), cable_message(2, "news")),
-        "call": Row(
-            (CALL,), stream("cable", test_cable.connect("eve"), cable.packet(cable.REQUEST, b"\0\0\x03sum\0"))
-        ),
+        "call": Row((CALL,), stream("cable", test_cable.connect("eve"), cable.packet(cable.REQUEST, b"\0\0\x03sum\0"))),
     },
     "fabrica": {"call": Row((CALL._replace(name="fabrica.1.0"),), stream("fabrica", test_fabrica.example(1, 0, b"")))},
     "janus": {"call": Row((CALL._replace(name="janus.3.1"),), janus)},
@@ -437,12 +451,14 @@ PROTOCOLS = {
         "connect": Row(
             (AccessRequest("direct", "user", "bob"),),
             majula_socket(
-                "majula-signaling", "/ws", {"type": "register", "data": {"node_id": "eve", "name": "Eve"}},
+                "majula-signaling",
+                "/ws",
+                {"type": "register", "data": {"node_id": "eve", "name": "Eve"}},
                 {"type": "request_kcp_connection", "data": {"to_node_id": "bob", "invoke_id": "1"}},
             ),
         ),
     },
-}  # fmt: skip
+}
 """The requests of each protocol in the registry."""
 CARRIERS = {*registry.TRANSPORTS, registry.ADMIN, registry.GRPC, registry.PROXY}
 """These have no requests of their own. They carry the protocols above or admin operations, or bypass the core."""
@@ -538,9 +554,11 @@ ROLES = {
 }
 """The operations by the least role that may run them."""
 INCLUDED_IN = {
-    "publish": {"publish", "operate", "admin"}, "read": {"read", "operate", "admin"}, "operate": {"operate", "admin"},
+    "publish": {"publish", "operate", "admin"},
+    "read": {"read", "operate", "admin"},
+    "operate": {"operate", "admin"},
     "admin": {"admin"},
-}  # fmt: skip
+}
 
 MANAGE = AccessRequest("manage", "queue", "jobs")
 NAMED = {

@@ -186,15 +186,20 @@ class GraceTests(SynchronousTestCase):
 
     def test_channel_grace_overrides_node_default(self):
         """A channel's own grace counts before the node's; without joined and left only the occupation is told."""
-        rules = (ChannelRule(pattern="quick.*", presence_grace_s=0.0), ChannelRule(pattern="big.*", joined_left=False),
-                 ChannelRule(pattern="dark.*", presence=False))  # fmt: skip
+        rules = (
+            ChannelRule(pattern="quick.*", presence_grace_s=0.0),
+            ChannelRule(pattern="big.*", joined_left=False),
+            ChannelRule(pattern="dark.*", presence=False),
+        )
         core = Core(config(channels=rules))
         watcher, ann = core.guest("w"), core.guest("ann")
         watcher.send(kinds.SUBSCRIBE, "**", WATCHED)
         for name, events in (
-            ("quick.1", ["occupied", "joined", "left", "vacated"]), ("big.1", ["occupied"]), ("dark.1", []),
+            ("quick.1", ["occupied", "joined", "left", "vacated"]),
+            ("big.1", ["occupied"]),
+            ("dark.1", []),
             ("c", ["occupied", "joined"]),
-        ):  # fmt: skip
+        ):
             ann.send(kinds.SUBSCRIBE, name)
             ann.send(kinds.UNSUBSCRIBE, name)
             self.assertEqual([each[0] for each in told(watcher)], events, name)
@@ -317,9 +322,13 @@ class UserTests(SynchronousTestCase):
         core = Core(permit=Permit(subscribe=("**",), publish=("**",), presence=("team.*",)))
         ann = core.guest("ann")
         for kind, name, code in (
-            (kinds.SUBSCRIBE, "$user.team.bob", None), (kinds.SUBSCRIBE, "$user.bob", 21), (kinds.SUBSCRIBE, "$x", 21),
-            (kinds.SUBSCRIBE, "$user.*", 13), (kinds.SUBSCRIBE, "$user.", 21), (kinds.PUBLISH, "$user.team.bob", 21),
-        ):  # fmt: skip
+            (kinds.SUBSCRIBE, "$user.team.bob", None),
+            (kinds.SUBSCRIBE, "$user.bob", 21),
+            (kinds.SUBSCRIBE, "$x", 21),
+            (kinds.SUBSCRIBE, "$user.*", 13),
+            (kinds.SUBSCRIBE, "$user.", 21),
+            (kinds.PUBLISH, "$user.team.bob", 21),
+        ):
             answer = ann.answer(ann.send(kind, name))
             self.assertEqual(answer.get(kinds.ERROR_CODE), code, name)
 
@@ -354,16 +363,30 @@ class OccurrenceTests(SynchronousTestCase):
         self.assertEqual(
             [(each.event, each.channel) for each in happened],
             [
-                ("session_started", ""), ("user_online", ""), ("occupied", "room.1"), ("joined", "room.1"),
-                ("left", "room.1"), ("vacated", "room.1"), ("user_offline", ""), ("session_ended", ""),
+                ("session_started", ""),
+                ("user_online", ""),
+                ("occupied", "room.1"),
+                ("joined", "room.1"),
+                ("left", "room.1"),
+                ("vacated", "room.1"),
+                ("user_offline", ""),
+                ("session_ended", ""),
             ],
-        )  # fmt: skip
+        )
         left, at = happened[4], int(core.hub.wall() * 1000)
         self.assertEqual(
             msgspec.json.decode(msgspec.json.encode(left)),
             {
-                "event": "left", "realm": "default", "at": at, "channel": "room.1", "user": "ann", "session": session,
-                "device": "phone", "role": "host", "info": {"mood": "ok"}, "since": at - 1000,
+                "event": "left",
+                "realm": "default",
+                "at": at,
+                "channel": "room.1",
+                "user": "ann",
+                "session": session,
+                "device": "phone",
+                "role": "host",
+                "info": {"mood": "ok"},
+                "since": at - 1000,
             },
-        )  # fmt: skip
+        )
         self.assertEqual((happened[-1].reason, happened[-1].user), ("test", "ann"))

@@ -407,9 +407,20 @@ class MoveTests(MessageTestCase):
         core = self.all.cores[1]
         permit = Permit(publish=("a.*",), subscribe=("**",), register=("**",))
         identity = Identity(
-            "zoe", "default", permissions_for(permit, "zoe"), "token", ("news",), core.hub.wall() + 30, "t1",
-            "phone", True, 5.0, "reader", "backend", {"a": [1]},
-        )  # fmt: skip
+            "zoe",
+            "default",
+            permissions_for(permit, "zoe"),
+            "token",
+            ("news",),
+            core.hub.wall() + 30,
+            "t1",
+            "phone",
+            True,
+            5.0,
+            "reader",
+            "backend",
+            {"a": [1]},
+        )
         core.identify = lambda hello, peer: identity
         zoe = Traveller(self.all, 1, "zoe")
         self.ask(zoe.guest, kinds.REGISTER, "work", {"policy": "weighted", "weight": 3, "concurrency": 2})
@@ -617,10 +628,14 @@ class MqttTests(MessageTestCase):
         ann = self.connected(3, "ann", clean=False)
         self.assertEqual(ann.welcome[1], 1)
         *again, new = ann.got
-        self.assertEqual(again, [
-            Published("t", b"1", 1, False, True, one.id), (0x62, two.id, 0),
-            Published("t", b"3", 2, False, True, three.id),
-        ])  # fmt: skip
+        self.assertEqual(
+            again,
+            [
+                Published("t", b"1", 1, False, True, one.id),
+                (0x62, two.id, 0),
+                Published("t", b"3", 2, False, True, three.id),
+            ],
+        )
         self.assertEqual((new.payload, new.again), (b"4", False))
         self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(0x50, 7, 0)])
         self.assertEqual([each.payload for each in receiver.heard()], [b"x"])

@@ -102,8 +102,12 @@ class RouteTests(PullTestCase):
         self.cluster(config=Config(limits=Limits(routes_max=1)))
         room = self.provider(1)
         answers = [
-            self.bind(self.all.guest(1, "eve")), self.ask(room, kinds.PULL, "$route.bind", {"key": 1}),
-            self.bind(room, "a", "unbind"), self.bind(room, "a"), self.bind(room, "a"), self.bind(room, "b"),
-        ]  # fmt: skip
+            self.bind(self.all.guest(1, "eve")),
+            self.ask(room, kinds.PULL, "$route.bind", {"key": 1}),
+            self.bind(room, "a", "unbind"),
+            self.bind(room, "a"),
+            self.bind(room, "a"),
+            self.bind(room, "b"),
+        ]
         wanted = (errors.NotFound, errors.BadBody, errors.NotFound, None, None, errors.LimitExceeded)
         self.assertEqual([self.code(each) for each in answers], [each and each.code for each in wanted])

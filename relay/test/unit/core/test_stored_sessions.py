@@ -45,9 +45,12 @@ class Patient(Toy):
 
 
 ROW = registry.DialectSpec(
-    name="patient", protocol="patient", first=(b"hello ",), stream=Patient,
+    name="patient",
+    protocol="patient",
+    first=(b"hello ",),
+    stream=Patient,
     restored=lambda parts: InflightWindow(3, 5).restored(parts),
-)  # fmt: skip
+)
 
 
 @implementer(ISessionStore)

@@ -49,9 +49,10 @@ class Groups(SynchronousTestCase):
             self.assertEqual({(each.name, each.get(kinds.GROUP)) for each in events}, {(channel, "$group.g.**")})
             self.assertEqual(sorted([each.body for each in events] + bodies(two)), [b"0", b"1", b"2", b"3"])
             self.assertEqual(len(events), 2)
-            self.assertEqual((bodies(other), [each.get(kinds.GROUP) for each in plain.take()]), (
-                [b"0", b"1", b"2", b"3"], [None] * 4
-            ))  # fmt: skip
+            self.assertEqual(
+                (bodies(other), [each.get(kinds.GROUP) for each in plain.take()]),
+                ([b"0", b"1", b"2", b"3"], [None] * 4),
+            )
 
     def test_disconnected_and_slow_members_are_skipped(self) -> None:
         """Members who are away or slow are passed over; what was certainly not sent to one that ends goes to others."""
@@ -81,10 +82,12 @@ class Groups(SynchronousTestCase):
         core.permit = Permit(subscribe=("a.*",))
         ann = core.guest("ann")
         wrong: tuple[tuple[str, Any, type[errors.RelayError]], ...] = (
-            ("$group.g.b", None, errors.Denied), ("$group.g.$x", None, errors.Denied),
-            ("$group.g", None, errors.BadName), ("$group.*.a.b", None, errors.BadName),
+            ("$group.g.b", None, errors.Denied),
+            ("$group.g.$x", None, errors.Denied),
+            ("$group.g", None, errors.BadName),
+            ("$group.*.a.b", None, errors.BadName),
             ("$group.g.a.b", {"retained": True}, errors.Unsupported),
-        )  # fmt: skip
+        )
         for name, options, error in wrong:
             self.assertEqual(outcome(ann.answer(ann.send(kinds.SUBSCRIBE, name, options)))[0], error.code, name)
         answers = [ann.answer(ann.send(kinds.SUBSCRIBE, f"$group.g.a.{number}")).kind for number in (1, 1, 2, 3)]

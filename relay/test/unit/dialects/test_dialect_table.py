@@ -119,9 +119,12 @@ class Asked(SynchronousTestCase):
         for path, offered, found in (
             ("/ws", ("x", "one.b", "relay.v1.json"), ("one", "one.b")),
             ("/ws", ("relay.v1.json", "one.b"), ("relay.json", "relay.v1.json")),
-            ("/ws", ("x",), None), ("/ws", ("",), None), ("/two", (), ("two", "")), ("/two", ("x",), ("two", "")),
+            ("/ws", ("x",), None),
+            ("/ws", ("",), None),
+            ("/two", (), ("two", "")),
+            ("/two", ("x",), ("two", "")),
             ("/other", ("one.a",), None),
-        ):  # fmt: skip
+        ):
             chosen = offers.choose(path, offered)
             self.assertEqual(chosen and (chosen[0].name, chosen[1]), found)
         self.assertIsNone(SubprotocolSelector(("websocket",), "/ws").choose("/ws", ("one.a",)))
@@ -138,9 +141,12 @@ class Asked(SynchronousTestCase):
     def test_first_bytes_that_conflict(self) -> None:
         """Protocols that their first bytes cannot tell apart need listeners of their own."""
         for protocols, names in (
-            (("relay", "one"), None), (("one", "two"), ("one", "two")), (("any",), None),
-            (("relay", "any"), ("relay", "any")), (("websocket", "any"), None),
-        ):  # fmt: skip
+            (("relay", "one"), None),
+            (("one", "two"), ("one", "two")),
+            (("any",), None),
+            (("relay", "any"), ("relay", "any")),
+            (("websocket", "any"), None),
+        ):
             listener = Listener(name="l", address="tcp:0:interface=127.0.0.1", protocols=protocols)
             found = [each for each in problems(Config(listeners=(listener,))) if "protocols" in each]
             wanted = f"listeners[0].protocols: relay cannot distinguish {names[0]} from {names[1]}" if names else ""

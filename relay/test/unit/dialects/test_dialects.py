@@ -1,16 +1,16 @@
 """Tests that a new dialect (client protocol) needs only an entry in the dialect table, using this toy protocol:
 
-    hello CLIENT USER          ◀ hello new | hello known       the client's session, by its id
-    resume SESSION SECRET      ◀ hello new | hello known       the same, by its secret
-    publish N TOPIC TEXT       ◀ ok N | no N ERROR
-    subscribe N TOPIC          ◀ ok N                          + is one level, # all that follow
-    ack NUMBER                 ◀ event NUMBER TOPIC TEXT       sent again after a reconnect until acknowledged
-    offer N TOPIC              ◀ ok N
-    answer N TEXT              ◀ asked N TOPIC TEXT
-    call N TOPIC TEXT          ◀ result N TEXT | no N ERROR
-    proof TEXT                 ◀ prove TEXT                    where an authenticator wants more than the hello
-    will SECONDS TOPIC TEXT    published when the client is lost; not after bye
-    bye
+hello CLIENT USER          ◀ hello new | hello known       the client's session, by its id
+resume SESSION SECRET      ◀ hello new | hello known       the same, by its secret
+publish N TOPIC TEXT       ◀ ok N | no N ERROR
+subscribe N TOPIC          ◀ ok N                          + is one level, # all that follow
+ack NUMBER                 ◀ event NUMBER TOPIC TEXT       sent again after a reconnect until acknowledged
+offer N TOPIC              ◀ ok N
+answer N TEXT              ◀ asked N TOPIC TEXT
+call N TOPIC TEXT          ◀ result N TEXT | no N ERROR
+proof TEXT                 ◀ prove TEXT                    where an authenticator wants more than the hello
+will SECONDS TOPIC TEXT    published when the client is lost; not after bye
+bye
 """
 
 from __future__ import annotations
@@ -43,9 +43,12 @@ from relay.wire.websocket import TEXT, client_frame
 
 WILDCARDS = {"+": "*", "#": "**"}
 REQUESTS = {
-    "publish": kinds.PUBLISH, "subscribe": kinds.SUBSCRIBE, "offer": kinds.REGISTER, "call": kinds.PULL,
+    "publish": kinds.PUBLISH,
+    "subscribe": kinds.SUBSCRIBE,
+    "offer": kinds.REGISTER,
+    "call": kinds.PULL,
     "answer": kinds.REPLY,
-}  # fmt: skip
+}
 
 
 class Line(SharedEncoding):
@@ -79,9 +82,10 @@ class Toy(DialectProtocol):
             word, _, rest = line.decode().partition(" ")
             if word == "hello":
                 device, _, user = rest.partition(" ")
-                yield write(kinds.HELLO, Login(
-                    device=device, user=user, go_on=True, features=("resume",), silence_s=self.silence_s
-                ))  # fmt: skip
+                yield write(
+                    kinds.HELLO,
+                    Login(device=device, user=user, go_on=True, features=("resume",), silence_s=self.silence_s),
+                )
             elif word == "resume":
                 session, _, secret = rest.partition(" ")
                 yield write(kinds.HELLO, Login(resume=Resume(session, secret), key="proved"))
@@ -152,9 +156,15 @@ class Toy(DialectProtocol):
 
 
 ROW = registry.DialectSpec(
-    name="toy", protocol="toy", first=(b"hello ", b"resume "), stream=Toy,
-    path="/toy", subprotocols=("toy.1",), text=True, messages=Toy,
-)  # fmt: skip
+    name="toy",
+    protocol="toy",
+    first=(b"hello ", b"resume "),
+    stream=Toy,
+    path="/toy",
+    subprotocols=("toy.1",),
+    text=True,
+    messages=Toy,
+)
 
 
 class ToyTests(SynchronousTestCase):

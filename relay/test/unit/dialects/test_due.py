@@ -21,9 +21,10 @@ EMPTY = bytes.fromhex("00000005 00 0002 0000")
 SHORT = bytes.fromhex("00000003 00 0001")
 HEARTBEAT = bytes.fromhex("00000001 80")
 ROUTES = (
-    DueRoute(route=1, name="shop.buy"), DueRoute(route=2, name="shop.log", kind="push"),
+    DueRoute(route=1, name="shop.buy"),
+    DueRoute(route=2, name="shop.log", kind="push"),
     DueRoute(route=3, name="room.1", kind="publish"),
-)  # fmt: skip
+)
 
 
 class DueTests(FramedCase):
@@ -34,11 +35,12 @@ class DueTests(FramedCase):
     def test_frame_calls_procedure_of_its_route(self) -> None:
         """A frame calls the procedure of its route, and the answer has its route and seq; in each size and order."""
         for options, frame, name, body in (
-            (Due(), HELLO, "due.1", b"hello world"), (Due(), EMPTY, "due.2", b""),
+            (Due(), HELLO, "due.1", b"hello world"),
+            (Due(), EMPTY, "due.2", b""),
             (Due(route_bytes=4, seq_bytes=4), bytes.fromhex("0000000b 00 00000001 00000001 6869"), "due.1", b"hi"),
             (Due(route_bytes=1, seq_bytes=0), bytes.fromhex("00000004 00 ff 6869"), "due.-1", b"hi"),
             (Due(byte_order="little", seq_bytes=1), bytes.fromhex("06000000 00 0201 80 6869"), "due.258", b"hi"),
-        ):  # fmt: skip
+        ):
             self.use(due=options)
             self.provide(name)
             client = self.door.connect()

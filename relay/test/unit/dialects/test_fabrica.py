@@ -192,9 +192,12 @@ class JanusTests(FramedCase):
     def test_invalid_handshake_closes_silently(self) -> None:
         """A wrong signature, token or clock, and a token that has expired: the end, without an answer."""
         for data, ahead_s in (
-            (HANDSHAKE.replace(b"\x1e\x05", b"\x1e\x06"), 0), (HANDSHAKE.replace(b"8Uzi", b"9Uzi"), 0), (HANDSHAKE, 6),
-            (HANDSHAKE.replace(flat((5, NOW)), flat((5, NOW + 10**8 + 1))), 10**8 + 1), (HEARTBEAT, 0),
-        ):  # fmt: skip
+            (HANDSHAKE.replace(b"\x1e\x05", b"\x1e\x06"), 0),
+            (HANDSHAKE.replace(b"8Uzi", b"9Uzi"), 0),
+            (HANDSHAKE, 6),
+            (HANDSHAKE.replace(flat((5, NOW)), flat((5, NOW + 10**8 + 1))), 10**8 + 1),
+            (HEARTBEAT, 0),
+        ):
             self.use()
             self.core.ahead += ahead_s
             client = self.door.connect()
@@ -217,9 +220,10 @@ class JanusTests(FramedCase):
         found = keys_of(Janus(client_key=client, server_key=server))
         self.assertEqual((found.client, found.server.private_bytes_raw()), (keys_of(KEYS).client, b"\x04" * 32))
         for options, words in (
-            (Janus(), "are needed"), (Janus(client_key="x", server_key=server), "client_key: expected"),
+            (Janus(), "are needed"),
+            (Janus(client_key="x", server_key=server), "client_key: expected"),
             (Janus(client_key=client, server_key=client), "server_key: expected"),
-        ):  # fmt: skip
+        ):
             listener = Listener(address="tcp:0:interface=127.0.0.1", protocols=("janus",), janus=options)
             self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
         self.assertRaises(errors.ConfigError, JanusAuthenticator, JanusTokens(key="short"), self.core.hub.wall)

@@ -34,10 +34,17 @@ ODD = {
     "json": [89490200001234567890, "bye \ud83d", {"\ude00": 1}, math.nan, -math.inf, "NaN"],
     "msgpack": [*SHARED, msgspec.msgpack.Ext(5, b"\0"), [math.nan] * 5000],
     "cbor": [
-        *SHARED, 2**70, cbor2.CBORTag(64, b"ab"), cbor2.undefined, decimal.Decimal("1.50"), uuid.UUID(int=1), {1},
-        cbor2.CBORSimpleValue(9), cbor2.CBORTag(64, bytes(50_000)),
+        *SHARED,
+        2**70,
+        cbor2.CBORTag(64, b"ab"),
+        cbor2.undefined,
+        decimal.Decimal("1.50"),
+        uuid.UUID(int=1),
+        {1},
+        cbor2.CBORSimpleValue(9),
+        cbor2.CBORTag(64, bytes(50_000)),
     ],
-}  # fmt: skip
+}
 UNCONVERTIBLE = {"msgpack": msgspec.Raw(b"\xa1\xff"), "cbor": cbor2.CBORTag(29, 0)}
 ODD_BYTES = [b"\0\0\0d", b"\xd4\5\0", b"\x81\xc0\1", b"\x81\x90\1", b"[1e999]", b"[89490200001234567890]", b"[" * 2000]
 

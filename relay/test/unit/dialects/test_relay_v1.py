@@ -37,10 +37,14 @@ class Dialects(TestCase):
         self.assertEqual(
             sorted(ENCODERS),
             [
-                contracts.BINARY_STREAM, contracts.BINARY_MESSAGE, contracts.JSON_LINE, contracts.JSON_MESSAGE,
-                contracts.WS_BINARY, contracts.WS_JSON,
+                contracts.BINARY_STREAM,
+                contracts.BINARY_MESSAGE,
+                contracts.JSON_LINE,
+                contracts.JSON_MESSAGE,
+                contracts.WS_BINARY,
+                contracts.WS_JSON,
             ],
-        )  # fmt: skip
+        )
         message = Message(32, "c", b"body", 1, 0, 5)
         for dialect in self.dialects():
             self.assertEqual(dialect.encode(message), ENCODERS[dialect.encoding](message))

@@ -74,7 +74,7 @@ class Frames(FramedCase):
         for version, some in (
             (V3, (PULL_3, REPLY_3, NOT_FOUND_3, PUSH_3)),
             (V6, (ADD, STATUS, NOT_FOUND, BAD, AUTH, PASS, HEARTBEAT, SAY)),
-        ):  # fmt: skip
+        ):
             for data in some:
                 self.assertIs(frames.version_of(data, BYTES_MAX), version)
                 self.assertEqual(frames.write(version, read(data, version)), data)
@@ -82,11 +82,14 @@ class Frames(FramedCase):
         self.assertEqual(read(NOT_FOUND_3, V3).status, Status(404, "Not Found"))
 
     @given(
-        st.sampled_from(list(VERSIONS.values())), st.integers(1, 2**31 - 1), st.text(max_size=40), st.binary(),
+        st.sampled_from(list(VERSIONS.values())),
+        st.integers(1, 2**31 - 1),
+        st.text(max_size=40),
+        st.binary(),
         st.dictionaries(st.text("a &=~é", min_size=1), st.text(), max_size=3),
         st.sampled_from((b"", b"g", b"mg", b"gm")),
         st.none() | st.builds(Status, st.integers(1, 2000), st.text(), st.text()),
-    )  # fmt: skip
+    )
     @runs(200)
     def test_round_trip(
         self, version: Version, seq: int, route: str, body: bytes, meta: dict[str, str], pipe: bytes, status: Any

@@ -95,12 +95,13 @@ class Http2Tests(SynchronousTestCase):
     def answering(self, call: GrpcCall) -> Any:
         """What the paths mean."""
         kinds: dict[str, Callable[[GrpcCall, int], Any]] = {
-            "/echo": partial(UnaryMethod, self.echo), "/never": partial(UnaryMethod, self.never),
+            "/echo": partial(UnaryMethod, self.echo),
+            "/never": partial(UnaryMethod, self.never),
             "/guarded": partial(UnaryMethod, self.echo, admit=self.admit),
             "/wrong": partial(UnaryMethod, wrong),
             "/count": partial(ServerStreamingMethod, self.count),
             "/each": partial(BidiStreamingMethod, lambda request, data: data.upper()),
-        }  # fmt: skip
+        }
         if call.request.path not in kinds:
             raise status.GrpcError(status.UNIMPLEMENTED, "nö", [(b"x", b"y")])
         return kinds[call.request.path](call, BYTES_MAX)
@@ -219,10 +220,12 @@ class Http2Tests(SynchronousTestCase):
         answer = self.ask("/unknown")
         self.assertEqual((answer.status, answer.headers[b"grpc-message"], answer.headers[b"x"]), (12, b"n%C3%B6", b"y"))
         for data, code in (
-            (framed(b"a") + framed(b"b"), status.INVALID_ARGUMENT), (b"", status.INVALID_ARGUMENT),
-            (framed(b"abc")[:-1], status.INVALID_ARGUMENT), (PREFIX.pack(1, 2) + b"hi", status.UNIMPLEMENTED),
+            (framed(b"a") + framed(b"b"), status.INVALID_ARGUMENT),
+            (b"", status.INVALID_ARGUMENT),
+            (framed(b"abc")[:-1], status.INVALID_ARGUMENT),
+            (PREFIX.pack(1, 2) + b"hi", status.UNIMPLEMENTED),
             (PREFIX.pack(0, BYTES_MAX + 1), status.RESOURCE_EXHAUSTED),
-        ):  # fmt: skip
+        ):
             self.assertEqual(self.ask("/echo", data).status, code, data)
         self.assertEqual(self.ask("/echo", grpc_timeout="soon").status, status.INVALID_ARGUMENT)
         with capturedLogs() as logged:
@@ -286,9 +289,10 @@ class Http2Tests(SynchronousTestCase):
     def test_call_rejected_in_one_read_does_not_affect_others(self):
         other = self.ask("/each", framed(b"a"), end=False)
         for path, more, data in (
-            ("/unknown", [], framed(b"x")), ("/echo", [("grpc-timeout", "soon")], framed(b"x")),
+            ("/unknown", [], framed(b"x")),
+            ("/echo", [("grpc-timeout", "soon")], framed(b"x")),
             ("/echo", [], PREFIX.pack(1, 1) + b"x"),
-        ):  # fmt: skip
+        ):
             number = self.client.get_next_available_stream_id()
             answer = self.answers[number] = Answer()
             self.client.send_headers(number, [(":path", path), *HEAD, *more])

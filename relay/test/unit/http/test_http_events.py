@@ -66,8 +66,13 @@ class FileTests(SynchronousTestCase):
         tag = answer.headers[b"etag"]
         self.assertEqual((answer.status, answer.body, answer.headers[b"x-a"]), (200, b"text", b"b"))
         for known, status in (
-            (tag, 304), (b'"other", ' + tag, 304), (b"W/" + tag, 304), (b"*", 304), (b'"other"', 200), (tag[1:-1], 200),
-        ):  # fmt: skip
+            (tag, 304),
+            (b'"other", ' + tag, 304),
+            (b"W/" + tag, 304),
+            (b"*", 304),
+            (b'"other"', 200),
+            (tag[1:-1], 200),
+        ):
             (answer,) = talk.ask(get % (b"If-None-Match: %b\r\n" % known))
             self.assertEqual((answer.status, answer.headers[b"etag"]), (status, tag), known)
             self.assertEqual(answer.body, b"text" if status == 200 else b"")

@@ -38,9 +38,12 @@ class FolderTests(SynchronousTestCase):
     def test_files_and_index_pages_are_served(self):
         """With their types; a directory by its page."""
         for path, wanted in (
-            ("/", "text/html.*\nindex.html"), ("/a%20b.js", "text/javascript.*\na b.js"), ("/sub/", "\nsub/index.html"),
-            ("/plain/x.png", "image/png\r"), ("//sub?a", r" 308 .*Location: \./sub/\?a\r"),
-        ):  # fmt: skip
+            ("/", "text/html.*\nindex.html"),
+            ("/a%20b.js", "text/javascript.*\na b.js"),
+            ("/sub/", "\nsub/index.html"),
+            ("/plain/x.png", "image/png\r"),
+            ("//sub?a", r" 308 .*Location: \./sub/\?a\r"),
+        ):
             self.assertRegex(self.get(path), "(?s)" + wanted)
 
     def test_file_is_not_modified_until_it_changes(self):

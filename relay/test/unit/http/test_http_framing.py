@@ -86,13 +86,34 @@ class FramingTests(SynchronousTestCase):
     @given(
         st.lists(
             st.sampled_from(
-                [b"0", b"1", b"5", b"a", b"F", b"10", b"\r\n", b"\r", b"\n", b";", b"x", b" ", b"\t", b"-", b"+", b"0x",
-                 b"hello", b"X: y", b":", b'"', b"\0"]
+                [
+                    b"0",
+                    b"1",
+                    b"5",
+                    b"a",
+                    b"F",
+                    b"10",
+                    b"\r\n",
+                    b"\r",
+                    b"\n",
+                    b";",
+                    b"x",
+                    b" ",
+                    b"\t",
+                    b"-",
+                    b"+",
+                    b"0x",
+                    b"hello",
+                    b"X: y",
+                    b":",
+                    b'"',
+                    b"\0",
+                ]
             ),
             max_size=14,
         ).map(b"".join),
         CUTS,
-    )  # fmt: skip
+    )
     @example(b"5\r\nhello\r\n0\r\n\r\n", [])
     @example(b"1\n\nx\r\n0\r\n\r\n", [])
     def test_accepted_bodies_match_llhttp(self, data, cuts):
@@ -110,10 +131,23 @@ class FramingTests(SynchronousTestCase):
     def test_malformed_chunk_lines_are_refused(self):
         """The lines that deceived other servers."""
         for data in (
-            b"0x5\r\nhello\r\n", b"+5\r\nhello\r\n", b"-5\r\n", b" 5\r\nhello\r\n", b"5 \r\nhello\r\n", b"5_0\r\n",
-            b"\r\n5\r\nhello\r\n", b"5\nhello\r\n", b"5\r\nhello!\r\n", b"5\r\nhello0\r\n\r\n", b"5;\n0\r\n\r\n",
-            b"fffffffffffffffff\r\n", b"\r\n", b"0\r\nno trailer\r\n\r\n", b"0\r\n X: folded\r\n\r\n", b"5\rhello",
-        ):  # fmt: skip
+            b"0x5\r\nhello\r\n",
+            b"+5\r\nhello\r\n",
+            b"-5\r\n",
+            b" 5\r\nhello\r\n",
+            b"5 \r\nhello\r\n",
+            b"5_0\r\n",
+            b"\r\n5\r\nhello\r\n",
+            b"5\nhello\r\n",
+            b"5\r\nhello!\r\n",
+            b"5\r\nhello0\r\n\r\n",
+            b"5;\n0\r\n\r\n",
+            b"fffffffffffffffff\r\n",
+            b"\r\n",
+            b"0\r\nno trailer\r\n\r\n",
+            b"0\r\n X: folded\r\n\r\n",
+            b"5\rhello",
+        ):
             for cuts in ([], list(range(len(data)))):
                 with self.assertRaises(BadFraming, msg=str(data)):
                     taken(ChunkedFraming(), data, cuts)

@@ -44,9 +44,13 @@ class HeadTests(SynchronousTestCase):
         for first in (b"GET / HTTP/0.9", b"GET / HTTP/2.0", b"GET /"):
             self.assertEqual(self.refusal(first), 505, first)
         for first in (
-            b"GET / HTTP/1.2", b"GET / HTTP/11", b"PRI * HTTP/2.0", b"GET / HTTP/1.1 x", b"GET / http/1.1",
+            b"GET / HTTP/1.2",
+            b"GET / HTTP/11",
+            b"PRI * HTTP/2.0",
+            b"GET / HTTP/1.1 x",
+            b"GET / http/1.1",
             b" GET / HTTP/1.1",
-        ):  # fmt: skip
+        ):
             self.assertIn(self.refusal(first), (400, 501), first)
 
     def test_unknown_method_is_rejected(self):
@@ -57,9 +61,17 @@ class HeadTests(SynchronousTestCase):
     def test_exactly_one_host_header_is_required(self):
         """Exactly one Host that names a host; HTTP/1.0 may do without."""
         for host in (
-            b"", HOST * 2, HOST + b"host: other\r\n", b"Host: a b\r\n", b"Host: a/b\r\n", b"Host: u@a\r\n",
-            b"Host: a,b\r\n", b"Host: a:port\r\n", b"Host: [::1\r\n", b"Host: \xc3\xbc\r\n",
-        ):  # fmt: skip
+            b"",
+            HOST * 2,
+            HOST + b"host: other\r\n",
+            b"Host: a b\r\n",
+            b"Host: a/b\r\n",
+            b"Host: u@a\r\n",
+            b"Host: a,b\r\n",
+            b"Host: a:port\r\n",
+            b"Host: [::1\r\n",
+            b"Host: \xc3\xbc\r\n",
+        ):
             self.assertEqual(self.refusal(host=host), 400, host)
         for value in (b"", b"a", b"a.b:80", b"[::1]:8080", b"127.0.0.1", b"a_b.example."):
             self.assertEqual(head(host=b"Host: " + value + b"\r\n").headers, [(b"host", value)])
@@ -75,7 +87,15 @@ class HeadTests(SynchronousTestCase):
         ):
             found = head(b"GET " + target + b" HTTP/1.1")
             self.assertEqual((found.path, found.headers), (path, [(b"host", host)]))
-        for target in (b"http://u:p@a.example/", b"http:///x", b"ftp://a/", b"a.example/", b"*", b"/x#y", b"http://a/#"):
+        for target in (
+            b"http://u:p@a.example/",
+            b"http:///x",
+            b"ftp://a/",
+            b"a.example/",
+            b"*",
+            b"/x#y",
+            b"http://a/#",
+        ):
             self.assertEqual(self.refusal(b"GET " + target + b" HTTP/1.1"), 400, target)
 
     def test_asterisk_and_authority_targets_need_their_method(self):
@@ -105,7 +125,7 @@ class HeadTests(SynchronousTestCase):
             (b"Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", (400, 501)),
             (b"Transfer-Encoding: identity\r\n", (400, 501)),
             (b"Transfer-Encoding: xchunked\r\n", (400, 501)),
-            (b"Transfer-Encoding: \"chunked\"\r\n", (400, 501)),
+            (b'Transfer-Encoding: "chunked"\r\n', (400, 501)),
             (b"Transfer-Encoding: \x0bchunked\r\n", (400,)),
             (b"Transfer-Encoding:\r\n chunked\r\n", (400,)),
             (b"Transfer-Encoding\r\n : chunked\r\n", (400,)),
@@ -133,7 +153,7 @@ class HeadTests(SynchronousTestCase):
             self.assertEqual(head(first, fields).keep_alive, keep, fields)
 
     def test_only_100_continue_is_accepted(self):
-        """"100-continue" is met where there is a body to wait for; nothing else is."""
+        """ "100-continue" is met where there is a body to wait for; nothing else is."""
         self.assertTrue(head(fields=b"Expect: 100-Continue\r\nContent-Length: 5\r\n").expects)
         self.assertFalse(head(fields=b"Expect: 100-continue\r\n").expects)
         self.assertFalse(head(b"POST / HTTP/1.0", b"Expect: 100-continue\r\nContent-Length: 5\r\n").expects)

@@ -92,21 +92,43 @@ class RequestTests(SynchronousTestCase):
         )
         self.assertEqual(
             [(each.status, each.body) for each in found],
-            [(200, b"POST /mirror  x hello"), (200, b"page"), (200, b"POST /mirror  x abc"), (200, b""),
-             (404, b"there is no page at this path\n"), (200, b"POST /mirror  x xy"), (200, b"page")],
-        )  # fmt: skip
+            [
+                (200, b"POST /mirror  x hello"),
+                (200, b"page"),
+                (200, b"POST /mirror  x abc"),
+                (200, b""),
+                (404, b"there is no page at this path\n"),
+                (200, b"POST /mirror  x xy"),
+                (200, b"page"),
+            ],
+        )
         self.assertEqual(found[3].headers[b"content-length"], b"%d" % len(b"HEAD /mirror x y "))
 
     @settings(max_examples=300, deadline=None)
     @given(
         st.lists(
             st.sampled_from(
-                [b"GET / HTTP/1.1\r\n", b"Host: x\r\n", b"\r\n", b"\r", b"\n", b"Content-Length: 3\r\n", b"abc", b"\0",
-                 b"Transfer-Encoding: chunked\r\n", b"3\r\n", b"0\r\n", b"Connection: close\r\n", b" ", b": ", b"\xff"]
+                [
+                    b"GET / HTTP/1.1\r\n",
+                    b"Host: x\r\n",
+                    b"\r\n",
+                    b"\r",
+                    b"\n",
+                    b"Content-Length: 3\r\n",
+                    b"abc",
+                    b"\0",
+                    b"Transfer-Encoding: chunked\r\n",
+                    b"3\r\n",
+                    b"0\r\n",
+                    b"Connection: close\r\n",
+                    b" ",
+                    b": ",
+                    b"\xff",
+                ]
             ),
             max_size=20,
         )
-    )  # fmt: skip
+    )
     def test_garbage_raises_nothing(self, pieces):
         """Anything is answered by whole responses or waited for; nothing is raised, logged or kept without bound."""
         talk = Talk(MIRROR, Route("GET", "/", mirror))
@@ -189,8 +211,11 @@ class RequestTests(SynchronousTestCase):
             return Response(b"%d" % (2 * (await request.value(dict[str, int]))["n"]))
 
         for body, status, text in (
-            (b'{"n": 4}', 200, b"8"), (b'{"n"', 400, b"not JSON"), (b"", 400, b"not JSON"), (b'{"n":"4"}', 422, b"$"),
-        ):  # fmt: skip
+            (b'{"n": 4}', 200, b"8"),
+            (b'{"n"', 400, b"not JSON"),
+            (b"", 400, b"not JSON"),
+            (b'{"n":"4"}', 422, b"$"),
+        ):
             (answer,) = Talk(Route("POST", "/", double)).ask(
                 b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
             )
@@ -227,9 +252,11 @@ class AnswerTests(SynchronousTestCase):
             return Response(Source(2, 5).give(), length=int(request.query) if request.query else None)
 
         for head, length, connection in (
-            (b"GET /?10 HTTP/1.1", b"10", None), (b"GET /?10 HTTP/1.0\r\nConnection: keep-alive", b"10", b"keep-alive"),
-            (b"GET / HTTP/1.1", None, None), (b"GET / HTTP/1.0\r\nConnection: keep-alive", None, b"close"),
-        ):  # fmt: skip
+            (b"GET /?10 HTTP/1.1", b"10", None),
+            (b"GET /?10 HTTP/1.0\r\nConnection: keep-alive", b"10", b"keep-alive"),
+            (b"GET / HTTP/1.1", None, None),
+            (b"GET / HTTP/1.0\r\nConnection: keep-alive", None, b"close"),
+        ):
             (answer,) = Talk(Route("GET", "/", give)).ask(head + b"\r\nHost: x\r\n\r\n")
             self.assertEqual(answer.body, b"x" * 10)
             found = answer.headers.get
@@ -302,9 +329,13 @@ class AnswerTests(SynchronousTestCase):
             Route("GET", "/a/*", rest), Route("GET", "/a/b/*", saying(b"b")), Route("GET", "/a/b", saying(b"exact"))
         )
         for path, status, body in (
-            (b"/a/x%20y/%C3%BC%2F", 200, b"x y/\xc3\xbc/"), (b"/a/b/c", 200, b"b"), (b"/a/b", 200, b"exact"),
-            (b"/%61/b", 200, b"exact"), (b"/a/%FF", 400, b"the path is not UTF-8\n"), (b"/a", 404, None),
-        ):  # fmt: skip
+            (b"/a/x%20y/%C3%BC%2F", 200, b"x y/\xc3\xbc/"),
+            (b"/a/b/c", 200, b"b"),
+            (b"/a/b", 200, b"exact"),
+            (b"/%61/b", 200, b"exact"),
+            (b"/a/%FF", 400, b"the path is not UTF-8\n"),
+            (b"/a", 404, None),
+        ):
             (answer,) = talk.ask(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path)
             self.assertEqual((answer.status, answer.body if body else None), (status, body), path)
 

@@ -41,18 +41,30 @@ class MachineTests(SynchronousTestCase):
     def test_loopback_and_unix_sockets_are_local(self):
         """Loopback addresses and Unix sockets; also without HTTP."""
         for address, local in (
-            ("127.0.0.1", True), ("127.8.8.8", True), ("::1", True), ("", True),
-            ("192.0.2.7", False), ("10.0.0.1", False), ("::", False), ("nonsense", False),
-        ):  # fmt: skip
+            ("127.0.0.1", True),
+            ("127.8.8.8", True),
+            ("::1", True),
+            ("", True),
+            ("192.0.2.7", False),
+            ("10.0.0.1", False),
+            ("::", False),
+            ("nonsense", False),
+        ):
             self.assert_local(local, HOST, address=address)
             self.assertIs(on_this_machine(address, None), local)
 
     def test_host_header_must_name_this_host(self):
         """Host names this machine, once; the address of another one came through something on this one."""
         for host, local in (
-            (b"localhost", True), (b"127.0.0.1:8080", True), (b"[::1]:8080", True), (b"0.0.0.0:8080", True),
-            (b"chat.example.org", False), (b"203.0.113.7", False), (b"", False), (b"localhost.evil.example", False),
-        ):  # fmt: skip
+            (b"localhost", True),
+            (b"127.0.0.1:8080", True),
+            (b"[::1]:8080", True),
+            (b"0.0.0.0:8080", True),
+            (b"chat.example.org", False),
+            (b"203.0.113.7", False),
+            (b"", False),
+            (b"localhost.evil.example", False),
+        ):
             self.assert_local(local, (b"host", host))
         self.assert_local(False)
         self.assert_local(False, HOST, HOST)

@@ -61,10 +61,19 @@ class OriginTests(SynchronousTestCase):
     def test_only_localhost_and_literal_addresses_are_local(self):
         """Only localhost and literal addresses: a name of a site may have been made to resolve to this machine."""
         for host, expected in (
-            ("localhost:8080", True), ("LOCALHOST", True), ("app.localhost:1", True), ("127.0.0.1:8080", True),
-            ("[::1]:8080", True), ("[::1]", True), ("evil.example:8080", False), ("127.0.0.1.evil.example", False),
-            ("localhost.evil.example", False), ("", False), ("[", False), (":80", False),
-        ):  # fmt: skip
+            ("localhost:8080", True),
+            ("LOCALHOST", True),
+            ("app.localhost:1", True),
+            ("127.0.0.1:8080", True),
+            ("[::1]:8080", True),
+            ("[::1]", True),
+            ("evil.example:8080", False),
+            ("127.0.0.1.evil.example", False),
+            ("localhost.evil.example", False),
+            ("", False),
+            ("[", False),
+            (":80", False),
+        ):
             self.assertEqual(names_this_machine(host), expected, host)
 
     @settings(max_examples=200, deadline=None)
@@ -72,5 +81,9 @@ class OriginTests(SynchronousTestCase):
     def test_any_origin_text_gets_a_verdict(self, origin, host):
         """Any text has an answer, and an origin is the same host only when it ends with it."""
         if same_host(origin, host):
-            self.assertTrue(origin.lower().removesuffix(":80").removesuffix(":443").endswith(
-                host.lower().strip().removesuffix(":80").removesuffix(":443")))  # fmt: skip
+            self.assertTrue(
+                origin.lower()
+                .removesuffix(":80")
+                .removesuffix(":443")
+                .endswith(host.lower().strip().removesuffix(":80").removesuffix(":443"))
+            )

@@ -24,17 +24,36 @@ class RequestTests(ProxyCase):
     def test_hop_by_hop_and_forged_headers_are_removed(self):
         """What is about the connection stays behind, and so does what a client says of itself."""
         self.get(
-            "/x?y=%20", "Accept: */*", "Connection: x-secret, host", "X-Secret: 1", "Keep-Alive: 5", "TE: trailers",
-            "X-Forwarded-For: 127.0.0.1", "X_Forwarded_For: 127.0.0.1", "Forwarded: for=a", "X-Real-IP: 1", "Proxy: p",
-            "X-Request-Id: mine", "Transfer_Encoding: chunked", host="h:81", address="2001:db8::1", secure=True,
-        )  # fmt: skip
+            "/x?y=%20",
+            "Accept: */*",
+            "Connection: x-secret, host",
+            "X-Secret: 1",
+            "Keep-Alive: 5",
+            "TE: trailers",
+            "X-Forwarded-For: 127.0.0.1",
+            "X_Forwarded_For: 127.0.0.1",
+            "Forwarded: for=a",
+            "X-Real-IP: 1",
+            "Proxy: p",
+            "X-Request-Id: mine",
+            "Transfer_Encoding: chunked",
+            host="h:81",
+            address="2001:db8::1",
+            secure=True,
+        )
         head, _, known = self.asked()[2].partition(b"X-Request-Id: ")
         self.assertEqual(
             head.decode().splitlines(),
-            ["GET /x?y=%20 HTTP/1.1", "Host: h:81", "accept: */*", "X-Forwarded-For: 2001:db8::1",
-             "X-Forwarded-Proto: https", "X-Forwarded-Host: h:81",
-             'Forwarded: for="[2001:db8::1]";proto=https;host="h:81"'],
-        )  # fmt: skip
+            [
+                "GET /x?y=%20 HTTP/1.1",
+                "Host: h:81",
+                "accept: */*",
+                "X-Forwarded-For: 2001:db8::1",
+                "X-Forwarded-Proto: https",
+                "X-Forwarded-Host: h:81",
+                'Forwarded: for="[2001:db8::1]";proto=https;host="h:81"',
+            ],
+        )
         self.assertRegex(known, rb"\A[0-9a-f]{32}\r\n\r\n\Z")
 
     def test_trusted_proxys_client_address_is_used(self):
@@ -164,11 +183,18 @@ class AnswerTests(ProxyCase):
         self.pool(A, fails_max=0)
         first = b"HTTP/1.1 200 OK\r\n"
         for data in (
-            first + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n", first + b"Content-Length: +1\r\n\r\n",
-            first + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", first + b"A: b\r\n c\r\n\r\n",
-            first + b"Transfer-Encoding: gzip\r\n\r\n", first + b"A: b\nB: c\r\n\r\n", first + b"A: " + b"x" * 70_000,
-            CHUNKS + b"zz\r\n", b"SSH-2.0\r\n", SWITCHED, b"HTTP/1.1 100 Go\r\n\r\n" * 9,
-        ):  # fmt: skip
+            first + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n",
+            first + b"Content-Length: +1\r\n\r\n",
+            first + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
+            first + b"A: b\r\n c\r\n\r\n",
+            first + b"Transfer-Encoding: gzip\r\n\r\n",
+            first + b"A: b\nB: c\r\n\r\n",
+            first + b"A: " + b"x" * 70_000,
+            CHUNKS + b"zz\r\n",
+            b"SSH-2.0\r\n",
+            SWITCHED,
+            b"HTTP/1.1 100 Go\r\n\r\n" * 9,
+        ):
             client, wire = self.ask()
             wire.say(data)
             self.assertEqual((status(client), wire.disconnected), (502, True), data[:80])
@@ -328,6 +354,7 @@ class ProcedureTests(ProxyCase):
 
     def answer(self, result: object, body: bytes = b"") -> bytes:
         """What a client gets for a procedure's ``result``; ``self.called`` is what the procedure got."""
+
         async def call(name: str, asked: bytes) -> bytes:
             self.called = name, json.loads(asked)
             if isinstance(result, Exception):
@@ -353,8 +380,11 @@ class ProcedureTests(ProxyCase):
     def test_failures_do_not_leak_service_details(self):
         """None tells the client what the service said."""
         for result, body, wanted in (
-            (errors.NoProvider("secret"), b"", b"503"), (errors.DeadlineExceeded("secret"), b"", b"504"),
-            ("secret", b"", b"502"), ({"headers": {"A": "secret\r\nB: c"}}, b"", b"502"), ({}, b"x" * 11, b"413"),
-        ):  # fmt: skip
+            (errors.NoProvider("secret"), b"", b"503"),
+            (errors.DeadlineExceeded("secret"), b"", b"504"),
+            ("secret", b"", b"502"),
+            ({"headers": {"A": "secret\r\nB: c"}}, b"", b"502"),
+            ({}, b"x" * 11, b"413"),
+        ):
             said = self.answer(result, body)
             self.assertEqual((said[9:12], b"secret" in said), (wanted, False))

@@ -29,24 +29,42 @@ class RouteTests(ProxyCase):
     def test_routes_match_by_priority_host_then_path(self):
         """Priority, then host, then path."""
         self.routes(
-            {}, {"host": "*.example"}, {"host": "*.b.example"}, {"host": "a.b.example"},
-            {"host": "a.b.example", "path": "/api/"}, {"path": "/long/path"}, {"path": "/all", "priority": 1},
-        )  # fmt: skip
+            {},
+            {"host": "*.example"},
+            {"host": "*.b.example"},
+            {"host": "a.b.example"},
+            {"host": "a.b.example", "path": "/api/"},
+            {"path": "/long/path"},
+            {"path": "/all", "priority": 1},
+        )
         for host, path, wanted in (
-            ("example", "/", 0), ("x.y.example", "/", 1), ("x.b.example", "/", 2), ("A.b.example.:80", "/apis", 3),
-            ("a.b.example", "/api", 4), ("a.b.example", "//%61pi/x", 4), ("a.b.example", "/long/path", 3),
-            ("[::1]:80", "/long/path?x", 5), ("a.b.example", "/all/x", 6),
-        ):  # fmt: skip
+            ("example", "/", 0),
+            ("x.y.example", "/", 1),
+            ("x.b.example", "/", 2),
+            ("A.b.example.:80", "/apis", 3),
+            ("a.b.example", "/api", 4),
+            ("a.b.example", "//%61pi/x", 4),
+            ("a.b.example", "/long/path", 3),
+            ("[::1]:80", "/long/path?x", 5),
+            ("a.b.example", "/all/x", 6),
+        ):
             self.assertEqual(self.served(path, host=host), f"r{wanted}:1", (host, path))
 
     def test_path_spelling_cannot_bypass_allow(self):
         """No other spelling of a path leads around ``allow``."""
         self.routes({"host": "h"}, {"host": "h", "path": "/admin", "allow": ["10.0.0.0/8"], "deny": ["10.1.0.0/16"]})
         for path, wanted in (
-            ("/admin", 403), ("/%61dmin/x", 403), ("//admin", 403), ("/admin%2fx", 403), ("/x/../admin", 400),
-            ("/x/%2e%2E/admin", 400), ("/x/..;/admin", 400), ("/./admin", 400), ("/x\\..\\admin", 400),
+            ("/admin", 403),
+            ("/%61dmin/x", 403),
+            ("//admin", 403),
+            ("/admin%2fx", 403),
+            ("/x/../admin", 400),
+            ("/x/%2e%2E/admin", 400),
+            ("/x/..;/admin", 400),
+            ("/./admin", 400),
+            ("/x\\..\\admin", 400),
             ("http://other/", 404),
-        ):  # fmt: skip
+        ):
             self.assertEqual(status(self.get(path)), wanted, path)
         self.assertEqual(status(self.get("/admin", address="10.1.0.1")), 403)
         self.assertEqual((self.served("/admin", address="10.2.0.1"), self.served("/.x/a..b")), ("r1:1", "r0:1"))
@@ -219,9 +237,13 @@ class OfferTests(ProxyCase):
         self.options(routes_max=2)
         self.proxy.offer("one", [], Route(host="b", path="/one", pool="one"))
         for host, path, error in (
-            ("b", "/one/", errors.Conflict), ("a", "/", errors.Conflict), ("b", "/api/x", errors.Conflict),
-            ("a", "/login", errors.Conflict), ("-x", "/", errors.BadName), ("c", "/../x", errors.BadName),
-        ):  # fmt: skip
+            ("b", "/one/", errors.Conflict),
+            ("a", "/", errors.Conflict),
+            ("b", "/api/x", errors.Conflict),
+            ("a", "/login", errors.Conflict),
+            ("-x", "/", errors.BadName),
+            ("c", "/../x", errors.BadName),
+        ):
             self.assertRaises(error, self.proxy.offer, "two", [], Route(host=host, path=path, pool="two"))
         self.proxy.offer("two", [])
         self.assertRaises(errors.LimitExceeded, self.proxy.offer, "three", [])
@@ -249,10 +271,15 @@ class ProblemTests(SynchronousTestCase):
         found = [each.partition(":")[0] for each in tables.problems(msgspec.convert(table, Table), Options())]
         self.assertEqual(
             found,
-            [*(f"pools[0].backends[{number}].address" for number in (*range(8), 9)), "pools[1].name",
-             *(f"routes[{number}].{'host' if number < 5 else 'path'}" for number in range(11)),
-             "routes[11].allow[0]", "routes[12].pool", "routes[13]"],
-        )  # fmt: skip
+            [
+                *(f"pools[0].backends[{number}].address" for number in (*range(8), 9)),
+                "pools[1].name",
+                *(f"routes[{number}].{'host' if number < 5 else 'path'}" for number in range(11)),
+                "routes[11].allow[0]",
+                "routes[12].pool",
+                "routes[13]",
+            ],
+        )
         limited = tables.problems(msgspec.convert(table, Table), Options(routes_max=13, backends_max=9))
         self.assertRegex(next(limited) + next(limited), "routes_max.*backends_max")
 

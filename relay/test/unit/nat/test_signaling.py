@@ -41,9 +41,12 @@ class CallTestCase(SynchronousTestCase):
         """Give a core its calls, whose ids begin with ``letter``."""
         numbers = count(1)
         calls = SignalingService(
-            core.hub, core.node, Direct(calls_max=3, calls_per_session_max=2, ring_s=5), lambda: (("stun:h:1",), False),
+            core.hub,
+            core.node,
+            Direct(calls_max=3, calls_per_session_max=2, ring_s=5),
+            lambda: (("stun:h:1",), False),
             lambda: f"{letter}{next(numbers)}",
-        )  # fmt: skip
+        )
         core.add_collaborators(signaling=calls)
         application = Application(core.node, core.config.handlers, core.clock, core.hub.metrics)
         application.add(DirectProcedures(calls, StrategyStats()), own=True)

@@ -50,9 +50,14 @@ class Timed(SynchronousTestCase):
         door: Any = SimpleNamespace(port=1, url="", changed=tuple, close=tuple, secret_for=lambda _: b"")
         node: Any = SimpleNamespace(push_session=lambda _, message: self.pushed.append(message.body))
         self.registry = TunnelRegistry(
-            Tunnels(quota=quota or Quota(), domain="example.org"), node, wheel,
-            lambda call: self.clock.callLater(0, call), lambda name, ports: door, os.urandom, bool,
-        )  # fmt: skip
+            Tunnels(quota=quota or Quota(), domain="example.org"),
+            node,
+            wheel,
+            lambda call: self.clock.callLater(0, call),
+            lambda name, ports: door,
+            os.urandom,
+            bool,
+        )
         self.session = cast(Any, Session())
         self.ticket = self.registry.lease(self.session, "").ticket
         self.carrier = self.registry.mux_sessions[self.ticket]

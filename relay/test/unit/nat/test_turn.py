@@ -264,10 +264,24 @@ class GuardTests(SynchronousTestCase):
         """Loopback, link-local and private ones only if listed, in no disguise; denied ones never."""
         inside = ["10.0.0.1", "172.16.0.1", "192.168.0.1", "100.64.0.1", "169.254.169.254", "fe80::1", "fd00::1"]
         never = [
-            "0.0.0.0", "0.1.2.3", "224.0.0.1", "255.255.255.255", "::", "ff02::1", "::ffff:10.0.0.1", "::10.0.0.1",
-            "::ffff:93.184.1.1", "64:ff9b::a00:1", "2002:a00:1::", "2001:0:1::1", "127.0.0.1", "::1", ALSO_OWN, "name",
+            "0.0.0.0",
+            "0.1.2.3",
+            "224.0.0.1",
+            "255.255.255.255",
+            "::",
+            "ff02::1",
+            "::ffff:10.0.0.1",
+            "::10.0.0.1",
+            "::ffff:93.184.1.1",
+            "64:ff9b::a00:1",
+            "2002:a00:1::",
+            "2001:0:1::1",
+            "127.0.0.1",
+            "::1",
+            ALSO_OWN,
+            "name",
             "2606:2800::1%a",
-        ]  # fmt: skip
+        ]
         everything = ("0.0.0.0/0", "::/0")
         self.assertEqual(self.verdicts(inside + never), {"refused"})
         self.assertEqual(self.verdicts(never, allow=everything), {"refused"})
@@ -309,16 +323,15 @@ class GuardTests(SynchronousTestCase):
 
     def test_credentials_match_coturn(self):
         """The password is the HMAC of the name; a user's name cannot pass for a realm."""
-        self.assertEqual(
-            accounts.password_of(b"Jefe", "what do ya want for nothing?"), "7/zfauXrL6LSdBbV8YTfnCWafHk="
-        )
+        self.assertEqual(accounts.password_of(b"Jefe", "what do ya want for nothing?"), "7/zfauXrL6LSdBbV8YTfnCWafHk=")
         self.assertEqual(accounts.credentials(SECRET, "a/b", "c:d", 5.5)[0], "5:a%2Fb/c%3Ad")
 
     @runs(300)
     @given(
-        st.sampled_from([1, 3, 4, 8, 9]), st.sampled_from([PEER, ("2606:2800::1", 1)]),
+        st.sampled_from([1, 3, 4, 8, 9]),
+        st.sampled_from([PEER, ("2606:2800::1", 1)]),
         st.lists(st.tuples(st.sampled_from([*stun.CODECS, 0x7777]), st.binary(max_size=24)), max_size=4),
-    )  # fmt: skip
+    )
     def test_replies_to_strangers_are_limited(self, method, source, attributes):
         """No answer to a stranger is more than three times its question, and nothing is kept of it."""
         body = b"".join(stun.ATTRIBUTE.pack(n, len(v)) + v + bytes(-len(v) % 4) for n, v in attributes)

@@ -22,9 +22,13 @@ class TusTests(test_upload_access.UploadCase):
         tus = ("Tus-Resumable: 1.0.0", f"Authorization: Bearer {token('ann')}")
         metadata = f"filename {base64.b64encode(b'talk-10:00.webm').decode()},to Ym9i,filetype eA=="
         created = self.ask(
-            "POST /files", *tus, "Upload-Length: 5", f"Upload-Metadata: {metadata}",
-            "Content-Type: application/offset+octet-stream", body=b"hello",
-        )  # fmt: skip
+            "POST /files",
+            *tus,
+            "Upload-Length: 5",
+            f"Upload-Metadata: {metadata}",
+            "Content-Type: application/offset+octet-stream",
+            body=b"hello",
+        )
         self.assertEqual((created.status, created.headers[b"upload-offset"]), (201, b"5"))
         (stored,) = self.store.files.values()
         record = stored.record

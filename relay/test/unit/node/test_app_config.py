@@ -26,9 +26,11 @@ class Formats(SynchronousTestCase):
     def test_all_formats_read_the_same(self):
         """The same in each."""
         texts: tuple[tuple[Format, str], ...] = (
-            ("json", '{"shop": {"tag": ["a", "b"]}}'), ("yaml", "shop:\n  tag: [a, b]"),
-            ("toml", '[shop]\ntag = ["a", "b"]'), ("xml", "<shop><tag>a</tag><tag>b</tag></shop>"),
-        )  # fmt: skip
+            ("json", '{"shop": {"tag": ["a", "b"]}}'),
+            ("yaml", "shop:\n  tag: [a, b]"),
+            ("toml", '[shop]\ntag = ["a", "b"]'),
+            ("xml", "<shop><tag>a</tag><tag>b</tag></shop>"),
+        )
         for form, text in texts:
             self.assertEqual(json.loads(encode_entry(text, form))["value"], {"shop": {"tag": ["a", "b"]}})
         self.assertEqual(json.loads(encode_entry('<a n="1"> x </a>', "xml"))["value"], {"a": {"@n": "1", "#text": "x"}})
@@ -36,10 +38,17 @@ class Formats(SynchronousTestCase):
     def test_invalid_documents_are_refused(self):
         """Mistakes, what would grow without bounds, and what JSON has no form for."""
         for form, text in (
-            ("json", "{"), ("json", '{"a": 1, "a": 2}'), ("json", "[" * 60_000), ("toml", "a ="), ("xml", "<a>"),
-            ("yaml", "a: &x [1]\nb: *x"), ("yaml", "!!python/name:os.getpid"), ("yaml", "{null: 1}"),
-            ("xml", '<!DOCTYPE a [<!ENTITY e "x">]><a>&e;</a>'), ("xml", "<a>" * 9000 + "</a>" * 9000),
-        ):  # fmt: skip
+            ("json", "{"),
+            ("json", '{"a": 1, "a": 2}'),
+            ("json", "[" * 60_000),
+            ("toml", "a ="),
+            ("xml", "<a>"),
+            ("yaml", "a: &x [1]\nb: *x"),
+            ("yaml", "!!python/name:os.getpid"),
+            ("yaml", "{null: 1}"),
+            ("xml", '<!DOCTYPE a [<!ENTITY e "x">]><a>&e;</a>'),
+            ("xml", "<a>" * 9000 + "</a>" * 9000),
+        ):
             self.assertRaises(errors.BadBody, encode_entry, text, form)
 
 

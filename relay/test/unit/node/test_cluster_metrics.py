@@ -34,7 +34,7 @@ def transport(node: int = 1) -> TcpTransport:
     reactor: Any = MemoryReactorClock()
     return TcpTransport(
         reactor, b"", hello_of(node), anybody, lambda hello: None, lambda node, error: None, lambda: 0.0, bytes
-    )  # fmt: skip
+    )
 
 
 def text_of(collector: Collector) -> str:

@@ -57,8 +57,14 @@ class SafeTests(SynchronousTestCase):
 
     def test_public_anonymous_listener_is_refused(self):
         """An address that other machines reach is refused while anonymous sessions are let in."""
-        for address in ("tcp:8000", "tcp:8000:interface=0.0.0.0", "tcp6:8000", "tcp:8000:10.0.0.1",
-                        "tcp:8000:interface=\\:\\:", "systemd:domain=INET:index=0"):  # fmt: skip
+        for address in (
+            "tcp:8000",
+            "tcp:8000:interface=0.0.0.0",
+            "tcp6:8000",
+            "tcp:8000:10.0.0.1",
+            "tcp:8000:interface=\\:\\:",
+            "systemd:domain=INET:index=0",
+        ):
             found = problems(listening(Listener(address=address), auth=Auth()))
             self.assertEqual(
                 found,

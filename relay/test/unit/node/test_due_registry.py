@@ -14,9 +14,15 @@ ENDPOINT = "drpc://127.0.0.1:4001?is_secure=false"
 ROUTES = [Route(1), Route(3, stateful=True), Route(4, internal=True, authorized=True)]
 NODE = Instance("n1", ENDPOINT, "node", "node", "game", "work", [1, 3], ROUTES, 2)
 COMMON = {
-    "id": "n1", "name": "node", "kind": "node", "alias": "game", "state": "work", "endpoint": ENDPOINT,
-    "events": "[1,3]", "weight": "2",
-}  # fmt: skip
+    "id": "n1",
+    "name": "node",
+    "kind": "node",
+    "alias": "game",
+    "state": "work",
+    "endpoint": ENDPOINT,
+    "events": "[1,3]",
+    "weight": "2",
+}
 FORMATS = {
     "consul": COMMON | {"routes-0": "1-0,3-2,4-5"},
     "nacos": COMMON | {"routes": '[{"i":1},{"i":3,"s":true},{"i":4,"n":true,"a":true}]'},

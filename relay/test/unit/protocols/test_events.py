@@ -253,15 +253,22 @@ class Requests(SynchronousTestCase):
         """Each has a sentence that helps."""
         many = "?" + "&".join(f"channel=news.{number}" for number in range(51))
         for query, status, word in (
-            ("", 422, "channel is required"), ("?chanel=a", 422, "did you mean channel"),
-            ("?channel=a&sinse=1", 422, "mean since"), ("?channel=news.a&format=xml", 422, "events, lines or poll"),
+            ("", 422, "channel is required"),
+            ("?chanel=a", 422, "did you mean channel"),
+            ("?channel=a&sinse=1", 422, "mean since"),
+            ("?channel=news.a&format=xml", 422, "events, lines or poll"),
             ("?channel=news.a&last=x", 422, "non-negative number"),
             ("?channel=news.a&last=nan", 422, "non-negative number"),
-            ("?channel=news.a&since=x", 422, "17-9f3a"), ("?channel=news.a&since=1-a,2-b", 422, "more channels"),
-            ("?channel=news.a&since=1-a&since=2-a", 422, "once"), (many, 422, "http.event_channels_max"),
-            ("?channel=news.a&retained=maybe", 422, "true or false"), ("?channel=%ff", 400, "cannot be read"),
-            ("?channel=a%00b", 422, "name"), ("?channel=$sys", 403, "$"), ("?channel=room.*&since=1-a", 409, "pattern"),
-        ):  # fmt: skip
+            ("?channel=news.a&since=x", 422, "17-9f3a"),
+            ("?channel=news.a&since=1-a,2-b", 422, "more channels"),
+            ("?channel=news.a&since=1-a&since=2-a", 422, "once"),
+            (many, 422, "http.event_channels_max"),
+            ("?channel=news.a&retained=maybe", 422, "true or false"),
+            ("?channel=%ff", 400, "cannot be read"),
+            ("?channel=a%00b", 422, "name"),
+            ("?channel=$sys", 403, "$"),
+            ("?channel=room.*&since=1-a", 409, "pattern"),
+        ):
             found, sentence = self.node.ask(query).problem()
             self.assertEqual(found, status, (query, sentence))
             self.assertIn(word, sentence, query)

@@ -95,10 +95,14 @@ class World:
             listener, self.gate, flusher, self.wheel, self.clock, limits or Limits(), Timing(), Slow()
         )
         self.port = KcpPort(
-            ProtocolDetectorFactory(self.listener_context), self.settings, options_of(self.settings),
+            ProtocolDetectorFactory(self.listener_context),
+            self.settings,
+            options_of(self.settings),
             cipher_for(self.settings),
-            self.clock, self.clock.seconds, random.Random(1).randbytes,
-        )  # fmt: skip
+            self.clock,
+            self.clock.seconds,
+            random.Random(1).randbytes,
+        )
         self.socket = FakeSocket()
         self.port.open(self.socket)  # type: ignore[arg-type]  # what is used of it is there
         self.clients: dict[Any, Client] = {}
@@ -301,9 +305,10 @@ class DoorTests(SynchronousTestCase):
         for cipher, profile in (("null", "default"), ("null", "game"), ("aes-256-gcm", "default")):
             for size in (400, 5000):
                 world = World(
-                    cipher=cipher, profile=profile,
+                    cipher=cipher,
+                    profile=profile,
                     on_receive=lambda connection, _, size=size: connection.peer.send(bytes(size)),
-                )  # fmt: skip
+                )
                 client = Client(world)
                 client.say(binary_stream(publication()))
                 self.assertEqual(len(client.got), size, (cipher, profile))

@@ -229,8 +229,13 @@ class ClosingTests(PeerCase):
         peer = self.peer()
         peer.pause("rate")
         self.transport.lose()
-        for call in (lambda: peer.send(b"x"), lambda: peer.close(kinds.KICKED), lambda: peer.resume("rate"),
-                     lambda: peer.pause("rate"), lambda: peer.watch(self.fail, self.fail)):  # fmt: skip
+        for call in (
+            lambda: peer.send(b"x"),
+            lambda: peer.close(kinds.KICKED),
+            lambda: peer.resume("rate"),
+            lambda: peer.pause("rate"),
+            lambda: peer.watch(self.fail, self.fail),
+        ):
             call()
         self.door.pass_time(5)
         self.assertEqual((self.transport.take(), self.transport.ended), (b"", ""))

@@ -328,10 +328,12 @@ class Garbage(SynchronousTestCase):
             mangled = bytearray(initial)
             mangled[rng.randrange(len(mangled))] ^= 0xFF
             batch = [
-                rng.randbytes(rng.randrange(1, 1400)), bytes(mangled), initial[: rng.randrange(1, 1200)],
+                rng.randbytes(rng.randrange(1, 1400)),
+                bytes(mangled),
+                initial[: rng.randrange(1, 1200)],
                 bytes((0xC0 | rng.randrange(64),)) + rng.randbytes(1300),
                 bytes((0x40 | rng.randrange(64),)) + rng.randbytes(50),
-            ]  # fmt: skip
+            ]
             world.give(*((datagram, place) for datagram in batch))
         for number in range(20):
             fresh = Client(world, (f"198.51.100.{number}", 5))

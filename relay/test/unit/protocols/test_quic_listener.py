@@ -81,16 +81,22 @@ class Listeners(SynchronousTestCase):
         where = "listeners[0]"
         for options, said in (
             ({"tls": None}, f"{where}.tls: transport quic needs this section, with a certificate"),
-            ({"tls": Tls(certificate=self.certificate, key=self.key, plain=True)},
-             f"{where}.tls.plain: QUIC always uses TLS; remove this setting"),
-            ({"address": "tcp:1:interface=127.0.0.1"},
-             f"{where}.address: transport quic needs udp:HOST:PORT, the address is tcp:1:interface=127.0.0.1"),
+            (
+                {"tls": Tls(certificate=self.certificate, key=self.key, plain=True)},
+                f"{where}.tls.plain: QUIC always uses TLS; remove this setting",
+            ),
+            (
+                {"address": "tcp:1:interface=127.0.0.1"},
+                f"{where}.address: transport quic needs udp:HOST:PORT, the address is tcp:1:interface=127.0.0.1",
+            ),
             ({"protocols": ("relay", "http")}, f"{where}.protocols: quic does not carry http"),
-            ({"transport": "udp", "tls": None, "quic": Quic(retry="never")},
-             f"{where}.quic: has no effect without {where}.transport: quic"),
+            (
+                {"transport": "udp", "tls": None, "quic": Quic(retry="never")},
+                f"{where}.quic: has no effect without {where}.transport: quic",
+            ),
             ({"kcp": Kcp(key="secret")}, f"{where}.kcp: has no effect without {where}.transport: kcp"),
             ({"transport": "udp"}, f"{where}.tls: works for streams only; udp has encryption of its own"),
-        ):  # fmt: skip
+        ):
             self.assertEqual(self.found(**options), [said])
 
     def test_missing_aioquic_is_reported(self):
@@ -127,9 +133,7 @@ class Listeners(SynchronousTestCase):
         path = f"{self.folder}/keys.log"
         file = key_log(path)
         world = World()
-        world.port._openings._configuration = lambda: server_configuration(
-            world.contexts.current, world.settings, file
-        )
+        world.port._openings._configuration = lambda: server_configuration(world.contexts.current, world.settings, file)
         self.assertTrue(Client(world).connect().complete)
         assert file is not None
         file.close()

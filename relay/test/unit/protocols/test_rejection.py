@@ -168,8 +168,10 @@ class RefusalTests(LogCase):
     def test_unusable_compression_offer_is_declined(self) -> None:
         """An offer of permessage-deflate that cannot be taken is declined, and the client comes in."""
         for offer in (
-            "permessage-deflate; server_max_window_bits=8", "permessage-deflate; unheard_of", "x-unknown",
+            "permessage-deflate; server_max_window_bits=8",
+            "permessage-deflate; unheard_of",
+            "x-unknown",
             "permessage-deflate; client_max_window_bits=99, permessage-deflate",
-        ):  # fmt: skip
+        ):
             for door in (compressing(), Door("websocket", websocket=WebSocket())):
                 opened(door, headers={"Sec-WebSocket-Extensions": offer})

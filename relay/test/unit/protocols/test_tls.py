@@ -46,7 +46,11 @@ class Authority:
         return self._sign(subject, key.public_key(), False, usage, address), pem_of(key)
 
     def _sign(
-        self, subject: x509.Name, key: Any, authority: bool, usage: x509.ObjectIdentifier | None = None,
+        self,
+        subject: x509.Name,
+        key: Any,
+        authority: bool,
+        usage: x509.ObjectIdentifier | None = None,
         address: str = "",
     ) -> bytes:
         start = datetime.datetime(2020, 1, 1)

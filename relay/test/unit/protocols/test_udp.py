@@ -174,10 +174,12 @@ class Opening(SynchronousTestCase):
             datagram = rng.choice(
                 (
                     packets.encode_hello(packets.Hello(rng.randbytes(8), rng.randbytes(24)), 256),
-                    bytes((packets.PACKET,)) + rng.randbytes(60), bytes((packets.FINISH,)) + rng.randbytes(60),
-                    rng.randbytes(rng.randrange(300)), b"",
+                    bytes((packets.PACKET,)) + rng.randbytes(60),
+                    bytes((packets.FINISH,)) + rng.randbytes(60),
+                    rng.randbytes(rng.randrange(300)),
+                    b"",
                 )
-            )  # fmt: skip
+            )
             came += len(datagram)
             went += sum(map(len, post.give(datagram, place)))
         self.assertEqual((post.port.connections, post.peers, len(post.port._openings)), ({}, [], 0))

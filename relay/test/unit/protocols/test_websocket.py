@@ -205,14 +205,23 @@ class HandshakeTests(SynchronousTestCase):
         st.lists(
             st.tuples(
                 st.sampled_from(
-                    ["Host", "Upgrade", "Connection", "Origin", "Sec-WebSocket-Key", "Sec-WebSocket-Version",
-                     "Sec-WebSocket-Protocol", "Sec-WebSocket-Extensions", "X"]
+                    [
+                        "Host",
+                        "Upgrade",
+                        "Connection",
+                        "Origin",
+                        "Sec-WebSocket-Key",
+                        "Sec-WebSocket-Version",
+                        "Sec-WebSocket-Protocol",
+                        "Sec-WebSocket-Extensions",
+                        "X",
+                    ]
                 ),
                 st.one_of(st.text(max_size=20), st.sampled_from(["websocket", "upgrade", "13", "relay.v1.bin"])),
             ),
             max_size=10,
         ),
-    )  # fmt: skip
+    )
     def test_garbage_gets_one_http_error(self, method, target, fields):
         """Any head gets one whole HTTP error, or waits for its end; nothing is raised or logged as our mistake."""
         listener = door()
@@ -260,9 +269,13 @@ class ConversationTests(SynchronousTestCase):
         """A connection that is over, whatever it was, is gone without the collector's help."""
         listener = compressing()
         heads = (
-            request_head(), request_head(headers=ODD), request_head(headers=DEFLATE), request_head("/other"),
-            b"GET /ws", b"",
-        )  # fmt: skip
+            request_head(),
+            request_head(headers=ODD),
+            request_head(headers=DEFLATE),
+            request_head("/other"),
+            b"GET /ws",
+            b"",
+        )
 
         def run(head: bytes) -> None:
             transport = listener.connect()

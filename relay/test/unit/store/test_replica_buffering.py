@@ -85,9 +85,11 @@ class BufferingTests(SynchronousTestCase):
     def test_order_among_entries_that_need_the_file(self):
         """Reports stay in log order even if the writer finishes before the reactor reports the buffered entries."""
         steps = (
-            partial(self.publish, b"keyed", key="k"), partial(self.publish, b"keyed", key="k"),
-            partial(self.publish, b"new", channel="d"), partial(self.apply, PurgeChannel("r", "c")),
-        )  # fmt: skip
+            partial(self.publish, b"keyed", key="k"),
+            partial(self.publish, b"keyed", key="k"),
+            partial(self.publish, b"new", channel="d"),
+            partial(self.apply, PurgeChannel("r", "c")),
+        )
         for step in steps:
             self.publish(b"buffered", retained=True)
             self.apply(appends_of([append(b"duplicate")]), number=self.log.numbers[1])

@@ -82,9 +82,9 @@ class VerificationTests(SynchronousTestCase):
         frames = [b"", b"\0", b"\xff\xfe\0\xc3", bytes(range(256))]
         log.add(appends_of([append(frame, name) for frame in frames for name in ("c", 'é"\\\U0001f600')]))
         keys = ("", "a\0b", '"\\\x7f', "\U0001f600")
-        log.add(puts_of([
-            QueuePut("r", "q", frame, NOW_MS, 1 << 52, ordering_key=key) for frame in frames for key in keys
-        ]))  # fmt: skip
+        log.add(
+            puts_of([QueuePut("r", "q", frame, NOW_MS, 1 << 52, ordering_key=key) for frame in frames for key in keys])
+        )
         log.add(settles_of([QueueSettlement("r", "q", 2, RETRY, 9, 1), QueueSettlement("r", "q", 6, DEAD, 1)]))
         log.add(Audit(NOW_MS))
         self.apply(view, log)

@@ -155,9 +155,11 @@ class KeptEventsTests(TestCase):
     def test_slack_is_bounded(self) -> None:
         """What ``keep`` has not cut off yet is at most an eighth, and at most 64 publications and 64 KiB."""
         for retention, size, most in (
-            (Retention(messages_max=16), 10, 18), (Retention(messages_max=2000), 10, 2064),
-            (Retention(bytes_max=2000), 80, 2250 // 93), (Retention(bytes_max=1_000_000), 980, 1_065_536 // 993),
-        ):  # fmt: skip
+            (Retention(messages_max=16), 10, 18),
+            (Retention(messages_max=2000), 10, 2064),
+            (Retention(bytes_max=2000), 80, 2250 // 93),
+            (Retention(bytes_max=1_000_000), 980, 1_065_536 // 993),
+        ):
             store = MemoryStore(Store(), lambda: NOW_MS, os.urandom)
             held = []
             for _ in range(3 * most):

@@ -65,14 +65,18 @@ class PackingTests(SynchronousTestCase):
             runs = [
                 self.run_of(
                     [dice.randbytes(dice.randint(1, most)) for _ in range(dice.randint(1, 20))],
-                    dice.choice(list(RETENTIONS)), dice.choice((0, 0, self.now_ms + 2500)),
+                    dice.choice(list(RETENTIONS)),
+                    dice.choice((0, 0, self.now_ms + 2500)),
                 )
                 for most in dice.choices((50, 300, 4000), (8, 4, 1), k=dice.randint(1, 6))
-            ]  # fmt: skip
+            ]
             # An expired publication counts against a limit until it is deleted, which the stores do at different times.
             runs = [run for run in runs if run.channel == "all" or not run.expires_ms]
-            singles = [each for run in runs for each in self.run_of(
-                [run.frame, *run.more], run.channel, run.expires_ms).split()]  # fmt: skip
+            singles = [
+                each
+                for run in runs
+                for each in self.run_of([run.frame, *run.more], run.channel, run.expires_ms).split()
+            ]
             self.assertEqual(self.append(packed, *runs), self.append(plain, *singles))
             self.now_ms += dice.choice((0, 1, 1000))
             for store in (packed, plain, packed, plain):  # a sweep that has reached the end restarts at the next tick
@@ -84,9 +88,11 @@ class PackingTests(SynchronousTestCase):
                     query = {
                         "after": dice.choice((0, dice.randint(page.first - 1, page.last + 1))),
                         "before": dice.choice((0, dice.randint(page.first, page.last + 2))),
-                        "limit": dice.choice((1, 3, 15, 1000)), "bytes_max": dice.choice((0, 1, 500)),
-                        "backwards": dice.random() < 0.5, "since_ms": dice.choice((0, 0, self.now_ms - 3000)),
-                    }  # fmt: skip
+                        "limit": dice.choice((1, 3, 15, 1000)),
+                        "bytes_max": dice.choice((0, 1, 500)),
+                        "backwards": dice.random() < 0.5,
+                        "since_ms": dice.choice((0, 0, self.now_ms - 3000)),
+                    }
                     got, wanted = (self.read(store, channel, **query) for store in (packed, plain))
                     self.assertEqual(
                         (got.first, got.last, got.publications), (wanted.first, wanted.last, wanted.publications), query

@@ -41,13 +41,19 @@ class WampOptions(SynchronousTestCase):
         boss = Subscriber("s4", "boss", "admin")
         one = number_of("s1")
         cases: list[tuple[dict[str, Any], str]] = [
-            ({"exclude": [one]}, "eve,,boss"), ({"eligible": [one]}, "ann"), ({"eligible": []}, "none"),
-            ({"exclude_authid": ["eve"]}, "ann,,boss"), ({"eligible_authid": ["ann", "eve"]}, "ann,eve"),
-            ({"exclude_authrole": ["anonymous"]}, "ann,eve,boss"), ({"eligible_authrole": ["anonymous"]}, ""),
-            ({"eligible_authrole": ["admin", "anonymous"]}, ",boss"), ({"exclude_authrole": ["admin"]}, "ann,eve,"),
-            ({"exclude_authrole": ["user"]}, ",boss"), ({"eligible_authrole": ["nosuch"]}, "none"),
+            ({"exclude": [one]}, "eve,,boss"),
+            ({"eligible": [one]}, "ann"),
+            ({"eligible": []}, "none"),
+            ({"exclude_authid": ["eve"]}, "ann,,boss"),
+            ({"eligible_authid": ["ann", "eve"]}, "ann,eve"),
+            ({"exclude_authrole": ["anonymous"]}, "ann,eve,boss"),
+            ({"eligible_authrole": ["anonymous"]}, ""),
+            ({"eligible_authrole": ["admin", "anonymous"]}, ",boss"),
+            ({"exclude_authrole": ["admin"]}, "ann,eve,"),
+            ({"exclude_authrole": ["user"]}, ",boss"),
+            ({"eligible_authrole": ["nosuch"]}, "none"),
             ({"exclude": [one], "eligible_authrole": ["user"]}, "eve"),
-        ]  # fmt: skip
+        ]
         for options, wanted in cases:
             audience = audience_of(PublishOptions(**options))
             assert audience is not None

@@ -28,8 +28,11 @@ class Bodies(TestCase):
     def test_values_round_trip(self) -> None:
         """Each codec with what it carries."""
         values: list[tuple[Any, int]] = [
-            (b"\x00\xff", kinds.RAW), ("é", kinds.TEXT), ({"a": [1, None]}, kinds.JSON), ({"a": b"x"}, kinds.MSGPACK),
-        ]  # fmt: skip
+            (b"\x00\xff", kinds.RAW),
+            ("é", kinds.TEXT),
+            ({"a": [1, None]}, kinds.JSON),
+            ({"a": b"x"}, kinds.MSGPACK),
+        ]
         for value, codec in values:
             self.assertEqual(decode_body(encode_body(value, codec), codec), value)
 
@@ -45,10 +48,16 @@ class Bodies(TestCase):
     def test_what_does_not_fit_the_codec_is_refused(self) -> None:
         """Wrong values, and codecs that relay does not write."""
         wrong: list[tuple[Any, int]] = [
-            ("text", kinds.RAW), (b"raw", kinds.TEXT), ("\ud800", kinds.TEXT), (object(), kinds.JSON),
-            ({1, object()}, kinds.MSGPACK), (2**70, kinds.MSGPACK), (b"", kinds.CBOR), (b"", 64),
+            ("text", kinds.RAW),
+            (b"raw", kinds.TEXT),
+            ("\ud800", kinds.TEXT),
+            (object(), kinds.JSON),
+            ({1, object()}, kinds.MSGPACK),
+            (2**70, kinds.MSGPACK),
+            (b"", kinds.CBOR),
+            (b"", 64),
             ("\ud800", kinds.JSON),
-        ]  # fmt: skip
+        ]
         for value, codec in wrong:
             self.assertRaises(BadBody, encode_body, value, codec)
 

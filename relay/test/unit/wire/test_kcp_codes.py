@@ -268,8 +268,12 @@ class SmuxTests(SynchronousTestCase):
     def test_invalid_frames_end_session(self):
         """Another version, unknown commands, and streams that are not the peer's to open end the session."""
         for wrong in (
-            "0200000003000000", "0105000003000000", "0104080003000000", "0100000002000000", "0100000103000000",
-        ):  # fmt: skip
+            "0200000003000000",
+            "0105000003000000",
+            "0104080003000000",
+            "0100000002000000",
+            "0100000103000000",
+        ):
             with self.assertRaises(RemoteProtocolError):
                 smux.Smux(False, 1).input(bytes.fromhex(wrong) + bytes(8))
 

@@ -186,9 +186,14 @@ class RuleTests(SynchronousTestCase):
     def test_unsafe_settings_are_refused(self):
         """``nc`` without a pacing cap is refused, as are shards of one kind only and what does not fit."""
         for wrong in (
-            {"nc": True}, {"data_shards": 3}, {"data_shards": 200, "parity_shards": 100}, {"mtu": 2000}, {"mtu": 50},
-            {"interval_ms": 1}, {"receive_window": 0},
-        ):  # fmt: skip
+            {"nc": True},
+            {"data_shards": 3},
+            {"data_shards": 200, "parity_shards": 100},
+            {"mtu": 2000},
+            {"mtu": 50},
+            {"interval_ms": 1},
+            {"receive_window": 0},
+        ):
             with self.assertRaises(ConfigError):
                 KcpOptions(**wrong)
         for wrong_words in (("fast", "profile"), ("game", "10"), ("game", "0/3"), ("game", "a/b")):
@@ -263,15 +268,25 @@ class RuleTests(SynchronousTestCase):
 
 
 weathers = st.builds(
-    Weather, loss=st.sampled_from([0, 0.05, 0.3]), twice=st.sampled_from([0, 0.2]), delay_ms=st.integers(0, 40),
+    Weather,
+    loss=st.sampled_from([0, 0.05, 0.3]),
+    twice=st.sampled_from([0, 0.2]),
+    delay_ms=st.integers(0, 40),
     jitter_ms=st.integers(0, 30),
-)  # fmt: skip
+)
 optionses = st.builds(
-    KcpOptions, nodelay=st.booleans(), interval_ms=st.sampled_from([10, 40]), resend=st.integers(0, 3),
-    nc=st.booleans(), send_window=st.sampled_from([4, 64, 256]), receive_window=st.sampled_from([4, 64, 256]),
-    mtu=st.sampled_from([128, 576, 1400]), stream=st.booleans(), rate_bytes_max=st.just(2_000_000),
+    KcpOptions,
+    nodelay=st.booleans(),
+    interval_ms=st.sampled_from([10, 40]),
+    resend=st.integers(0, 3),
+    nc=st.booleans(),
+    send_window=st.sampled_from([4, 64, 256]),
+    receive_window=st.sampled_from([4, 64, 256]),
+    mtu=st.sampled_from([128, 576, 1400]),
+    stream=st.booleans(),
+    rate_bytes_max=st.just(2_000_000),
     dead_after=st.just(1000),
-)  # fmt: skip
+)
 shards = st.sampled_from([(0, 0), (1, 1), (2, 1), (3, 2), (10, 3)])
 
 

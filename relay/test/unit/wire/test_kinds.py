@@ -78,12 +78,15 @@ class Tables(TestCase):
     def test_names_lead_back_to_their_numbers(self) -> None:
         """No name is given twice."""
         for numbers, names in (
-            (kinds.KIND_NUMBERS, kinds.KINDS), (kinds.FLAG_NUMBERS, kinds.FLAGS), (kinds.CODEC_NUMBERS, kinds.CODECS),
+            (kinds.KIND_NUMBERS, kinds.KINDS),
+            (kinds.FLAG_NUMBERS, kinds.FLAGS),
+            (kinds.CODEC_NUMBERS, kinds.CODECS),
             (kinds.FILTER_NUMBERS, kinds.FILTER_NAMES),
-        ):  # fmt: skip
+        ):
             self.assertEqual({number: name for name, number in numbers.items()}, names)
-        self.assertEqual({number: kinds.FIELDS[number][0] for number in kinds.FIELDS}, {
-            number: name for name, number in kinds.FIELD_NUMBERS.items()
-        })  # fmt: skip
+        self.assertEqual(
+            {number: kinds.FIELDS[number][0] for number in kinds.FIELDS},
+            {number: name for name, number in kinds.FIELD_NUMBERS.items()},
+        )
         self.assertTrue(all(1 <= number <= 127 for number in kinds.FIELDS))
         self.assertTrue(all(flag.bit_count() == 1 for flag in kinds.FLAGS))

@@ -106,17 +106,25 @@ class Grammar(TestCase):
     def test_examples_of_texts(self) -> None:
         """Those of the module; wildcards of a pattern are the caller's to name."""
         for text, separator, name in (
-            ("news/a.b", "/", "news.a%2Eb"), ("100%/$x/*", "/", "100%25.$x.%2A"), ("$SYS/x", "/", "%24SYS.x"),
-            ("/a//", "/", ".a.."), ("a.b%2Ec", ".", "a.b%252Ec"), ("a\x85", ":", "a%C2%85"), ("", ":", ""),
-        ):  # fmt: skip
+            ("news/a.b", "/", "news.a%2Eb"),
+            ("100%/$x/*", "/", "100%25.$x.%2A"),
+            ("$SYS/x", "/", "%24SYS.x"),
+            ("/a//", "/", ".a.."),
+            ("a.b%2Ec", ".", "a.b%252Ec"),
+            ("a\x85", ":", "a%C2%85"),
+            ("", ":", ""),
+        ):
             self.assertEqual(names.to_name(text, separator), name)
             self.assertEqual(names.to_text(name, separator), text)
         wildcards = {"+": "*", "#": "**"}
         self.assertEqual(names.to_name("a/+/*/#", "/", wildcards), "a.*.%2A.**")
         # What cannot be addressed there: the separator, what is forbidden, and escapes of what needs none.
         for name, separator, text in (
-            ("a/b.c+", "/", "a%2Fb/c%2B"), ("a%2Eb", ".", "a%2Eb"), ("a%41", "/", "a%41"), ("a%00", "/", "a%00"),
-        ):  # fmt: skip
+            ("a/b.c+", "/", "a%2Fb/c%2B"),
+            ("a%2Eb", ".", "a%2Eb"),
+            ("a%41", "/", "a%41"),
+            ("a%00", "/", "a%00"),
+        ):
             self.assertEqual(names.to_text(name, separator, "+#\0"), text)
 
     def test_the_limit_is_the_callers(self) -> None:

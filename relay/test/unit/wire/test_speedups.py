@@ -57,10 +57,16 @@ payloads = st.one_of(
 masked = st.builds(client_frame, st.sampled_from([1, 1, 2, 2, 2, 0, 9]), payloads, st.binary(min_size=4, max_size=4))
 NOT_SHORTEST = b"\x82\xfe\x00\x01mask!", b"\x82\xff" + (126).to_bytes(8) + bytes(130), b"\x82\xff" + b"\xff" * 12
 websockets = st.lists(
-    st.one_of(masked, masked, masked, masked.map(lambda frame: bytes([frame[0] & 0x7F]) + frame[1:]),
-              st.sampled_from(NOT_SHORTEST), st.binary(max_size=12)),
+    st.one_of(
+        masked,
+        masked,
+        masked,
+        masked.map(lambda frame: bytes([frame[0] & 0x7F]) + frame[1:]),
+        st.sampled_from(NOT_SHORTEST),
+        st.binary(max_size=12),
+    ),
     max_size=5,
-).map(b"".join)  # fmt: skip
+).map(b"".join)
 
 
 def plain_take(data: bytes, at: int, length_max: int, make: Callable[..., Any], messages: list[Any]) -> int:
@@ -143,7 +149,9 @@ class PlainTests(SynchronousTestCase):
                 st.dictionaries(
                     st.sampled_from([kinds.REACHED, kinds.OFFSET, kinds.EPOCH, kinds.RECEIVED]),
                     st.one_of(
-                        st.integers(0, 2**64 - 1), st.integers(0, 300), st.text(max_size=20),
+                        st.integers(0, 2**64 - 1),
+                        st.integers(0, 300),
+                        st.text(max_size=20),
                         st.sampled_from([-1, 2**64, True, None, 1.5, "\ud800", Odd("odd"), "e" * 0x10000, b"e"]),
                     ),
                 ),
@@ -155,8 +163,13 @@ class PlainTests(SynchronousTestCase):
                 ),
             ),
             sender=st.sampled_from(
-                [None, None, Sender("r", "u", "s"), Sender("r", "u", "s", "", b"\x06\x00\x01u", b""),
-                 Sender("r", "u", "s", "", bytes(0x10000), b"")]
+                [
+                    None,
+                    None,
+                    Sender("r", "u", "s"),
+                    Sender("r", "u", "s", "", b"\x06\x00\x01u", b""),
+                    Sender("r", "u", "s", "", bytes(0x10000), b""),
+                ]
             ),
         )
     )

@@ -29,10 +29,24 @@ class ParentTests(SynchronousTestCase):
     def test_invalid_traceparent_is_ignored(self):
         """What is no ``traceparent``."""
         for text in (
-            "", "x", GOOD.upper(), GOOD + "-", GOOD + "-more", GOOD[:-1], GOOD + "\n", " " + GOOD, f"{GOOD}, {GOOD}",
-            f"ff-{TRACE}-{SPAN}-01", f"0-{TRACE}-{SPAN}-01", f"00-{'0' * 32}-{SPAN}-01", f"00-{TRACE}-{'0' * 16}-01",
-            f"00-{TRACE}-{SPAN}-0x", f"cc-{TRACE}-{SPAN}-01.what", f"00_{TRACE}_{SPAN}_01", f"00-{TRACE}-{SPAN}",
-        ):  # fmt: skip
+            "",
+            "x",
+            GOOD.upper(),
+            GOOD + "-",
+            GOOD + "-more",
+            GOOD[:-1],
+            GOOD + "\n",
+            " " + GOOD,
+            f"{GOOD}, {GOOD}",
+            f"ff-{TRACE}-{SPAN}-01",
+            f"0-{TRACE}-{SPAN}-01",
+            f"00-{'0' * 32}-{SPAN}-01",
+            f"00-{TRACE}-{'0' * 16}-01",
+            f"00-{TRACE}-{SPAN}-0x",
+            f"cc-{TRACE}-{SPAN}-01.what",
+            f"00_{TRACE}_{SPAN}_01",
+            f"00-{TRACE}-{SPAN}",
+        ):
             self.assertIsNone(read_parent(text), text)
 
     def test_traceparent_round_trips(self):

@@ -286,8 +286,13 @@ class Links(SynchronousTestCase):
     def test_malformed_packets_are_refused(self):
         """A packet that is cut off, of an unknown kind, or that acknowledges what was never sent."""
         link = UdpLink(MTU)
-        for bad in (b"", b"x" * (CONTENT_BYTES - 1), CONTENT.pack(1, 0, 0, 7, 0), CONTENT.pack(1, 1, 0, 1, 1),
-                    CONTENT.pack(0, 0, 0, 1, 1)):  # fmt: skip
+        for bad in (
+            b"",
+            b"x" * (CONTENT_BYTES - 1),
+            CONTENT.pack(1, 0, 0, 7, 0),
+            CONTENT.pack(1, 1, 0, 1, 1),
+            CONTENT.pack(0, 0, 0, 1, 1),
+        ):
             self.assertRaises(RemoteProtocolError, link.receive, bad, 0.0)
 
 
@@ -327,7 +332,12 @@ class Datagrams(SynchronousTestCase):
         cookie = cookies.make(b"a", b"n", 100.0)
         self.assertTrue(cookies.good(cookie, b"a", b"n", 100.0 + udp_packets.COOKIE_S - 0.01))
         later = 100.0 + udp_packets.COOKIE_S + 0.01
-        for bad in ((cookie, b"b", b"n", 100.0), (cookie, b"a", b"m", 100.0), (cookie, b"a", b"n", later),
-                    (cookie, b"a", b"n", 90.0), (udp_packets.NO_COOKIE, b"a", b"n", 0.0)):  # fmt: skip
+        for bad in (
+            (cookie, b"b", b"n", 100.0),
+            (cookie, b"a", b"m", 100.0),
+            (cookie, b"a", b"n", later),
+            (cookie, b"a", b"n", 90.0),
+            (udp_packets.NO_COOKIE, b"a", b"n", 0.0),
+        ):
             self.assertFalse(cookies.good(*bad))
         self.assertFalse(udp_packets.Cookies(b"other").good(cookie, b"a", b"n", 100.0))

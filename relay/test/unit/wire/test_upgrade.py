@@ -73,28 +73,61 @@ VALUES: dict[str, list[str]] = {
     "Sec-WebSocket-Version": ["13", " 13 ", "+13", "1_3", "013", "8", "13, 8"],
     "Sec-WebSocket-Key": [KEY, KEY[:-1], "=" * 24, KEY.replace("A", "-"), f" {KEY}", "\u0661" * 22 + "=="],
     "Sec-WebSocket-Protocol": [
-        "relay.v1.bin", "relay.v1.json", "mqtt, relay.v1.bin", "relay.v1.bin,relay.v1.bin", "relay.v1.bin,", "mqtt",
+        "relay.v1.bin",
+        "relay.v1.json",
+        "mqtt, relay.v1.bin",
+        "relay.v1.bin,relay.v1.bin",
+        "relay.v1.bin,",
+        "mqtt",
     ],
     "Origin": [
-        "http://relay.example:8080", "https://a", "null", "http://", "http://a:99999", "http://[a]", "http://[::1]",
-        "file://x", "http://a:", "http://relay.example:8080/x", "HTTP://RELAY.example:8080",
+        "http://relay.example:8080",
+        "https://a",
+        "null",
+        "http://",
+        "http://a:99999",
+        "http://[a]",
+        "http://[::1]",
+        "file://x",
+        "http://a:",
+        "http://relay.example:8080/x",
+        "HTTP://RELAY.example:8080",
     ],
     "Sec-WebSocket-Extensions": [
-        "permessage-deflate", "permessage-deflate; client_max_window_bits", "x-webkit-deflate-frame",
-        "permessage-deflate; client_max_window_bits=99", "permessage-deflate; nonsense", "permessage-bzip2",
+        "permessage-deflate",
+        "permessage-deflate; client_max_window_bits",
+        "x-webkit-deflate-frame",
+        "permessage-deflate; client_max_window_bits=99",
+        "permessage-deflate; nonsense",
+        "permessage-bzip2",
     ],
     "X-Forwarded-For": ["192.0.2.1"],
     "Content-Length": ["5"],
-}  # fmt: skip
+}
 REQUESTS = [
-    "GET /ws HTTP/1.1", "GET /ws?a=b&c HTTP/1.1", "GET /other HTTP/1.1", "GET /ws#x HTTP/1.1", "GET //ws HTTP/1.1",
-    "GET http://a/ws HTTP/1.1", "GET /ws HTTP/1.0", "get /ws HTTP/1.1", "PUT /ws HTTP/1.1", "GET /ws;p HTTP/1.1",
-    "GET  /ws HTTP/1.1", "GET /ws HTTP/1.1 ", "GET /ws?[ HTTP/1.1", "GET /%77s HTTP/1.1",
-]  # fmt: skip
+    "GET /ws HTTP/1.1",
+    "GET /ws?a=b&c HTTP/1.1",
+    "GET /other HTTP/1.1",
+    "GET /ws#x HTTP/1.1",
+    "GET //ws HTTP/1.1",
+    "GET http://a/ws HTTP/1.1",
+    "GET /ws HTTP/1.0",
+    "get /ws HTTP/1.1",
+    "PUT /ws HTTP/1.1",
+    "GET /ws;p HTTP/1.1",
+    "GET  /ws HTTP/1.1",
+    "GET /ws HTTP/1.1 ",
+    "GET /ws?[ HTTP/1.1",
+    "GET /%77s HTTP/1.1",
+]
 USUAL = {
-    "Host": "relay.example:8080", "Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "13",
-    "Sec-WebSocket-Key": KEY, "Sec-WebSocket-Protocol": "relay.v1.bin",
-}  # fmt: skip
+    "Host": "relay.example:8080",
+    "Upgrade": "websocket",
+    "Connection": "Upgrade",
+    "Sec-WebSocket-Version": "13",
+    "Sec-WebSocket-Key": KEY,
+    "Sec-WebSocket-Protocol": "relay.v1.bin",
+}
 ORIGINS = [(), ("http://relay.*", "https://a"), ("*",)]
 
 
@@ -190,10 +223,14 @@ class UpgradeTests(SynchronousTestCase):
         self.assertEqual(
             upgrade.read(head_of(FIREFOX.replace("/ws", "/a/b?c"))),
             upgrade.Request(
-                "/a/b", "localhost:8080", "http://localhost:8080",
-                [kinds.SUBPROTOCOL_JSON, kinds.SUBPROTOCOL_BINARY], KEY, True,
+                "/a/b",
+                "localhost:8080",
+                "http://localhost:8080",
+                [kinds.SUBPROTOCOL_JSON, kinds.SUBPROTOCOL_BINARY],
+                KEY,
+                True,
             ),
-        )  # fmt: skip
+        )
 
     def test_accept_key_matches_rfc_example(self) -> None:
         """The response proves that the key was read (the example of RFC 6455 section 1.3)."""

@@ -41,10 +41,13 @@ class LinesTests(SynchronousTestCase):
         self.assertEqual(len(lines), INBOUND_HOSTS_MAX)
         said.refused(2, "h2", RemoteProtocolError("why"))
         said.log_summaries()
-        self.assertEqual(lines[INBOUND_HOSTS_MAX:], [
-            "cluster link with h2 refused: link to node 2: why",
-            f"{1000 - INBOUND_HOSTS_MAX} more messages about refused cluster links were suppressed",
-        ])  # fmt: skip
+        self.assertEqual(
+            lines[INBOUND_HOSTS_MAX:],
+            [
+                "cluster link with h2 refused: link to node 2: why",
+                f"{1000 - INBOUND_HOSTS_MAX} more messages about refused cluster links were suppressed",
+            ],
+        )
         self.assertEqual(len(said._inbound_throttle._logged_at), INBOUND_HOSTS_MAX)
         self.clock.advance(60)
         said.log_summaries()

@@ -39,9 +39,16 @@ class PurposeTests(SynchronousTestCase):
 
     def transport(self, purpose: int) -> TcpTransport:
         transport = TcpTransport(
-            self.reactor, b"", hello_of(1), anybody, lambda _: None, lambda *_: None, lambda: 0.0, bytes,
+            self.reactor,
+            b"",
+            hello_of(1),
+            anybody,
+            lambda _: None,
+            lambda *_: None,
+            lambda: 0.0,
+            bytes,
             purpose=purpose,
-        )  # fmt: skip
+        )
         transport.start()
         self.addCleanup(transport.stop)
         return transport

@@ -45,8 +45,6 @@ LOW_ORDER = (
 """The points of low order and their other encodings: https://cr.yp.to/ecdh.html#validate."""
 
 
-
-
 class Openings(SynchronousTestCase):
     """The handshake of nodes that have a secret, with nodes that have not, and with others."""
 
@@ -152,7 +150,7 @@ class Openings(SynchronousTestCase):
     def test_later_version_peer_learns_supported_version(self):
         """So is a later one, whatever its hello looks like."""
         hello = ["c", 2, b"\x02" * 16, 1, 1, "tcp:h2:1", [], b"\x02" * 16, b"k" * 32]
-        for rest, who in ((([], "the other node"), (["c", 2, {"a": 1}], "the other node"), ([*hello, 9], "node 2"))):
+        for rest, who in (([], "the other node"), (["c", 2, {"a": 1}], "the other node"), ([*hello, 9], "node 2")):
             receive = side(b"s", hello_of(1), anybody).receive
             reason = self.refused(REFUSED_VERSION, receive, msgspec.msgpack.encode([1, 9, *rest]))
             self.assertEqual(reason, f"{who} speaks version 9 of the link, this one 2 to 3")

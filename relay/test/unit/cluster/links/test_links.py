@@ -89,9 +89,7 @@ class HandshakeTests(SynchronousTestCase):
 
     def test_wrong_secret_is_refused(self):
         """Another secret is refused, by the acceptor first."""
-        self.refused(
-            REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody)
-        )
+        self.refused(REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody))
 
     def test_acceptor_must_prove_secret(self):
         """An acceptor that takes any proof and cannot give one is refused, too; so is a reflected one."""
@@ -135,9 +133,7 @@ class HandshakeTests(SynchronousTestCase):
     def test_refusal_reason_is_sent_to_peer(self):
         """What the node has against a hello is told to the other side."""
         refused = (REFUSED_CLUSTER, "of cluster x")
-        self.refused(
-            REFUSED_CLUSTER, side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused)
-        )
+        self.refused(REFUSED_CLUSTER, side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused))
 
     def test_out_of_order_messages_are_refused(self):
         """A proof before a hello, or two hellos."""

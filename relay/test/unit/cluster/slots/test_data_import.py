@@ -111,16 +111,22 @@ class GrowthTests(ImportCase):
         store.open()
         batch = [
             HistoryAppend("r", channel, frame, NOW_MS, Retention(1000), retained=number == 3)
-            for channel in CHANNELS for number, frame in enumerate(frames(channel, tag))
-        ]  # fmt: skip
+            for channel in CHANNELS
+            for number, frame in enumerate(frames(channel, tag))
+        ]
         store.history.append(batch, lambda stored: None)
         puts = [QueuePut("r", "jobs", b"%d" % number, NOW_MS, ordering_key="k") for number in range(4)]
         keyed = QueuePut("r", "cron", b"ran", NOW_MS, key="nightly", key_until_ms=NOW_MS + 60_000)
         store.queues.put([*puts, keyed, QueuePut("r", "$webhook.out", b"x", NOW_MS)], lambda stored: None)
-        store.queues.settle([
-            QueueSettlement("r", "jobs", 1, 0), QueueSettlement("r", "cron", 1, 0),
-            QueueSettlement("r", "jobs", 2, DEAD, 7, reason="broken"), QueueSettlement("r", "jobs", 3, RETRY, 2, 5),
-        ], None)  # fmt: skip
+        store.queues.settle(
+            [
+                QueueSettlement("r", "jobs", 1, 0),
+                QueueSettlement("r", "cron", 1, 0),
+                QueueSettlement("r", "jobs", 2, DEAD, 7, reason="broken"),
+                QueueSettlement("r", "jobs", 3, RETRY, 2, 5),
+            ],
+            None,
+        )
         store.queues.pause("r", "idle", True, lambda error: None)
         store.run_once()
         store.stop()

@@ -238,10 +238,11 @@ class GapFillTests(Case):
         patches = [
             self.patch(PersistentSession, "dump_positions", lambda self: {}),
             self.patch(
-                session_state.MqttSessionState, "dump",
+                session_state.MqttSessionState,
+                "dump",
                 lambda self: {name: part for name, part in dump(self).items() if name != session_state.KEYS},
             ),
-        ]  # fmt: skip
+        ]
         self.listen("disk/a")
         self.send(b"1")
         self.receive(self.said(self.ann))

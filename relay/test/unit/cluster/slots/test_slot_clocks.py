@@ -1,5 +1,4 @@
-"""Tests that one node's wrong clock never deletes data, and that data expires by the time that the majority agrees on.
-"""
+"""Tests that one node's wrong clock never deletes data, and that data expires by the time that the majority agrees on."""
 
 from twisted.trial.unittest import SynchronousTestCase
 

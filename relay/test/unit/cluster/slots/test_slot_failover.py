@@ -51,10 +51,12 @@ class Failover(SynchronousTestCase):
         cluster = self.cluster
         carry = cluster.groups.carry
         self.patch(
-            cluster.groups, "carry",
-            lambda source, node, lane, frame: (source.node, lane) == (self.leader, BULK)
-            or carry(source, node, lane, frame),
-        )  # fmt: skip
+            cluster.groups,
+            "carry",
+            lambda source, node, lane, frame: (
+                (source.node, lane) == (self.leader, BULK) or carry(source, node, lane, frame)
+            ),
+        )
         cluster.begin(self.leader, "c", b"lost with its node")
         sent = self.stream(6)
         cluster.groups.run(0.02)
@@ -71,8 +73,9 @@ class Failover(SynchronousTestCase):
         slow.held = True
         reported: list[HistoryAppend] = []
         for number, some in enumerate((names[:2], names[:1], names[2:])):
-            history.append([HistoryAppend("r", name, b"%d" % number, NOW_MS, cluster.retention) for name in some],
-                           reported.extend)  # fmt: skip
+            history.append(
+                [HistoryAppend("r", name, b"%d" % number, NOW_MS, cluster.retention) for name in some], reported.extend
+            )
         cluster.groups.run(0.2)
         slow.held = False
         slow.run_once()

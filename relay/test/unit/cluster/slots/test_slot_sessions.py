@@ -120,10 +120,17 @@ class SessionTests(Case):
         self.assertEqual([each.payload for each in self.bob.heard()], [b"x"])
         self.all.kill(1)
         ann = self.connected(3, "ann", clean=False)
-        self.assertEqual((ann.welcome[1], ann.got), (1, [
-            Published("t", b"1", 1, False, True, one.id), (0x62, two.id, 0),
-            Published("t", b"3", 2, False, True, three.id),
-        ]))  # fmt: skip
+        self.assertEqual(
+            (ann.welcome[1], ann.got),
+            (
+                1,
+                [
+                    Published("t", b"1", 1, False, True, one.id),
+                    (0x62, two.id, 0),
+                    Published("t", b"3", 2, False, True, three.id),
+                ],
+            ),
+        )
         self.assertEqual(self.said(ann, publish("in", b"x", 2, 7, again=True)), [(0x50, 7, 0)])
         self.assertEqual(self.said(self.bob, publish("t", b"4")), [])
         self.assertEqual([each.payload for each in self.all.until(ann.heard)], [b"4"])

@@ -226,7 +226,6 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(cluster.publish(away, "c", b"more")[0].offset, 8)
         self.assertEqual(cluster.nodes[away].told["c"], [(8, b"more")])
 
-
     def test_snapshot_is_reported_as_gap(self):
         """Of what came with the file of another a node tells its clients nothing; whoever has them hears so."""
         cluster = self.cluster

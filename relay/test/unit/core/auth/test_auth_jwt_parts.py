@@ -48,19 +48,32 @@ def signed(header: bytes, payload: bytes, secret: str, forms: tuple[str, str, st
 
 headers = st.one_of(
     st.sampled_from(
-        [{"alg": "HS256"}, {"alg": "HS256", "typ": "JWT"}, {"alg": "HS256", "kid": "a"}, {"alg": "HS256", "kid": 5},
-         {"alg": "HS256", "crit": ["b64"], "b64": False}, {"alg": "HS256", "b64": True}, {"alg": "none"},
-         {"alg": "HS512"}, [], {}]
-    ).map(json.dumps).map(str.encode),
+        [
+            {"alg": "HS256"},
+            {"alg": "HS256", "typ": "JWT"},
+            {"alg": "HS256", "kid": "a"},
+            {"alg": "HS256", "kid": 5},
+            {"alg": "HS256", "crit": ["b64"], "b64": False},
+            {"alg": "HS256", "b64": True},
+            {"alg": "none"},
+            {"alg": "HS512"},
+            [],
+            {},
+        ]
+    )
+    .map(json.dumps)
+    .map(str.encode),
     st.binary(max_size=8),
-)  # fmt: skip
+)
 payloads = st.one_of(
     st.dictionaries(
         st.sampled_from(["sub", "exp", "nbf", "realm", "device", "jti", "permissions", "subscriptions", "x"]),
         st.sampled_from([None, "ann", "", 5, NOW + 60, NOW - 60, ["a"], [], {}, {"call": ["a"]}, True]),
-    ).map(json.dumps).map(str.encode),
+    )
+    .map(json.dumps)
+    .map(str.encode),
     st.binary(max_size=12),
-)  # fmt: skip
+)
 FORMS = ("plain", "padded", "loose", "long")
 forms = st.tuples(*[st.sampled_from(["plain", "plain", *FORMS])] * 3)
 tokens: st.SearchStrategy[str] = st.builds(signed, headers, payloads, st.sampled_from([SECRET, SECRET, OTHER]), forms)
@@ -168,4 +181,3 @@ class TokenPartsTests(TokenTestCase):
         before = dict(authenticator._headers)
         self.outcomes(authenticator, [forge({"alg": "HS256", "n": "x" * 1000}, {}, b"x" * 32)])
         self.assertEqual(authenticator._headers, before)
-

@@ -56,11 +56,20 @@ class PasswordTests(SynchronousTestCase):
         """A line of another form, or of a cost over the bounds, is refused with a sentence that does not show it."""
         good = hash_password("secret", SALT, 16, 1, 1).line()
         for line in [
-            "", "secret", good[:-6], good.replace("scrypt", "bcrypt"), good.replace("$16$", "$15$"),
-            good.replace("$16$", "$0$"), good.replace("$16$1$", "$16777216$64$"), good.replace("$1$1$", "$64$99999$"),
-            good.replace("$16$", "$536870912$"), good + "$", good.replace("=", "!"), "scrypt$16$1$1$AAAA$AAAA",
+            "",
+            "secret",
+            good[:-6],
+            good.replace("scrypt", "bcrypt"),
+            good.replace("$16$", "$15$"),
+            good.replace("$16$", "$0$"),
+            good.replace("$16$1$", "$16777216$64$"),
+            good.replace("$1$1$", "$64$99999$"),
+            good.replace("$16$", "$536870912$"),
+            good + "$",
+            good.replace("=", "!"),
+            "scrypt$16$1$1$AAAA$AAAA",
             "scrypt$16$1$1$A$A",
-        ]:  # fmt: skip
+        ]:
             with self.assertRaises(ValueError, msg=line) as caught:
                 parse(line)
             if line:

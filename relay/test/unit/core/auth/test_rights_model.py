@@ -37,9 +37,9 @@ STEP_S = 7
 
 users = st.sampled_from(("ann", "bob"))
 slots = st.sampled_from((0, 1))
-permissions = st.fixed_dictionaries({
-    each: st.sampled_from((PATTERNS, PATTERNS, ("a",), ("b", "u.{user}"), ())) for each in ACTIONS
-})  # fmt: skip
+permissions = st.fixed_dictionaries(
+    {each: st.sampled_from((PATTERNS, PATTERNS, ("a",), ("b", "u.{user}"), ())) for each in ACTIONS}
+)
 contents = st.tuples(st.none() | permissions, st.booleans())
 """A token's own permissions, and whether it expires."""
 

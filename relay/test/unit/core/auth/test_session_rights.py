@@ -42,9 +42,12 @@ from relay.wire import kinds
 
 WIDE = {"subscribe": ["secret.**"], "register": ["secret.**"], "consume": ["secret.**"], "presence": ["**"]}
 HELD = (
-    (kinds.SUBSCRIBE, "secret.a"), (kinds.SUBSCRIBE, "$group.g.secret.b"), (kinds.SUBSCRIBE, "$user.bob"),
-    (kinds.REGISTER, "secret.c"), (kinds.CONSUME, "secret.d"),
-)  # fmt: skip
+    (kinds.SUBSCRIBE, "secret.a"),
+    (kinds.SUBSCRIBE, "$group.g.secret.b"),
+    (kinds.SUBSCRIBE, "$user.bob"),
+    (kinds.REGISTER, "secret.c"),
+    (kinds.CONSUME, "secret.d"),
+)
 UNDO = {kinds.SUBSCRIBE: kinds.UNSUBSCRIBE, kinds.REGISTER: kinds.UNREGISTER, kinds.CONSUME: kinds.UNCONSUME}
 
 

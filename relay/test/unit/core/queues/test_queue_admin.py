@@ -36,9 +36,17 @@ class Commands(SynchronousTestCase):
         first, second = found["messages"]
         self.assertEqual(b64decode(second.pop("data")), b"\xff")
         expected = {
-            "offset": 1, "accepted_at": 10**12, "priority": 1, "deliveries": 0, "expires_at": 10**12 + 1000,
-            "ordering_key": "k", "name": "job.one", "from_user": "ann", "codec": 0, "data": "b25l",
-        }  # fmt: skip
+            "offset": 1,
+            "accepted_at": 10**12,
+            "priority": 1,
+            "deliveries": 0,
+            "expires_at": 10**12 + 1000,
+            "ordering_key": "k",
+            "name": "job.one",
+            "from_user": "ann",
+            "codec": 0,
+            "data": "b25l",
+        }
         self.assertEqual(first, expected)
         self.assertEqual([m["offset"] for m in self.core.command(self.ann, "peek", after=1)["messages"]], [2])
         self.core = QueueCore(config=Config(queue_limits=QueueLimits(peek_max=3, peek_bytes_max=1000)))
@@ -132,12 +140,24 @@ class Commands(SynchronousTestCase):
             seq = self.ann.send(kinds.QUEUE_KIND, "jobs", body)
             self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), errors.BadBody.code, body)
         for op, answer in (
-            ("info", {
-                "waiting": 0, "dead": 0, "bytes": 0, "paused": False, "consumers": 0, "leased": 0, "retrying": 0,
-                "ready": 0,
-            }), ("peek", {"messages": [], "more": False}),
-            ("requeue", {"requeued": 0}), ("purge", {"removed": 0}), ("resume", {"paused": False}),
-        ):  # fmt: skip
+            (
+                "info",
+                {
+                    "waiting": 0,
+                    "dead": 0,
+                    "bytes": 0,
+                    "paused": False,
+                    "consumers": 0,
+                    "leased": 0,
+                    "retrying": 0,
+                    "ready": 0,
+                },
+            ),
+            ("peek", {"messages": [], "more": False}),
+            ("requeue", {"requeued": 0}),
+            ("purge", {"removed": 0}),
+            ("resume", {"paused": False}),
+        ):
             self.assertEqual(self.core.command(self.ann, op, "nothing"), answer)
         self.assertEqual(self.core.queues.registry.queues, {})
 
@@ -145,8 +165,10 @@ class Commands(SynchronousTestCase):
         """A node that keeps no queues says so."""
         self.core.queues.registry._store = None
         for kind, more in (
-            (kinds.CONSUME, {}), (kinds.QUEUE_KIND, {"body": {"op": "info"}}), (kinds.PUSH, {"queue": "jobs"}),
-        ):  # fmt: skip
+            (kinds.CONSUME, {}),
+            (kinds.QUEUE_KIND, {"body": {"op": "info"}}),
+            (kinds.PUSH, {"queue": "jobs"}),
+        ):
             answer = self.ann.answer(self.ann.send(kind, "jobs", **more))
             self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Unsupported.code)
 
@@ -211,18 +233,22 @@ class Targets(SynchronousTestCase):
         bob = core.guest("bob")
         denied = errors.Denied.code
         for kind, name, more, code in (
-            (kinds.PUSH, "n", {"queue": "jobs.a"}, None), (kinds.PUSH, "n", {"queue": "other"}, denied),
-            (kinds.PUSH, "n", {"queue": "$inbox"}, denied), (kinds.PUSH, "n", {"queue": "$inbox.ann"}, denied),
+            (kinds.PUSH, "n", {"queue": "jobs.a"}, None),
+            (kinds.PUSH, "n", {"queue": "other"}, denied),
+            (kinds.PUSH, "n", {"queue": "$inbox"}, denied),
+            (kinds.PUSH, "n", {"queue": "$inbox.ann"}, denied),
             (kinds.PUSH, "n", {"user": "bob", "level": 1}, None),
             (kinds.PUSH, "n", {"user": "ann", "level": 1}, denied),
             (kinds.PUSH, "n", {"queue": "a\0"}, errors.BadName.code),
-            (kinds.CONSUME, "jobs.a", {}, None), (kinds.CONSUME, "jobs.b", {}, denied),
-            (kinds.CONSUME, "$inbox", {}, None), (kinds.CONSUME, "$inbox.ann", {}, denied),
+            (kinds.CONSUME, "jobs.a", {}, None),
+            (kinds.CONSUME, "jobs.b", {}, denied),
+            (kinds.CONSUME, "$inbox", {}, None),
+            (kinds.CONSUME, "$inbox.ann", {}, denied),
             (kinds.CONSUME, "", {}, errors.BadName.code),
             (kinds.QUEUE_KIND, "jobs.bob", {"body": {"op": "info"}}, None),
             (kinds.QUEUE_KIND, "jobs.a", {"body": {"op": "info"}}, denied),
             (kinds.QUEUE_KIND, "$inbox", {"body": {"op": "info"}}, None),
-        ):  # fmt: skip
+        ):
             seq = bob.send(kind, name, **more)
             core.turn()
             self.assertEqual(bob.answer(seq).get(kinds.ERROR_CODE), code, (kind, name, more))
@@ -239,8 +265,12 @@ class Targets(SynchronousTestCase):
         """The first that matches; a name that begins with $ only by a pattern that does, an inbox as $inbox."""
         rules = [QueueRule(pattern=each) for each in ("a.b", "**", "$inbox", "$*")]
         for name, pattern in (
-            ("a.b", "a.b"), ("a.c", "**"), ("$inbox.ann", "$inbox"), ("$inbox.ann.b", "$inbox"), ("$webhooks", "**"),
-        ):  # fmt: skip
+            ("a.b", "a.b"),
+            ("a.c", "**"),
+            ("$inbox.ann", "$inbox"),
+            ("$inbox.ann.b", "$inbox"),
+            ("$webhooks", "**"),
+        ):
             self.assertEqual(rule_of(rules, name).pattern, pattern, name)
 
     def test_reloaded_rules_apply_to_existing_queues(self):

@@ -313,14 +313,21 @@ class Limits(SynchronousTestCase):
         now = int(here.hub.wall() * 1000)
         bad = errors.BadBody.code
         for more, code in (
-            ({"deliver_at": now - 10_000}, None), ({"deliver_at": 1_790_000_000}, errors.BadBody.code),
+            ({"deliver_at": now - 10_000}, None),
+            ({"deliver_at": 1_790_000_000}, errors.BadBody.code),
             ({"deliver_at": 60_000}, errors.BadBody.code),  # a delay, or a machine that does not know the time
-            ({"deliver_at": now + 10_000}, None), ({"deliver_at": now + 11_000}, errors.LimitExceeded.code),
-            ({"priority": 2}, None), ({"priority": 3}, bad), ({"level": 3}, bad), ({"level": 2}, bad),
-            ({"ordering_key": "k" * 255}, None), ({"ordering_key": "k" * 256}, bad),
-            ({"level": 2, "idempotency_key": "k" * 255}, None), ({"idempotency_key": "k" * 256}, bad),
+            ({"deliver_at": now + 10_000}, None),
+            ({"deliver_at": now + 11_000}, errors.LimitExceeded.code),
+            ({"priority": 2}, None),
+            ({"priority": 3}, bad),
+            ({"level": 3}, bad),
+            ({"level": 2}, bad),
+            ({"ordering_key": "k" * 255}, None),
+            ({"ordering_key": "k" * 256}, bad),
+            ({"level": 2, "idempotency_key": "k" * 255}, None),
+            ({"idempotency_key": "k" * 256}, bad),
             ({"ttl_ms": 2**64 - 1}, None),
-        ):  # fmt: skip
+        ):
             self.assertEqual(here.put(ann, **more).get(kinds.ERROR_CODE), code, more)
 
     def test_settles_of_unknown_are_harmless(self):

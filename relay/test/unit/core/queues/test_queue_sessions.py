@@ -144,8 +144,9 @@ class Sessions(SynchronousTestCase):
         for user in ("bob", "bob", "cat"):
             self.ann.send(kinds.PUSH, "hello", user=user, level=1)
         self.core.turn()
-        self.assertEqual([(m.get(kinds.QUEUE), m.get(kinds.OFFSET)) for m in bob.take(kinds.PUSH)],
-                         [("$inbox", 1), ("$inbox", 2)])  # fmt: skip
+        self.assertEqual(
+            [(m.get(kinds.QUEUE), m.get(kinds.OFFSET)) for m in bob.take(kinds.PUSH)], [("$inbox", 1), ("$inbox", 2)]
+        )
         self.core.sessions.bind(bob.connection.session, "cat")
         self.core.turn()
         self.assertEqual(bob.answer(bob.send(kinds.ACK, "$inbox", offset=1)).kind, kinds.ERROR)

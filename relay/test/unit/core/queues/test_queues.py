@@ -37,10 +37,17 @@ class Delivering(SynchronousTestCase):
         (message,) = worker.take(kinds.PUSH)
         self.assertEqual((message.name, message.body, message.seq), ("job.new", b"body", 0))
         expected = {
-            "queue": "jobs", "offset": 1, "deliveries": 1, "lease_ms": 2500, "accepted_at": 10**12, "from_user": "ann",
-            "metadata": {"k": "v"}, "ordering_key": "o", "ttl_ms": 60_000,
+            "queue": "jobs",
+            "offset": 1,
+            "deliveries": 1,
+            "lease_ms": 2500,
+            "accepted_at": 10**12,
+            "from_user": "ann",
+            "metadata": {"k": "v"},
+            "ordering_key": "o",
+            "ttl_ms": 60_000,
             "from_session": self.ann.connection.session.id,
-        }  # fmt: skip
+        }
         self.assertEqual({kinds.FIELDS[key][0]: value for key, value in message.fields.items()}, expected)
 
     def test_credits_limit_deliveries(self):
@@ -201,8 +208,9 @@ class Settling(SynchronousTestCase):
     def test_one_ack_settles_several_messages(self):
         """One ack for several; those that are not held are named."""
         self.put(3)
-        self.assertEqual(msgspec.json.decode(self.answer(self.worker, kinds.ACK, {"offsets": [1, 2, 9]}).body),
-                         {"missing": [9]})  # fmt: skip
+        self.assertEqual(
+            msgspec.json.decode(self.answer(self.worker, kinds.ACK, {"offsets": [1, 2, 9]}).body), {"missing": [9]}
+        )
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 1)
         self.assertEqual(self.answer(self.worker, kinds.ACK, {"offsets": [3]}).kind, kinds.REPLY)
 
@@ -376,6 +384,8 @@ class Restarts(SynchronousTestCase):
             early.later.answer()
             early.turn()
         self.assertEqual([m.kind for m in eve.take()], [kinds.REPLY])
-        self.assertEqual([(m.kind, m.name) for m in ann.take()],
-                         [(kinds.REPLY, ""), (kinds.PUSH, "job"), (kinds.REPLY, ""), (kinds.PUSH, "told")])  # fmt: skip
+        self.assertEqual(
+            [(m.kind, m.name) for m in ann.take()],
+            [(kinds.REPLY, ""), (kinds.PUSH, "job"), (kinds.REPLY, ""), (kinds.PUSH, "told")],
+        )
         self.assertEqual((early.router.behind.backlogs, ann.peer.pauses), ({}, set()))

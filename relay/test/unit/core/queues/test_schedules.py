@@ -49,9 +49,14 @@ class TimesTests(SynchronousTestCase):
                 CronTimes(cron, zone)
         config = Config(schedules=(HOURLY, Schedule(name="clean", cron="x", queue="$own")))
         found = [each for each in problems(config) if each.startswith("schedules")]
-        self.assertEqual([each.partition(":")[0] for each in found], [
-            "schedules[1].name", "schedules[1].queue", "schedules[1].cron",
-        ])  # fmt: skip
+        self.assertEqual(
+            [each.partition(":")[0] for each in found],
+            [
+                "schedules[1].name",
+                "schedules[1].queue",
+                "schedules[1].cron",
+            ],
+        )
 
 
 class ScheduleTests(SynchronousTestCase):

@@ -72,14 +72,19 @@ class PureTests(SynchronousTestCase):
 
     def test_invalid_room_class_aborts_startup(self):
         """A class that cannot work stops the start, with a sentence."""
+
         async def step(self, tick, now):
             pass
 
         for said, words in (
-            ({"pattern": "game"}, "pattern"), ({"pattern": "{user}.*"}, "pattern"), ({"rate": 0}, "rate"),
-            ({"seats": 0}, "seats"), ({"step": step}, "must not wait"), ({"input": lambda self: None}, "types"),
+            ({"pattern": "game"}, "pattern"),
+            ({"pattern": "{user}.*"}, "pattern"),
+            ({"rate": 0}, "rate"),
+            ({"seats": 0}, "seats"),
+            ({"step": step}, "must not wait"),
+            ({"input": lambda self: None}, "types"),
             ({}, "two classes"),
-        ):  # fmt: skip
+        ):
             self.assertIn(
                 words, str(self.assertRaises(errors.ConfigError, RoomTypes, [Game, type("Other", (Game,), said)]))
             )
@@ -132,11 +137,15 @@ class MatchTests(RoomCase):
         error = self.assertRaises(errors.ApplicationError, ann.join, info="rude")
         self.assertEqual((error.app_code, error.data), (1007, {"why": "rude"}))
         for wish, kind in (
-            ({"room": "other.*"}, errors.NotFound), ({"room": "game.{user}"}, errors.BadName),
-            ({"room": "game.**"}, errors.BadName), ({"key": "k"}, errors.BadBody), ({"private": True}, errors.BadBody),
-            ({"spectator": True, "create": True}, errors.BadBody), ({"properties": {"a": []}}, errors.BadBody),
+            ({"room": "other.*"}, errors.NotFound),
+            ({"room": "game.{user}"}, errors.BadName),
+            ({"room": "game.**"}, errors.BadName),
+            ({"key": "k"}, errors.BadBody),
+            ({"private": True}, errors.BadBody),
+            ({"spectator": True, "create": True}, errors.BadBody),
+            ({"properties": {"a": []}}, errors.BadBody),
             ({"info": "x" * 9000}, errors.LimitExceeded),
-        ):  # fmt: skip
+        ):
             self.assertRaises(kind, ann.join, **wish)
         self.assertEqual(self.homes(), [])
 
@@ -225,13 +234,16 @@ class PlayTests(RoomCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         guest = self.ann.guest
         for name, body, error in (
-            ("$room.input", b"\xff", errors.BadBody), ("$room.input", {"room": "game.a", "seq": -1}, errors.BadBody),
-            ("$room.input", b" " * 1025, errors.LimitExceeded), ("$room.state", {}, errors.Denied),
-        ):  # fmt: skip
+            ("$room.input", b"\xff", errors.BadBody),
+            ("$room.input", {"room": "game.a", "seq": -1}, errors.BadBody),
+            ("$room.input", b" " * 1025, errors.LimitExceeded),
+            ("$room.state", {}, errors.Denied),
+        ):
             self.assertRaises(error, self.ann.answer, guest.send(kinds.PUSH, name, body, user="bob"))
 
     def test_each_member_gets_own_view(self):
         """Each sees its own; a view that fails costs its member alone."""
+
         class Hidden(Game):
             def view(self, member: Member) -> Any:
                 return {"own": self.state.points[member.user], "part": 1 // (self.state.points[member.user] - 5)}
@@ -393,5 +405,3 @@ class FarPlayTests(PlayTests):
         self.nodes[0].links.silent = True
         self.assertRaises(errors.DeadlineExceeded, self.player("cat").join, "game.a")
         self.assertEqual(self.homes(), [1])
-
-

@@ -24,15 +24,30 @@ from relay.wire.message import Message
 SEEDS: tuple[Json, ...] = (
     {"id": 1, "connect": {"token": "a.b.c", "data": {"x": [1.5]}, "subs": {"kept:a": {"recover": True, "offset": 2}}}},
     {"id": 2, "subscribe": {"channel": "kept:a", "recover": True, "epoch": "x", "offset": 1, "join_leave": True}},
-    {"id": 2, "subscribe": {"channel": "a", "tf": {"op": "or", "nodes": [
-        {"key": "t", "cmp": "in", "vals": ["a", "b"]}, {"key": "p", "cmp": "gt", "val": "1"},
-    ]}}},
-    {"id": 3, "publish": {"channel": "kept:a", "data": {"text": "é"}}}, {"id": 4, "presence": {"channel": "a"}},
-    {"id": 5, "presence_stats": {"channel": "a"}}, {"id": 6, "unsubscribe": {"channel": "kept:a"}}, {},
+    {
+        "id": 2,
+        "subscribe": {
+            "channel": "a",
+            "tf": {
+                "op": "or",
+                "nodes": [
+                    {"key": "t", "cmp": "in", "vals": ["a", "b"]},
+                    {"key": "p", "cmp": "gt", "val": "1"},
+                ],
+            },
+        },
+    },
+    {"id": 3, "publish": {"channel": "kept:a", "data": {"text": "é"}}},
+    {"id": 4, "presence": {"channel": "a"}},
+    {"id": 5, "presence_stats": {"channel": "a"}},
+    {"id": 6, "unsubscribe": {"channel": "kept:a"}},
+    {},
     {"id": 7, "history": {"channel": "kept:a", "limit": -1, "since": {"offset": 1, "epoch": "x"}, "reverse": True}},
-    {"id": 8, "rpc": {"method": "m", "data": None}}, {"send": {"data": 1}}, {"id": 9, "refresh": {"token": "a.b.c"}},
+    {"id": 8, "rpc": {"method": "m", "data": None}},
+    {"send": {"data": 1}},
+    {"id": 9, "refresh": {"token": "a.b.c"}},
     {"id": 10, "sub_refresh": {"channel": "kept:a", "token": "a.b.c"}},
-)  # fmt: skip
+)
 
 
 def lines(*said: object) -> bytes:
@@ -92,9 +107,11 @@ class Sessions(SynchronousTestCase):
         """connect and what follows it may come together; one's own publication is there before its reply."""
         client = CentrifugeClient(self.node)
         client.say(
-            {"id": 1, "connect": {}}, {"id": 2, "subscribe": {"channel": "a:b.c"}},
-            {"id": 3, "publish": {"channel": "a:b.c", "data": {"x": 1}}}, {"id": 4, "unsubscribe": {"channel": "no"}},
-        )  # fmt: skip
+            {"id": 1, "connect": {}},
+            {"id": 2, "subscribe": {"channel": "a:b.c"}},
+            {"id": 3, "publish": {"channel": "a:b.c", "data": {"x": 1}}},
+            {"id": 4, "unsubscribe": {"channel": "no"}},
+        )
         connected, subscribed, *others = client.heard()
         self.assertEqual((connected["id"], connected["connect"]["pong"]), (1, True))
         self.assertEqual(subscribed, {"id": 2, "subscribe": {}})
@@ -108,11 +125,14 @@ class Sessions(SynchronousTestCase):
         client = self.node.client()
         client.ask(subscribe={"channel": "a"})
         for request, code in (
-            ({"subscribe": {"channel": "a"}}, 105), ({"subscribe": {"channel": ""}}, 107),
-            ({"subscribe": {"channel": "b", "token": "x"}}, 103), ({"publish": {"channel": "a"}}, 107),
-            ({"history": {"channel": "a"}}, 108), ({"rpc": {"method": "nobody"}}, 104),
+            ({"subscribe": {"channel": "a"}}, 105),
+            ({"subscribe": {"channel": ""}}, 107),
+            ({"subscribe": {"channel": "b", "token": "x"}}, 103),
+            ({"publish": {"channel": "a"}}, 107),
+            ({"history": {"channel": "a"}}, 108),
+            ({"rpc": {"method": "nobody"}}, 104),
             ({"history": {"channel": "kept:a", "since": {"offset": 1, "epoch": "other"}}}, 112),
-        ):  # fmt: skip
+        ):
             self.assertEqual(client.ask(**request)["error"]["code"], code, request)
         self.assertEqual(client.closed, 0)
 
@@ -122,9 +142,13 @@ class Sessions(SynchronousTestCase):
         client.ask(subscribe={"channel": "kept:a"})
         native = self.node.core.guest("ann")
         for codec, body in (
-            (kinds.JSON, b'{"a":\n1}'), (kinds.JSON, b'{"a"'), (kinds.TEXT, b"a\nb"), (kinds.RAW, b"\xff"),
-            (kinds.RAW, b""), (kinds.MSGPACK, b"\x92\x01\xc0"),
-        ):  # fmt: skip
+            (kinds.JSON, b'{"a":\n1}'),
+            (kinds.JSON, b'{"a"'),
+            (kinds.TEXT, b"a\nb"),
+            (kinds.RAW, b"\xff"),
+            (kinds.RAW, b""),
+            (kinds.MSGPACK, b"\x92\x01\xc0"),
+        ):
             native.connection.receive(Message(kinds.PUBLISH, "kept.a", body, codec))
         wanted = [{"a": 1}, "a\nb", "/w==", None, [1, None]]
         self.assertEqual([each["push"]["pub"]["data"] for each in client.heard()], wanted)
@@ -135,9 +159,12 @@ class Sessions(SynchronousTestCase):
         """Who breaks the protocol does not come back; others go on."""
         witness = self.node.client()
         for said, code in (
-            (b"no", 3501), (b'{"id":2,"dance":{}}', 3501), (b'{"id":2,"connect":{}}', 3501), (b'{"publish":{}}', 3501),
+            (b"no", 3501),
+            (b'{"id":2,"dance":{}}', 3501),
+            (b'{"id":2,"connect":{}}', 3501),
+            (b'{"publish":{}}', 3501),
             (b" " * 2_000_000, 1009),
-        ):  # fmt: skip
+        ):
             client = self.node.client()
             client.raw(said)
             self.assertEqual(self.closed(client), code, said[:30])
@@ -162,9 +189,10 @@ class Sessions(SynchronousTestCase):
         closes = []
         self.node.core.gate.on_closed = lambda peer, session, reason, text: closes.append((reason, text))
         for error, reason, code in (
-            (Expired("too old"), kinds.EXPIRED, 3005), (Unauthenticated("bad signature"), kinds.UNAUTHORIZED, 3500),
+            (Expired("too old"), kinds.EXPIRED, 3005),
+            (Unauthenticated("bad signature"), kinds.UNAUTHORIZED, 3500),
             (Unavailable("no key set"), kinds.UNAVAILABLE, 3004),
-        ):  # fmt: skip
+        ):
             client = self.node.client()
             with mock.patch.object(self.node.core.gate, "identify", side_effect=error):
                 client.say({"id": 9, "refresh": {"token": token()}})
@@ -196,13 +224,23 @@ class Sessions(SynchronousTestCase):
 
         both = [leaf("eq", val="a"), leaf("gt", "p", val="9.5")]
         for tree, wanted in (
-            (leaf("eq", val="a"), [0]), (leaf("neq", val="a"), [1, 2, 3, 4]), (leaf("in", vals=["a", "b"]), [0, 1]),
-            (leaf("nin", vals=["a", ""]), [1, 2]), (leaf("ex"), [0, 1, 2, 3]), (leaf("nex", "p"), [3, 4]),
-            (leaf("sw", val="a"), [0, 2]), (leaf("ew", val="b"), [1, 2]), (leaf("ct", val="b"), [1, 2]),
-            (leaf("gt", "p", val="9"), [1]), (leaf("gte", "p", val="9"), [0, 1]), (leaf("lt", "p", val="10"), [0]),
-            (leaf("lte", "p", val="10"), [0, 1]), ({"op": "or", "nodes": both}, [0, 1]),
-            ({"op": "and", "nodes": both}, []), ({"op": "not", "nodes": [leaf("eq", val="a")]}, [1, 2, 3, 4]),
-        ):  # fmt: skip
+            (leaf("eq", val="a"), [0]),
+            (leaf("neq", val="a"), [1, 2, 3, 4]),
+            (leaf("in", vals=["a", "b"]), [0, 1]),
+            (leaf("nin", vals=["a", ""]), [1, 2]),
+            (leaf("ex"), [0, 1, 2, 3]),
+            (leaf("nex", "p"), [3, 4]),
+            (leaf("sw", val="a"), [0, 2]),
+            (leaf("ew", val="b"), [1, 2]),
+            (leaf("ct", val="b"), [1, 2]),
+            (leaf("gt", "p", val="9"), [1]),
+            (leaf("gte", "p", val="9"), [0, 1]),
+            (leaf("lt", "p", val="10"), [0]),
+            (leaf("lte", "p", val="10"), [0, 1]),
+            ({"op": "or", "nodes": both}, [0, 1]),
+            ({"op": "and", "nodes": both}, []),
+            ({"op": "not", "nodes": [leaf("eq", val="a")]}, [1, 2, 3, 4]),
+        ):
             client = node.client()
             for channel in ("a", "kept:a"):
                 self.assertIn("subscribe", client.ask(subscribe={"channel": channel, "tf": tree}), tree)
@@ -215,10 +253,15 @@ class Sessions(SynchronousTestCase):
         late.say({"id": 9, "subscribe": {"channel": "kept:a", "recover": True, "tf": leaf("eq", val="a")}})
         self.assertEqual({each["push"]["pub"]["data"] for each in late.heard() if "push" in each}, {0})
         for tree, code in (
-            (leaf("like"), 107), (leaf("gt", val="x"), 107), (leaf("gt", val="nan"), 107), ({"op": "xor"}, 107),
-            ({"op": "and"}, 107), ({"op": "not", "nodes": both}, 107), ({"op": "or", "nodes": both * 2}, 106),
+            (leaf("like"), 107),
+            (leaf("gt", val="x"), 107),
+            (leaf("gt", val="nan"), 107),
+            ({"op": "xor"}, 107),
+            ({"op": "and"}, 107),
+            ({"op": "not", "nodes": both}, 107),
+            ({"op": "or", "nodes": both * 2}, 106),
             (leaf("in", vals=["x" * 3000, "y" * 3000]), 106),
-        ):  # fmt: skip
+        ):
             self.assertEqual(late.ask(subscribe={"channel": "b", "tf": tree})["error"]["code"], code, tree)
 
     def test_unanswered_pings_end_connection(self) -> None:
@@ -235,9 +278,14 @@ class Sessions(SynchronousTestCase):
     def test_close_code_controls_reconnect(self) -> None:
         """The code tells the SDK whether to come back: up to 3499 it does, but not after 1009."""
         for reason, code in (
-            (kinds.DRAIN, 3001), (kinds.SLOW_CONSUMER, 3008), (kinds.EXPIRED, 3005), (kinds.KICKED, 3503),
-            (kinds.REVOKED, 3500), (kinds.UNAVAILABLE, 3004), (kinds.RATE, 3013),
-        ):  # fmt: skip
+            (kinds.DRAIN, 3001),
+            (kinds.SLOW_CONSUMER, 3008),
+            (kinds.EXPIRED, 3005),
+            (kinds.KICKED, 3503),
+            (kinds.REVOKED, 3500),
+            (kinds.UNAVAILABLE, 3004),
+            (kinds.RATE, 3013),
+        ):
             client = self.node.client()
             (connection,) = self.node.core.gate.connections
             connection.close(reason)

@@ -26,9 +26,7 @@ from relay.wire import kinds
 from relay.wire.protobuf_fields import read_fields, sized, varint
 from relay.wire.websocket import TEXT, client_frame
 
-CONFIG = Config(
-    timing=Timing(resume_window_s=30), channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),)
-)
+CONFIG = Config(timing=Timing(resume_window_s=30), channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
 
 
 class Node:
@@ -135,9 +133,15 @@ class TwoWays(SynchronousTestCase):
         mine = guest.connection.session.id
         command = json.dumps({"id": 2, "publish": {"channel": "a", "data": 1}})
         for address in (
-            f"x/{session}/{realm}", f"/{session}/{realm}", f"{secret}/{session}/other", f"{secret}/{mine}/{realm}",
-            f"{secret}/s-77/{realm}", session, "", "é",
-        ):  # fmt: skip
+            f"x/{session}/{realm}",
+            f"/{session}/{realm}",
+            f"{secret}/{session}/other",
+            f"{secret}/{mine}/{realm}",
+            f"{secret}/s-77/{realm}",
+            session,
+            "",
+            "é",
+        ):
             body = json.dumps({"session": address, "data": command}).encode()
             self.assertEqual(self.node.answer("/emulation", body).status, 404, address)
         self.assertEqual((stream.heard(), guest.got), ([], []))

@@ -27,14 +27,27 @@ from relay.wire.websocket import BINARY, TEXT, client_frame
 
 pb: Any = client_pb2
 REPLIES: tuple[Json, ...] = (
-    {}, {"id": 300, "publish": {}}, {"id": 2, "error": {"code": 111, "message": "é", "temporary": True}},
-    {"id": 1, "connect": {"client": "c", "version": "v", "ping": 38, "pong": True, "node": "n", "subs": {
-        "a": {"recoverable": True, "epoch": "e", "offset": 2**40, "positioned": True, "recovered": True}, "b": {},
-    }}},
+    {},
+    {"id": 300, "publish": {}},
+    {"id": 2, "error": {"code": 111, "message": "é", "temporary": True}},
+    {
+        "id": 1,
+        "connect": {
+            "client": "c",
+            "version": "v",
+            "ping": 38,
+            "pong": True,
+            "node": "n",
+            "subs": {
+                "a": {"recoverable": True, "epoch": "e", "offset": 2**40, "positioned": True, "recovered": True},
+                "b": {},
+            },
+        },
+    },
     {"id": 3, "history": {"publications": [{"offset": 1, "tags": {"k": "v"}}, {"offset": 2}], "epoch": "e"}},
     {"id": 4, "presence": {"presence": {"c": {"user": "u", "client": "c"}}}},
     {"push": {"channel": "a", "unsubscribe": {"code": 2501, "reason": "expired"}}},
-)  # fmt: skip
+)
 
 
 def encoded(said: Json) -> bytes:

@@ -220,9 +220,11 @@ class Topics(MajulaCase):
     def test_relay_publications_reach_subscribed_nodes(self) -> None:
         """A node gets events from TopicInit or its flood on, until TopicExit or a flood without the topic."""
         for type_, data, expected in (
-            (frames.TOPIC_INIT, "t", ["t|hi"]), (frames.TOPIC_EXIT, "t", []),
-            (frames.TOPICS, {"topics": ["t"]}, ["t|hi"]), (frames.TOPICS, {"topics": None}, []),
-        ):  # fmt: skip
+            (frames.TOPIC_INIT, "t", ["t|hi"]),
+            (frames.TOPIC_EXIT, "t", []),
+            (frames.TOPICS, {"topics": ["t"]}, ["t|hi"]),
+            (frames.TOPICS, {"topics": None}, []),
+        ):
             self.n1.send(type_, data)
             self.eve.send(kinds.PUBLISH, "t", b"hi", codec=kinds.TEXT)
             self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], expected)
@@ -313,10 +315,13 @@ class Functions(MajulaCase):
     def test_init_functions_exist_unless_overridden(self) -> None:
         """Those of ``init``, unless relay has a procedure of that name."""
         for function, params, expected in (
-            ("add", {"a": 5, "b": 6}, {"sum": 11}), ("echo", {"a": 1}, {"echo": {"a": 1}}),
-            ("time", None, {"time": "2001-09-09T01:46:40Z"}), ("reverse", {"s": "aé"}, {"reversed": "éa"}),
-            ("randint", {"min": 3, "max": 3}, {"value": 3}), ("longtext", {}, {"data": "HelloWorld " * 100}),
-        ):  # fmt: skip
+            ("add", {"a": 5, "b": 6}, {"sum": 11}),
+            ("echo", {"a": 1}, {"echo": {"a": 1}}),
+            ("time", None, {"time": "2001-09-09T01:46:40Z"}),
+            ("reverse", {"s": "aé"}, {"reversed": "éa"}),
+            ("randint", {"min": 3, "max": 3}, {"value": 3}),
+            ("longtext", {}, {"data": "HelloWorld " * 100}),
+        ):
             self.assertEqual(self.n1.result("init", function, params), expected)
         self.assertIn(self.n1.result("init", "randint", {"min": 4, "max": 3})["value"], (3, 4))
         self.assertEqual(self.n1.result("init", "add", {"a": 5}), {"sum": 5})
@@ -335,7 +340,7 @@ class Functions(MajulaCase):
             (n2, self.n1, {"Result": {"sum": 11}}, (kinds.REPLY, b'{"sum": 11}')),
             (self.n1, n2, {"Error": "no"}, (kinds.ERROR, b"no")),
             (n2, self.n1, {"Result": {"error": "why"}}, (kinds.ERROR, b"why")),
-        ):  # fmt: skip
+        ):
             self.eve.send(kinds.PULL, "calc.add", {"a": 5})
             (request,) = by.take(frames.REQUEST)
             self.assertEqual((request.entity, request.data), ("calc", '{"Fun":"add","Params":{"a":5}}'))

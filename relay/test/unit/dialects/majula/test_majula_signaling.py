@@ -224,9 +224,14 @@ class Addresses(SignalingCase):
         self.assertEqual(json.loads(short)["public_addr"], "192.0.2.7:5000")
         self.node("a", "/ws?api_key=operate", far=True)
         whole = {
-            "node_id": "node1", "local_port": 4000, "public_ip": "192.0.2.7", "public_port": 5000,
-            "public_addr": "192.0.2.7:5000", "success": True, "error_message": "",
-        }  # fmt: skip
+            "node_id": "node1",
+            "local_port": 4000,
+            "public_ip": "192.0.2.7",
+            "public_port": 5000,
+            "public_addr": "192.0.2.7:5000",
+            "success": True,
+            "error_message": "",
+        }
         self.assertEqual([*map(json.loads, self.told(QUESTION, "::ffff:192.0.2.7"))], [whole])
         self.assertIn(b'"[2001:db8::1]:1"', reflected(QUESTION, "2001:db8::1", 1, None) or b"")
 

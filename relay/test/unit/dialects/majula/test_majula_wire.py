@@ -35,11 +35,15 @@ HEARTBEAT = (
 TEXTS = st.lists(st.sampled_from([*"a.%*$|\né", "init", "%2E", "%24", "2E", "**"]), max_size=4).map("".join)
 JSON = st.recursive(
     st.none() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS,
-    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(
-        st.sampled_from(["Fun", "Params", "Result", "topics", "functions", "target_client", "n1", "cost", "seq"]), inner
+    lambda inner: (
+        st.lists(inner, max_size=2)
+        | st.dictionaries(
+            st.sampled_from(["Fun", "Params", "Result", "topics", "functions", "target_client", "n1", "cost", "seq"]),
+            inner,
+        )
     ),
     max_leaves=4,
-)  # fmt: skip
+)
 
 
 class Names(SynchronousTestCase):

@@ -28,10 +28,16 @@ class Publishing(SynchronousTestCase):
         client, publisher = self.node.connected("a"), self.node.connected("b")
         topics = ("a", "a/b", "a/b/c", "/a", "a/", "x.y/z*", "%24x")
         for filter_, wanted in (
-            ("a", ("a",)), ("a/#", ("a", "a/b", "a/b/c", "a/")), ("+", ("a", "%24x")),
+            ("a", ("a",)),
+            ("a/#", ("a", "a/b", "a/b/c", "a/")),
+            ("+", ("a", "%24x")),
             ("+/+", ("a/b", "/a", "a/", "x.y/z*")),
-            ("#", topics), ("a/+/c", ("a/b/c",)), ("/+", ("/a",)), ("+/#", topics), ("x.y/z*", ("x.y/z*",)),
-        ):  # fmt: skip
+            ("#", topics),
+            ("a/+/c", ("a/b/c",)),
+            ("/+", ("/a",)),
+            ("+/#", topics),
+            ("x.y/z*", ("x.y/z*",)),
+        ):
             client.subscribe(filter_)
             for topic in topics:
                 publisher.publish(topic, b"1")
@@ -190,9 +196,11 @@ class Publishing(SynchronousTestCase):
             each.subscribe("t", options=1)
         for properties in (
             {wire.PAYLOAD_FORMAT: 1, wire.CONTENT_TYPE: "a/b", wire.RESPONSE_TOPIC: "r/1", wire.CORRELATION: b"\0\xff"},
-            {wire.PAIR: [("b", "1"), ("a", "2")]}, {wire.PAIR: [("b", "1"), ("a", "2"), ("b", "3"), ("relay.x", "")]},
-            {wire.EXPIRY: 60}, {wire.PAYLOAD_FORMAT: 0},
-        ):  # fmt: skip
+            {wire.PAIR: [("b", "1"), ("a", "2")]},
+            {wire.PAIR: [("b", "1"), ("a", "2"), ("b", "3"), ("relay.x", "")]},
+            {wire.EXPIRY: 60},
+            {wire.PAYLOAD_FORMAT: 0},
+        ):
             sender.publish("t", b"x", properties=properties)
             (got,), (plain,) = new.heard(), old.heard()
             self.assertEqual((got.properties, plain.payload), (properties, b"x"))
@@ -344,10 +352,11 @@ class Publishing(SynchronousTestCase):
             self.assertEqual((event.name, event.body, event.codec), ("home.a%2Eb.temp", payload, codec))
         sensor = self.node.connected("s", V5)
         for said, codec in (
-            ({wire.EXPIRY: 9}, kinds.JSON), ({wire.PAIR: [("a", "b")]}, kinds.JSON),
+            ({wire.EXPIRY: 9}, kinds.JSON),
+            ({wire.PAIR: [("a", "b")]}, kinds.JSON),
             ({wire.CONTENT_TYPE: "text/plain"}, kinds.TEXT),
             ({wire.CONTENT_TYPE: "application/json; charset=utf-8"}, kinds.JSON),
-        ):  # fmt: skip
+        ):
             sensor.publish("home/a/temp", b'{"a": 1}', properties=said)
             self.assertEqual([each.codec for each in native.take(kinds.EVENT)], [codec], said)
         client.heard()
@@ -368,9 +377,14 @@ class Wills(SynchronousTestCase):
         """Published when the connection closes without DISCONNECT, or with code 4; not after a normal one."""
         will = ("gone", b"a", 1, False)
         for level, leaving, wanted in (
-            (V3, b"", 1), (V5, b"", 1), (V3, b"\xe0\0", 0), (V5, b"\xe0\0", 0), (V5, b"\xe0\x01\x04", 1),
-            (V5, b"\xff\0", 1), (V3, connect("a"), 1),
-        ):  # fmt: skip
+            (V3, b"", 1),
+            (V5, b"", 1),
+            (V3, b"\xe0\0", 0),
+            (V5, b"\xe0\0", 0),
+            (V5, b"\xe0\x01\x04", 1),
+            (V5, b"\xff\0", 1),
+            (V3, connect("a"), 1),
+        ):
             client = self.node.connected("a", level, will=will)
             if leaving:
                 client.raw(leaving)
@@ -539,9 +553,18 @@ class System(SynchronousTestCase):
         self.node.core.pass_time(10.2)
         self.assertIn(Published("$SYS/broker/uptime", b"10 seconds"), client.heard())
         topics = {each.topic for each in client.subscribe("$SYS/#")}
-        self.assertLessEqual({f"$SYS/broker/{each}" for each in (
-            "version", "messages/received", "load/messages/sent/5min", "heap/current",
-        )}, topics)  # fmt: skip
+        self.assertLessEqual(
+            {
+                f"$SYS/broker/{each}"
+                for each in (
+                    "version",
+                    "messages/received",
+                    "load/messages/sent/5min",
+                    "heap/current",
+                )
+            },
+            topics,
+        )
         client.asked(unsubscribe(9, "$SYS/#", "$SYS/broker/uptime", "$SYS/broker/clients/+"))
         self.node.core.pass_time(20)
         self.assertEqual(client.heard(), [])

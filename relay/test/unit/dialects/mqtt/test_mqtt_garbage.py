@@ -25,11 +25,18 @@ U16 = st.integers(1, 65_535)
 TEXTS = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=8)
 TOPICS = st.text(st.characters(codec="utf-8", exclude_characters="\0+#"), min_size=1, max_size=8)
 LEVELS = st.sampled_from((V3, V5))
-PROPERTIES = st.fixed_dictionaries({}, optional={
-    codec.PAYLOAD_FORMAT: st.integers(0, 1), codec.EXPIRY: st.integers(0, 2**32 - 1), codec.CONTENT_TYPE: TEXTS,
-    codec.RESPONSE_TOPIC: TOPICS, codec.CORRELATION: st.binary(max_size=300), codec.ALIAS: U16,
-    codec.PAIR: st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=3),
-})  # fmt: skip
+PROPERTIES = st.fixed_dictionaries(
+    {},
+    optional={
+        codec.PAYLOAD_FORMAT: st.integers(0, 1),
+        codec.EXPIRY: st.integers(0, 2**32 - 1),
+        codec.CONTENT_TYPE: TEXTS,
+        codec.RESPONSE_TOPIC: TOPICS,
+        codec.CORRELATION: st.binary(max_size=300),
+        codec.ALIAS: U16,
+        codec.PAIR: st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=3),
+    },
+)
 
 
 class Nowhere:
@@ -79,7 +86,7 @@ class Parsing(SynchronousTestCase):
 
     @given(
         TOPICS, st.binary(max_size=300), st.integers(0, 2), U16, st.booleans(), PROPERTIES, LEVELS, st.integers(1, 9)
-    )  # fmt: skip
+    )
     @runs(200)
     def test_publish_round_trips(
         self, topic: str, payload: bytes, qos: int, id_: int, retain: bool, properties: Any, level: int, step: int
@@ -87,15 +94,22 @@ class Parsing(SynchronousTestCase):
         """A PUBLISH is read as it was written, whole or in pieces."""
         data = publish(topic, payload, qos, id_, retain, level=level, properties=properties)
         wanted = packets.Publish(
-            topic, payload, qos, retain, False, id_ if qos else 0, properties if level == V5 else {},
-        )  # fmt: skip
+            topic,
+            payload,
+            qos,
+            retain,
+            False,
+            id_ if qos else 0,
+            properties if level == V5 else {},
+        )
         self.assertEqual(all_of(data * 2, level, step), [wanted] * 2)
 
     @given(
         st.sampled_from(("a", "a/b.c", "é/*", "x" * 200)),
         st.one_of(st.binary(max_size=20), st.sampled_from((b"", b"hi", b'{"a":1}', b"[1", "é".encode(), b"{}", b"\0"))),
-        st.integers(0, 1), LEVELS,
-    )  # fmt: skip
+        st.integers(0, 1),
+        LEVELS,
+    )
     @runs(200)
     def test_publish_shortcut_matches_general_parser(self, topic: str, payload: bytes, qos: int, level: int) -> None:
         """They are read on a way of their own, and come to the same."""
@@ -116,14 +130,27 @@ class Parsing(SynchronousTestCase):
         self.assertEqual(fast, slow)
 
     @given(
-        TEXTS, LEVELS, st.booleans(), st.integers(0, 65_535), st.none() | st.tuples(TOPICS, st.binary(max_size=9)),
-        TEXTS, st.none() | st.binary(max_size=9), st.integers(1, 9),
-    )  # fmt: skip
+        TEXTS,
+        LEVELS,
+        st.booleans(),
+        st.integers(0, 65_535),
+        st.none() | st.tuples(TOPICS, st.binary(max_size=9)),
+        TEXTS,
+        st.none() | st.binary(max_size=9),
+        st.integers(1, 9),
+    )
     @runs(150)
     def test_connect_round_trips(
-        self, client: str, level: int, clean: bool, keep_alive: int, will: tuple[str, bytes] | None, user: str,
-        password: bytes | None, step: int,
-    ) -> None:  # fmt: skip
+        self,
+        client: str,
+        level: int,
+        clean: bool,
+        keep_alive: int,
+        will: tuple[str, bytes] | None,
+        user: str,
+        password: bytes | None,
+        step: int,
+    ) -> None:
         """Likewise CONNECT."""
         left = None if will is None else (*will, 1, True)
         data = connect(client, level, clean, keep_alive, user, password, left)
@@ -193,17 +220,30 @@ class Broken5(SynchronousTestCase):
         """The client hears what was wrong before its connection ends; one of 3.1.1 hears nothing."""
         node = MqttNode()
         for data, code in (
-            (connect("a", V5), 0x82), (b"\x20\x02\0\0", 0x82), (b"\xf0\0", 0x82), (b"\x00\0", 0x81),
-            (b"\x80\x02\0\1", 0x81), (b"\x36\x03\0\1a", 0x81), (b"\x38\x04\0\1a\0", 0x81),
+            (connect("a", V5), 0x82),
+            (b"\x20\x02\0\0", 0x82),
+            (b"\xf0\0", 0x82),
+            (b"\x00\0", 0x81),
+            (b"\x80\x02\0\1", 0x81),
+            (b"\x36\x03\0\1a", 0x81),
+            (b"\x38\x04\0\1a\0", 0x81),
             (publish("a", b"", 1, 0, level=V5), 0x82),
-            (b"\x82\x03\0\1\0", 0x82), (b"\xa2\x03\0\1\0", 0x82), (publish("", b"", level=V5), 0x82),
+            (b"\x82\x03\0\1\0", 0x82),
+            (b"\xa2\x03\0\1\0", 0x82),
+            (publish("", b"", level=V5), 0x82),
             (publish("a/+", b"", level=V5), 0x82),
             (publish("a", level=V5, properties={codec.RESPONSE_TOPIC: "#"}), 0x82),
-            (publish("a", level=V5, properties={codec.SUBSCRIPTION: 1}), 0x82), (b"\x30\x05\0\3a\0b\0", 0x81),
-            (b"\x30\x04\0\2\xff\xfe", 0x81), (b"\x30\x07\0\1a\x03\x01\1\1", 0x81), (b"\xc0\x01a", 0x81),
-            (b"\x30\x08\0\1a\x04\x01\1\x01\1", 0x82), (b"\x82\x07\0\1\0\0\1a\x30", 0x81),
-            (b"\x82\x07\0\1\0\0\1a\x40", 0x81), (b"\x62\0", 0x81), (b"\x60\2\0\1", 0x81),
-        ):  # fmt: skip
+            (publish("a", level=V5, properties={codec.SUBSCRIPTION: 1}), 0x82),
+            (b"\x30\x05\0\3a\0b\0", 0x81),
+            (b"\x30\x04\0\2\xff\xfe", 0x81),
+            (b"\x30\x07\0\1a\x03\x01\1\1", 0x81),
+            (b"\xc0\x01a", 0x81),
+            (b"\x30\x08\0\1a\x04\x01\1\x01\1", 0x82),
+            (b"\x82\x07\0\1\0\0\1a\x30", 0x81),
+            (b"\x82\x07\0\1\0\0\1a\x40", 0x81),
+            (b"\x62\0", 0x81),
+            (b"\x60\2\0\1", 0x81),
+        ):
             client = node.connected("a", V5)
             said = client.asked(data)[-1]
             assert isinstance(said, tuple)

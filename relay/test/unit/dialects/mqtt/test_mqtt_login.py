@@ -37,8 +37,10 @@ class Connecting(SynchronousTestCase):
         limits = {codec.RECEIVE_MAX: 1000, codec.PACKET_MAX: 1_048_576, codec.ALIAS_MAX: 100}
         self.assertEqual(welcome, (0x20, 0, 0, limits))
         old = MqttClient(self.node, V3)
-        self.assertEqual(old.asked(connect("c").replace(b"\0\x04MQTT\x04", b"\0\x06MQIsdp\x03").replace(
-            b"\x10\x0d", b"\x10\x0f")), [(0x20, 0, 0)])  # fmt: skip
+        self.assertEqual(
+            old.asked(connect("c").replace(b"\0\x04MQTT\x04", b"\0\x06MQIsdp\x03").replace(b"\x10\x0d", b"\x10\x0f")),
+            [(0x20, 0, 0)],
+        )
         for level, answer in ((3, b"\x20\x02\0\x01"), (6, b"\x20\x03\0\x84\0"), (255, b"\x20\x03\0\x84\0")):
             client = MqttClient(self.node, V3)
             client.raw(connect("c", level))
@@ -95,10 +97,18 @@ class Connecting(SynchronousTestCase):
         data = subscribe(1, "t"), publish("t", b"1", 1, 5), publish("old", b"2", 2, 6), b"\xc0\0"
         self.assertEqual(client.asked(connect("a", clean=False), *data), [])
         waiting.callback(None)
-        self.assertEqual(client.heard(), [
-            (0x20, 1, 0), (0xD0,), (0x90, 1, 0), Published("t", b"1"), (0x40, 5, 0), Published("old", b"2"),
-            (0x50, 6, 0),
-        ])  # fmt: skip
+        self.assertEqual(
+            client.heard(),
+            [
+                (0x20, 1, 0),
+                (0xD0,),
+                (0x90, 1, 0),
+                Published("t", b"1"),
+                (0x40, 5, 0),
+                Published("old", b"2"),
+                (0x50, 6, 0),
+            ],
+        )
         self.assertEqual(client.asked(publish("old", b"2", 2, 6, again=True)), [(0x50, 6, 0)])
 
     def test_same_client_id_takes_over_connection(self) -> None:

@@ -53,10 +53,14 @@ class Sessions(SynchronousTestCase):
         client = self.node.client("a", clean=False)
         _, *found = client.heard()
         new = found.pop()
-        self.assertEqual(found, [
-            Published("t", b"1", 1, False, True, one.id), (0x62, two.id, 0),
-            Published("t", b"2", 2, False, True, three.id),
-        ])  # fmt: skip
+        self.assertEqual(
+            found,
+            [
+                Published("t", b"1", 1, False, True, one.id),
+                (0x62, two.id, 0),
+                Published("t", b"2", 2, False, True, three.id),
+            ],
+        )
         self.assertEqual((new.payload, new.again), (b"new", False))
         client.raw(ack(0x40, one.id), ack(0x70, two.id), ack(0x50, three.id), ack(0x70, three.id), ack(0x40, new.id))
         client.lose()
@@ -185,8 +189,11 @@ class Sessions(SynchronousTestCase):
         client = node.connected("a", V5, clean=False, properties={codec.SESSION_EXPIRY: 100})
         self.assertEqual(client.welcome[3][codec.SESSION_EXPIRY], 50)
         for leaving, away_s, present in (
-            (b"", 45, 1), (b"", 55, 0), (b"\xe0\0", 45, 1), (b"\xe0\x07\0\x05\x11\0\0\0\x0a", 15, 0),
-        ):  # fmt: skip
+            (b"", 45, 1),
+            (b"", 55, 0),
+            (b"\xe0\0", 45, 1),
+            (b"\xe0\x07\0\x05\x11\0\0\0\x0a", 15, 0),
+        ):
             client.raw(leaving) if leaving else None
             client.lose()
             node.core.pass_time(away_s)
@@ -205,10 +212,16 @@ class Limits(SynchronousTestCase):
             levels_max=3, topic_aliases_max=2, receive_max=7, keep_alive_s_max=20, in_flight_max=2, session_s_max=9
         )
         client = node.connected("a", V5, keep_alive=30, clean=False, properties={codec.SESSION_EXPIRY: 10})
-        self.assertEqual(client.welcome[3], {
-            codec.RECEIVE_MAX: 7, codec.PACKET_MAX: 1_048_576, codec.ALIAS_MAX: 2, codec.KEEP_ALIVE: 20,
-            codec.SESSION_EXPIRY: 9,
-        })  # fmt: skip
+        self.assertEqual(
+            client.welcome[3],
+            {
+                codec.RECEIVE_MAX: 7,
+                codec.PACKET_MAX: 1_048_576,
+                codec.ALIAS_MAX: 2,
+                codec.KEEP_ALIVE: 20,
+                codec.SESSION_EXPIRY: 9,
+            },
+        )
         self.assertEqual(node.connected("n", V5).welcome[3][codec.KEEP_ALIVE], 20)
         self.assertNotIn(codec.KEEP_ALIVE, node.connected("k", V5, keep_alive=20).welcome[3])
         self.assertEqual(client.publish("a/b/c", b"", 1)[0][2], 0x10)

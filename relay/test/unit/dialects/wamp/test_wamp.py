@@ -186,10 +186,15 @@ class Events(SynchronousTestCase):
         publisher = self.node.client()
         one, two = self.one.session, self.two.session
         for options, wanted in (
-            ({}, [1, 1]), ({"exclude": [one]}, [0, 1]), ({"eligible": [one]}, [1, 0]), ({"eligible": []}, [0, 0]),
-            ({"eligible": [one, two], "exclude": [two]}, [1, 0]), ({"exclude_authrole": ["anonymous"]}, [0, 0]),
-            ({"eligible_authrole": ["anonymous"]}, [1, 1]), ({"eligible_authid": ["ann"]}, [0, 0]),
-        ):  # fmt: skip
+            ({}, [1, 1]),
+            ({"exclude": [one]}, [0, 1]),
+            ({"eligible": [one]}, [1, 0]),
+            ({"eligible": []}, [0, 0]),
+            ({"eligible": [one, two], "exclude": [two]}, [1, 0]),
+            ({"exclude_authrole": ["anonymous"]}, [0, 0]),
+            ({"eligible_authrole": ["anonymous"]}, [1, 1]),
+            ({"eligible_authid": ["ann"]}, [0, 0]),
+        ):
             publisher.say(16, 1, options, "x")
             self.assertEqual([len(each.heard()) for each in (self.one, self.two)], wanted, options)
 
@@ -227,10 +232,14 @@ class Events(SynchronousTestCase):
         self.one.subscribe("x")
         native = self.node.core.guest("eve")
         for body, codec, args in (
-            (b"hi", kinds.TEXT, [["hi"]]), (b"", kinds.RAW, []), (b"\0\xff", kinds.RAW, [["\0AP8="]]),
-            (b"\x81\xa1a\xc4\x01b", kinds.MSGPACK, [[{"a": "\0Yg=="}]]), (b'{"a":1}', kinds.JSON, [[{"a": 1}]]),
-            (b'{"args":[1,2]}', kinds.WAMP, [[1, 2]]), (b"\x08\x01", kinds.PROTOBUF, [["\0CAE="]]),
-        ):  # fmt: skip
+            (b"hi", kinds.TEXT, [["hi"]]),
+            (b"", kinds.RAW, []),
+            (b"\0\xff", kinds.RAW, [["\0AP8="]]),
+            (b"\x81\xa1a\xc4\x01b", kinds.MSGPACK, [[{"a": "\0Yg=="}]]),
+            (b'{"a":1}', kinds.JSON, [[{"a": 1}]]),
+            (b'{"args":[1,2]}', kinds.WAMP, [[1, 2]]),
+            (b"\x08\x01", kinds.PROTOBUF, [["\0CAE="]]),
+        ):
             native.send(kinds.PUBLISH, "x", body, codec=codec)
             ((_, _, _, _, *found),) = self.one.heard()
             self.assertEqual(found, args)
@@ -306,10 +315,11 @@ class Calls(SynchronousTestCase):
         native = self.node.core.guest("eve")
         native.send(kinds.REGISTER, "n")
         for error, body, wanted in (
-            (1000, b"no", ["wamp.error.runtime_error", ["no"]]), (1404, b"no", ["relay.error.1404", ["no"]]),
+            (1000, b"no", ["wamp.error.runtime_error", ["no"]]),
+            (1404, b"no", ["relay.error.1404", ["no"]]),
             (40, b"", ["relay.error.rate", [""]]),
             (1000, {"message": "no", "data": [1]}, ["wamp.error.runtime_error", ["no"], {"data": [1]}]),
-        ):  # fmt: skip
+        ):
             self.caller.say(48, 9, {}, "n")
             (asked,) = native.take(kinds.PULL)
             native.send(kinds.ERROR, "", body, seq=asked.seq, error=error)
@@ -384,8 +394,9 @@ class Calls(SynchronousTestCase):
     def test_timeout_unit_and_cancel_reply_are_configurable(self) -> None:
         """Time-outs in seconds; who cancels is always answered, or never."""
         for settings, said in (
-            (Wamp(timeout_unit="s", cancel_error="always"), 1), (Wamp(timeout_unit="s", cancel_error="never"), 0),
-        ):  # fmt: skip
+            (Wamp(timeout_unit="s", cancel_error="always"), 1),
+            (Wamp(timeout_unit="s", cancel_error="never"), 0),
+        ):
             node = WampNode(wamp=settings)
             callee, caller = node.client(), node.client({"caller": {}})
             callee.register("p")

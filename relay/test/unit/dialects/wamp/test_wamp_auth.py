@@ -76,9 +76,10 @@ class Signing(SynchronousTestCase):
         self.public = public
         hidden = wamp.derive_credentials("correct horse")
         users = (
-            WampUser(name="ann", secret="shared"), WampUser(name="eve", public_keys=(public,)),
+            WampUser(name="ann", secret="shared"),
+            WampUser(name="eve", public_keys=(public,)),
             WampUser(name="bob", secret=hidden["secret"], scram=hidden["scram"]),
-        )  # fmt: skip
+        )
         self.node = WampNode()
         authenticator = WampAuthenticator(users, lambda: 1e9)
         own = self.node.core.identify
@@ -102,10 +103,12 @@ class Signing(SynchronousTestCase):
     def test_cra_login_challenges_every_user(self) -> None:
         """With a secret or a password; unknown users are challenged, too."""
         for user, secret, wanted in (
-            ("ann", "shared", ("ann", {})), ("ann", "wrong", "wamp.error.authentication_failed"),
-            ("bob", "correct horse", ("bob", {})), ("nobody", "", "wamp.error.authentication_failed"),
+            ("ann", "shared", ("ann", {})),
+            ("ann", "wrong", "wamp.error.authentication_failed"),
+            ("bob", "correct horse", ("bob", {})),
+            ("nobody", "", "wamp.error.authentication_failed"),
             ("eve", "", "wamp.error.authentication_failed"),
-        ):  # fmt: skip
+        ):
             client, question = self.challenged("wampcra", user)
             if "salt" in question:
                 secret = challenge_auth.salted_key(secret, question["salt"], question["iterations"], question["keylen"])
@@ -125,9 +128,12 @@ class Signing(SynchronousTestCase):
             client, question = self.challenged("scram", user, nonce=mine)
             salt, nonce = question["salt"], question["nonce"]
             made = Argon2id(
-                salt=base64.b64decode(salt), length=32, iterations=question["iterations"], lanes=1,
+                salt=base64.b64decode(salt),
+                length=32,
+                iterations=question["iterations"],
+                lanes=1,
                 memory_cost=question["memory"],
-            )  # fmt: skip
+            )
             salted = base64.b64encode(made.derive(password.encode())).rstrip(b"=")
             key = hmac.digest(salted, b"Client Key", "sha256")
             said = f"n={user},r={mine},r={nonce},s={salt},i={question['iterations']},c=,r={nonce}".encode()

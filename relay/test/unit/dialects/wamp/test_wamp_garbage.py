@@ -20,14 +20,19 @@ from relay.wire.message import Message
 
 VALUES = st.recursive(
     st.one_of(
-        st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.floats(allow_nan=False, allow_infinity=False),
-        st.text(max_size=8).filter(lambda text: not text.startswith("\0")), st.binary(min_size=1, max_size=8),
+        st.none(),
+        st.booleans(),
+        st.integers(-(2**63), 2**64 - 1),
+        st.floats(allow_nan=False, allow_infinity=False),
+        st.text(max_size=8).filter(lambda text: not text.startswith("\0")),
+        st.binary(min_size=1, max_size=8),
     ),
     lambda inner: st.one_of(
-        st.lists(inner, max_size=3), st.dictionaries(st.text(max_size=4), inner, max_size=3),
+        st.lists(inner, max_size=3),
+        st.dictionaries(st.text(max_size=4), inner, max_size=3),
     ),
     max_leaves=6,
-)  # fmt: skip
+)
 FORMS = st.sampled_from(list(wamp_garbage.FORMS.values()))
 
 
@@ -72,9 +77,15 @@ class Again(SynchronousTestCase):
     def test_arguments_are_rebuilt_from_body(self) -> None:
         """Later it is made of the body, and says the same."""
         for args, kwargs in (
-            (b"[1]", b""), (b'["\\u0000eA=="]', b"{}"), (b'[1, "a"]', b"{}"), (b"[ ]", b""), (b"null", b'{"a":1}'),
-            (b"[]", b'{"a":1}'), (b'[{"a":[]}]', b'{"a":1}'), (b"", b""),
-        ):  # fmt: skip
+            (b"[1]", b""),
+            (b'["\\u0000eA=="]', b"{}"),
+            (b'[1, "a"]', b"{}"),
+            (b"[ ]", b""),
+            (b"null", b'{"a":1}'),
+            (b"[]", b'{"a":1}'),
+            (b'[{"a":[]}]', b'{"a":1}'),
+            (b"", b""),
+        ):
             message = Message(kinds.EVENT, "x", *serializers.JSON.body(msgspec.Raw(args), msgspec.Raw(kwargs))[:2])
             at_once = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))
             serializers.JSON.body(msgspec.Raw(b"[2]"), msgspec.Raw(b""))

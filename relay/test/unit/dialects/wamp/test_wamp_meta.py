@@ -69,8 +69,9 @@ class Meta(SynchronousTestCase):
         native.send(kinds.REGISTER, "n")
         native.send(kinds.SUBSCRIBE, "n")
         for kind, make, who in (
-            ("registration", self.two.register, "callees"), ("subscription", self.two.subscribe, "subscribers"),
-        ):  # fmt: skip
+            ("registration", self.two.register, "callees"),
+            ("subscription", self.two.subscribe, "subscribers"),
+        ):
             exact, prefix, wildcard = make("a.b"), make("a.", match="prefix"), make("a..c", match="wildcard")
             listed = self.asked(f"{kind}.list")
             self.assertEqual((listed["prefix"], listed["wildcard"]), ([prefix], [wildcard]))
@@ -83,7 +84,6 @@ class Meta(SynchronousTestCase):
             self.assertEqual(self.asked(f"{kind}.list_{who}", exact), [self.two.session])
             self.assertEqual(self.asked(f"{kind}.count_{who}", exact), 1)
             self.assertEqual(self.asked(f"{kind}.get", 5), f"wamp.error.no_such_{kind}")
-
 
 
 class Told(SynchronousTestCase):

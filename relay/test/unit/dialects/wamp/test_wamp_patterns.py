@@ -26,10 +26,12 @@ class Topics(SynchronousTestCase):
     def test_prefix_matches_by_character(self) -> None:
         """By characters; the last component may be empty, the whole, too."""
         for prefix, wanted in (
-            ("a.fo", ["a.fo", "a.foo", "a.fo.x"]), ("a.", ["a.f", "a.fo", "a.foo", "a.fo.x"]),
-            ("a.foo.", []), ("", ["a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"]),
+            ("a.fo", ["a.fo", "a.foo", "a.fo.x"]),
+            ("a.", ["a.f", "a.fo", "a.foo", "a.fo.x"]),
+            ("a.foo.", []),
+            ("", ["a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"]),
             ("a", ["a", "a.f", "a.fo", "a.foo", "a.fo.x"]),
-        ):  # fmt: skip
+        ):
             id_ = self.one.subscribe(prefix, match="prefix")
             self.assertEqual(self.topics("a", "b", "a.f", "a.fo", "a.foo", "a.fo.x"), wanted, prefix)
             self.one.ask(34, id_)
@@ -44,9 +46,11 @@ class Topics(SynchronousTestCase):
     def test_each_matching_subscription_gets_event(self) -> None:
         """An event for each, all with one id; what others share in the core stays when one goes."""
         ids = [
-            self.one.subscribe("a.b"), self.one.subscribe("a.", match="prefix"),
-            self.one.subscribe("a.b", match="prefix"), self.one.subscribe("a.", match="wildcard"),
-        ]  # fmt: skip
+            self.one.subscribe("a.b"),
+            self.one.subscribe("a.", match="prefix"),
+            self.one.subscribe("a.b", match="prefix"),
+            self.one.subscribe("a.", match="wildcard"),
+        ]
         self.assertEqual(len(set(ids)), 4)
         self.two.say(16, 1, {}, "a.b")
         events = self.one.heard()
@@ -58,12 +62,13 @@ class Topics(SynchronousTestCase):
     def test_invalid_pattern_gets_error(self) -> None:
         """Answered."""
         for uri, match, error in (
-            ("a b", "prefix", "invalid_uri"), ("", "wildcard", "invalid_uri"), ("wamp.", "prefix", "invalid_uri"),
+            ("a b", "prefix", "invalid_uri"),
+            ("", "wildcard", "invalid_uri"),
+            ("wamp.", "prefix", "invalid_uri"),
             ("a", "regex", "invalid_argument"),
-        ):  # fmt: skip
+        ):
             for code in (32, 64):
                 self.assertEqual(self.one.ask(code, {"match": match}, uri)[4], f"wamp.error.{error}")
-
 
     def test_prefix_subscriptions_are_limited(self) -> None:
         """Prefixes that are one pattern in the core count each, as the node has to keep them; a long one is no URI."""
@@ -89,10 +94,14 @@ class Procedures(SynchronousTestCase):
     def test_narrowest_registration_wins(self) -> None:
         """Exact, the longest prefix, the wildcard with the first literal."""
         offers = [
-            ("a1.b2.c3.d4.e55", "exact"), ("a1.b2.c3", "prefix"), ("a1.b2.c3.d4", "prefix"),
-            ("a1.b2..d4.e5", "wildcard"), ("a1.b2.x33..e5", "wildcard"), ("a1.b2..d4.e5..g7", "wildcard"),
+            ("a1.b2.c3.d4.e55", "exact"),
+            ("a1.b2.c3", "prefix"),
+            ("a1.b2.c3.d4", "prefix"),
+            ("a1.b2..d4.e5", "wildcard"),
+            ("a1.b2.x33..e5", "wildcard"),
+            ("a1.b2..d4.e5..g7", "wildcard"),
             ("a1.b2..d4..f6.g7", "wildcard"),
-        ]  # fmt: skip
+        ]
         for together in (False, True):
             node = self.node = WampNode()
             self.caller = node.client(agent="test")
@@ -100,9 +109,13 @@ class Procedures(SynchronousTestCase):
             callees = [shared if together else node.client() for _ in offers]
             ids = [each.register(uri, match=match) for each, (uri, match) in zip(callees, offers, strict=True)]
             for uri, wanted in (
-                ("a1.b2.c3.d4.e55", 0), ("a1.b2.c3.d98.e74", 1), ("a1.b2.c3.d4.e325", 2), ("a1.b2.c55.d4.e5", 3),
-                ("a1.b2.x33.d4.e5", 4), ("a1.b2.c88.d4.e5.f6.g7", 5),
-            ):  # fmt: skip
+                ("a1.b2.c3.d4.e55", 0),
+                ("a1.b2.c3.d98.e74", 1),
+                ("a1.b2.c3.d4.e325", 2),
+                ("a1.b2.c55.d4.e5", 3),
+                ("a1.b2.x33.d4.e5", 4),
+                ("a1.b2.c88.d4.e5.f6.g7", 5),
+            ):
                 self.caller.say(48, 1, {}, uri)
                 ((code, request, id_, details),) = callees[wanted].heard()
                 self.assertEqual((code, id_), (68, ids[wanted]), uri)
@@ -140,7 +153,6 @@ class Procedures(SynchronousTestCase):
             answer = self.node.client().ask(64, {"invoke": "random"}, policy)
             self.assertEqual(answer[4], "wamp.error.procedure_exists_with_different_invocation_policy")
         self.assertEqual(self.caller.ask(64, {"invoke": "x"}, "p")[4], "wamp.error.invalid_argument")
-
 
     def test_concurrency_limits_calls_per_callee(self) -> None:
         """Who answers as many calls as it takes gets no further one until then."""
@@ -184,10 +196,16 @@ class Cancelling(SynchronousTestCase):
         caller = node.client(agent="test")
         plain = {"callee": {"features": {"payload_transparency": True}}}
         canceled = [[8, 48, 1, {}, "wamp.error.canceled", ["cancelled"]]]
-        for number, (roles, mode, interrupted, at_once) in enumerate((
-            (ROLES, "skip", [], canceled), (ROLES, "killnowait", [69], canceled), (ROLES, None, [69], canceled),
-            (ROLES, "kill", [69], []), (plain, "kill", [], canceled), (plain, "killnowait", [], canceled),
-        )):  # fmt: skip
+        for number, (roles, mode, interrupted, at_once) in enumerate(
+            (
+                (ROLES, "skip", [], canceled),
+                (ROLES, "killnowait", [69], canceled),
+                (ROLES, None, [69], canceled),
+                (ROLES, "kill", [69], []),
+                (plain, "kill", [], canceled),
+                (plain, "killnowait", [], canceled),
+            )
+        ):
             callee = node.client(roles)
             callee.register(f"p{number}")
             caller.say(48, 1, {}, f"p{number}")

@@ -19,8 +19,10 @@ class Resuming(SynchronousTestCase):
     def again(self, **changed: Any) -> WampClient:
         """The first client on a new connection."""
         details = {
-            "resumable": True, "resume-session": self.one.session, "resume-token": self.one.welcome["resume_token"],
-        }  # fmt: skip
+            "resumable": True,
+            "resume-session": self.one.session,
+            "resume-token": self.one.welcome["resume_token"],
+        }
         client = WampClient(self.node)
         client.say(1, "realm1", {"roles": ROLES, **details, **changed})
         client.heard_first = client.heard()

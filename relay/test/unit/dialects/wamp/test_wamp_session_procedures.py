@@ -30,9 +30,11 @@ class Kept(SynchronousTestCase):
         for topic in ("pos.a1.x", "pos.a2.x", "pos.a2.y"):
             self.two.ask(16, {"acknowledge": True, "retain": True}, topic, [topic])
         for pattern, match, wanted in (
-            ("pos.a2.", "prefix", ["pos.a2.x", "pos.a2.y"]), ("pos.a", "prefix", ["pos.a1.x", "pos.a2.x", "pos.a2.y"]),
-            ("pos..x", "wildcard", ["pos.a1.x", "pos.a2.x"]), ("pos.a1.x", "exact", ["pos.a1.x"]),
-        ):  # fmt: skip
+            ("pos.a2.", "prefix", ["pos.a2.x", "pos.a2.y"]),
+            ("pos.a", "prefix", ["pos.a1.x", "pos.a2.x", "pos.a2.y"]),
+            ("pos..x", "wildcard", ["pos.a1.x", "pos.a2.x"]),
+            ("pos.a1.x", "exact", ["pos.a1.x"]),
+        ):
             one = self.node.client()
             one.say(32, 9, {"get_retained": True, "match": match}, pattern)
             (_, _, id_), *events = one.heard()
@@ -61,9 +63,12 @@ class Kept(SynchronousTestCase):
         self.assertEqual(events(id_, after_publication=ids[2]), [3, 4])
         self.assertEqual(events(id_, from_publication=ids[2], until_publication=ids[3]), [2, 3])
         self.assertEqual(events(id_, before_publication=ids[1]), [0])
-        for wrong, error in (([1], "no_such_subscription"), (["x"], "invalid_argument"), ([], "invalid_argument"), (
-            [plain], "history_unavailable"
-        )):  # fmt: skip
+        for wrong, error in (
+            ([1], "no_such_subscription"),
+            (["x"], "invalid_argument"),
+            ([], "invalid_argument"),
+            ([plain], "history_unavailable"),
+        ):
             answer = self.one.ask(48, {}, "wamp.subscription.get_events", wrong)
             self.assertEqual(answer[4], f"wamp.error.{error}")
 
@@ -84,10 +89,12 @@ class Kept(SynchronousTestCase):
         times = [each["timestamp"] for each in found]
         self.assertEqual((len(times), found[0]["details"]), (4, {"topic": "kept.y"}))
         for given, wanted in (
-            ({"from_time": times[1]}, [1, 2, 3]), ({"after_time": times[1]}, [2, 3]),
-            ({"before_time": times[2]}, [0, 1]), ({"until_time": times[2], "limit": 1, "reverse": True}, [2]),
+            ({"from_time": times[1]}, [1, 2, 3]),
+            ({"after_time": times[1]}, [2, 3]),
+            ({"before_time": times[2]}, [0, 1]),
+            ({"until_time": times[2], "limit": 1, "reverse": True}, [2]),
             ({"from_time": times[1], "until_time": times[2]}, [1, 2]),
-        ):  # fmt: skip
+        ):
             found = events(topic="kept.y", **given)
             assert isinstance(found, list)
             self.assertEqual([each["args"][0] for each in found], wanted, given)

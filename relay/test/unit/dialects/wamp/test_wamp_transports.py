@@ -46,9 +46,13 @@ class RawSockets(SynchronousTestCase):
     def test_handshake_negotiates_limit_and_serializer(self) -> None:
         """The server's limit and the client's form; what is refused has a number."""
         for shake, answer in (
-            ("7ff10000", "7fb10000"), ("7f120000", "7fb20000"), ("7ff30000", "7fb30000"), ("7ff40000", "7f100000"),
-            ("7f010000", "7f200000"), ("7ff10001", "7f300000"),
-        ):  # fmt: skip
+            ("7ff10000", "7fb10000"),
+            ("7f120000", "7fb20000"),
+            ("7ff30000", "7fb30000"),
+            ("7ff40000", "7f100000"),
+            ("7f010000", "7f200000"),
+            ("7ff10001", "7f300000"),
+        ):
             transport = self.connect(bytes.fromhex(shake))
             self.assertEqual(self.said(transport).hex(), answer, shake)
             self.assertEqual(bool(transport.ended), answer[2] != "b", shake)
@@ -89,7 +93,7 @@ class RawSockets(SynchronousTestCase):
     @runs(100)
     def test_replies_are_independent_of_chunking(self, sizes: list[int]) -> None:
         """However the bytes come, the answers are the same."""
-        whole = SHAKE + frame(HELLO) + frame(b'[32,1,{},"x"]') + frame(b"ab", 1) + frame(b'[34,2,1]')
+        whole = SHAKE + frame(HELLO) + frame(b'[32,1,{},"x"]') + frame(b"ab", 1) + frame(b"[34,2,1]")
         node = WampNode()
         transport = node.door.connect()
         for size in sizes:

@@ -16,8 +16,9 @@ from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.rollback_markers import LogRollbackMarkers
 from relay.store.wal.writer import GroupWrite, LogOptions
 
-OPTIONS = LogOptions(segment_bytes=1 << 20, submission_bytes_max=1 << 18, record_bytes_max=1 << 16,
-                     batch_bytes_max=1 << 17, groups_max=4)  # fmt: skip
+OPTIONS = LogOptions(
+    segment_bytes=1 << 20, submission_bytes_max=1 << 18, record_bytes_max=1 << 16, batch_bytes_max=1 << 17, groups_max=4
+)
 
 
 class LogMarkTests(TestCase):
