@@ -37,6 +37,7 @@ LAYERS = {
     "relay.interfaces.slot_commands": 1,
     "relay.interfaces": 2,
     "relay.util.backoff": 1,
+    "relay.util.node_ids": 1,
     "relay.util": 2,
     "relay.core": 3,
     "relay.app": 3,
