@@ -34,10 +34,10 @@ from relay.errors import RelayError
 from relay.test.campaigns import mqtt_garbage, wamp_garbage
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.listener import MASK, request_head
+from relay.test.support.samples.centrifuge_commands import SEEDS as COMMANDS
+from relay.test.support.samples.centrifuge_commands import lines
+from relay.test.support.samples.centrifuge_protobuf import encoded
 from relay.test.support.servers.node_process import NodeProcess, run_campaign
-from relay.test.unit.dialects.centrifuge.test_centrifuge import SEEDS as COMMANDS
-from relay.test.unit.dialects.centrifuge.test_centrifuge import lines
-from relay.test.unit.dialects.centrifuge.test_centrifuge_protobuf import encoded
 from relay.wire.websocket import BINARY, TEXT, client_frame
 
 WORKERS: Final = 12

@@ -23,7 +23,7 @@ from relay.protocols import tls_records
 from relay.protocols.tls import TlsContexts
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.listener import CLIENT
-from relay.test.unit.protocols.test_tls import Authority, TlsClient
+from relay.test.support.fixtures.tls import Authority, TlsClient
 
 SIZES = (1, 20, 20, 2048, 2049, 4073, 4074, 4096, 16_383, 16_384, 16_385, 70_000)
 """They surround the limits in ``_tls.c`` and ``tls_records.py``."""

@@ -46,16 +46,23 @@ from relay.protocols.listener_context import ListenerContext
 from relay.test.campaigns import garbage_inputs, mqtt_garbage, wamp_garbage
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures import majula as majula_fixtures
+from relay.test.support.fixtures import majula_signaling
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import mirror
+from relay.test.support.fixtures.links import hello_of, side
 from relay.test.support.fixtures.listener import MASK, Door, request_head, websocket_frames
-from relay.test.unit.cluster.links.test_links import hello_of, side
-from relay.test.unit.cluster.test_routing_codec import READERS
-from relay.test.unit.dialects import test_cable, test_due, test_fabrica, test_teleport
-from relay.test.unit.dialects.centrifuge import test_centrifuge, test_centrifuge_protobuf
-from relay.test.unit.dialects.majula import test_majula_signaling, test_majula_wire
-from relay.test.unit.http.test_http2 import HEAD as GRPC_HEADERS
-from relay.test.unit.nat.test_stun import REQUEST as STUN_REQUEST
+from relay.test.support.samples import (
+    cable_packets,
+    centrifuge_commands,
+    centrifuge_protobuf,
+    due_frames,
+    fabrica_packets,
+    majula_frames,
+    teleport_frames,
+)
+from relay.test.support.samples.grpc_headers import HEAD as GRPC_HEADERS
+from relay.test.support.samples.routing_readers import READERS
+from relay.test.support.samples.stun_messages import REQUEST as STUN_REQUEST
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
@@ -162,8 +169,8 @@ def new_node(protocol):
     if protocol != "janus":
         return core, new_door(core, protocol)
     # The recorded handshake is valid only at its own time.
-    core.ahead = test_fabrica.NOW - core.hub.wall()
-    door = new_door(core, protocol, janus=test_fabrica.KEYS)
+    core.ahead = fabrica_packets.NOW - core.hub.wall()
+    door = new_door(core, protocol, janus=fabrica_packets.KEYS)
     door.listener_context.__class__ = RecordedRandomness
     return core, door
 
@@ -243,7 +250,7 @@ def mqtt_packet(unit):
 
 
 def centrifuge_client(dialect, encode):
-    commands = [*test_centrifuge.SEEDS, {"id": 11, "publish": {"channel": "g:room", "data": [1]}}]
+    commands = [*centrifuge_commands.SEEDS, {"id": 11, "publish": {"channel": "g:room", "data": [1]}}]
     login = {"id": 1, "connect": {"name": "fuzz", "subs": {"kept:b": {"recover": True}}}}
     return Client(dialect, [encode(login)], [encode(each) for each in commands], websocket=True)
 
@@ -259,10 +266,10 @@ def janus_clients():
     packets = [to_protobuf(Packet(mod, 2, 42, 1, data)) for mod, data in ((1, b"\x08\x01"), (3, bytes(11_000)))]
 
     def encrypted(unit):
-        return sized(unit if unit == login[0] else sealed(test_fabrica.SHARED, bytes(12), unit))
+        return sized(unit if unit == login[0] else sealed(fabrica_packets.SHARED, bytes(12), unit))
 
-    login = [test_fabrica.HANDSHAKE[4:]]
-    plain = on_both_transports("janus", login, [test_fabrica.HEARTBEAT[4:]], sized)
+    login = [fabrica_packets.HANDSHAKE[4:]]
+    plain = on_both_transports("janus", login, [fabrica_packets.HEARTBEAT[4:]], sized)
     return *plain, Client("janus", login, packets, encrypted)
 
 
@@ -280,7 +287,7 @@ def majula_client():
     register = partial(majula.register, "n1", majula_fixtures.TOKEN, 10**9)
     login = unit(register(0))
     data = json.dumps({"Fun": "whoami", "Params": {"a": 1}, "Result": 1, "topics": ["g.room"], "seq": 1})
-    frames = [majula.Frame(majula.HEARTBEAT, test_majula_wire.HEARTBEAT, source="n1")]
+    frames = [majula.Frame(majula.HEARTBEAT, majula_frames.HEARTBEAT, source="n1")]
     frames += [
         majula.Frame(type_, data, entity="init", source="n1", to="relay", route="relay", ttl=9, version_seq=type_)
         for type_ in range(1, 23)
@@ -288,7 +295,7 @@ def majula_client():
     return Client("majula", [login], [unit(each) for each in frames], fragment)
 
 
-class SignalingServer(test_majula_signaling.SignalingCase):
+class SignalingServer(majula_signaling.SignalingCase):
     """Majula's signaling server, whose WebSockets are opened by an HTTP route."""
 
     def mktemp(self):
@@ -311,12 +318,12 @@ def start_signaling():
 
 def signaling_seeds():
     register = {"type": "register", "from": "a", "data": {"node_id": "a", "name": "A"}}
-    frames = ({"type": "heartbeat"}, test_majula_signaling.request("b"), test_majula_signaling.response("b"))
+    frames = ({"type": "heartbeat"}, majula_signaling.request("b"), majula_signaling.response("b"))
     return [seed(0, json.dumps(register).encode(), json.dumps(each).encode()) for each in frames]
 
 
 WAMP: Final = {name: wamp_clients(name, number) for number, name in enumerate(("json", "msgpack", "cbor"), 1)}
-CENTRIFUGE_JSON: Final = centrifuge_client("centrifuge.json", test_centrifuge.lines)
+CENTRIFUGE_JSON: Final = centrifuge_client("centrifuge.json", centrifuge_commands.lines)
 BYSTANDERS: Final = (
     (WAMP["json"][0], b'[32,1,{},"g.room"]'),
     (WAMP["cbor"][0], wamp_garbage.FORMS[3].write([32, 1, {}, "g.room"])),
@@ -325,18 +332,18 @@ BYSTANDERS: Final = (
     (Client("mqtt", [mqtt_garbage.login(5, "bystander")], ()), b"\x82\x09\0\1\0\0\3g/#\0"),
 )
 CABLE_PACKETS: Final = (
-    test_cable.PING,
-    test_cable.HELLO,
-    test_cable.TO_USER,
-    test_cable.TO_CHANNEL,
-    test_cable.LARGE,
-    test_cable.REQUEST,
-    test_cable.OK,
-    test_cable.PING_UDP,
-    test_cable.NORMAL,
+    cable_packets.PING,
+    cable_packets.HELLO,
+    cable_packets.TO_USER,
+    cable_packets.TO_CHANNEL,
+    cable_packets.LARGE,
+    cable_packets.REQUEST,
+    cable_packets.OK,
+    cable_packets.PING_UDP,
+    cable_packets.NORMAL,
 )
-DUE_FRAMES: Final = [each[4:] for each in (test_due.HELLO, test_due.EMPTY, test_due.SHORT, test_due.HEARTBEAT)]
-FABRICA_PACKS: Final = [test_fabrica.example(mod, 0, b"Hi! 100")[4:] for mod in (1, 2)]
+DUE_FRAMES: Final = [each[4:] for each in (due_frames.HELLO, due_frames.EMPTY, due_frames.SHORT, due_frames.HEARTBEAT)]
+FABRICA_PACKS: Final = [fabrica_packets.example(mod, 0, b"Hi! 100")[4:] for mod in (1, 2)]
 TELEPORT_PACKED: Final = teleport.write(teleport.V6, teleport.Frame(teleport.CALL, b"2", "/a", 106, b"[]", pipe=b"mg"))
 
 
@@ -475,7 +482,7 @@ def read_due_link(data):
 
 
 DUE_REQUESTS: Final = [
-    due_link.write(due_link.Request(route, 1, 1, 2, 3, test_due.HELLO, (4, 5), "text")) for route in due_link.LAYOUTS
+    due_link.write(due_link.Request(route, 1, 1, 2, 3, due_frames.HELLO, (4, 5), "text")) for route in due_link.LAYOUTS
 ]
 PROXY_HEADERS: Final = (
     b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n",
@@ -494,22 +501,22 @@ TARGETS: Final[dict[str, Target]] = {
     "mqtt": dialect_target(*(each for level in mqtt_garbage.LEVELS for each in mqtt_clients(level))),
     "centrifuge": dialect_target(
         CENTRIFUGE_JSON,
-        centrifuge_client("centrifuge.protobuf", test_centrifuge_protobuf.encoded),
+        centrifuge_client("centrifuge.protobuf", centrifuge_protobuf.encoded),
         Client("centrifuge.uni_websocket", [b'{"name":"fuzz","subs":{"kept:a":{}}}'], [b"{}"], websocket=True),
     ),
     "due": dialect_target(*on_both_transports("due", DUE_FRAMES[:1], DUE_FRAMES, sized)),
     "teleport": dialect_target(
         teleport_client(
-            test_teleport.ADD,
-            test_teleport.STATUS,
-            test_teleport.HEARTBEAT,
+            teleport_frames.ADD,
+            teleport_frames.STATUS,
+            teleport_frames.HEARTBEAT,
             TELEPORT_PACKED,
-            test_teleport.BAD,
-            test_teleport.AUTH,
+            teleport_frames.BAD,
+            teleport_frames.AUTH,
         ),
-        teleport_client(test_teleport.PULL_3, test_teleport.PUSH_3, test_teleport.NOT_FOUND_3),
+        teleport_client(teleport_frames.PULL_3, teleport_frames.PUSH_3, teleport_frames.NOT_FOUND_3),
     ),
-    "cable": dialect_target(*on_both_transports("cable", [test_cable.CONNECT], CABLE_PACKETS)),
+    "cable": dialect_target(*on_both_transports("cable", [cable_packets.CONNECT], CABLE_PACKETS)),
     "fabrica": dialect_target(*on_both_transports("fabrica", FABRICA_PACKS[:1], FABRICA_PACKS, sized)),
     "janus": dialect_target(*janus_clients()),
     "majula": dialect_target(majula_client()),

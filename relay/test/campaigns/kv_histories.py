@@ -24,9 +24,9 @@ from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.links.frames import PROPOSE_RESPONSE
 from relay.errors import RelayError
 from relay.test.support.clusters import group_cluster
+from relay.test.support.fixtures.kv import digest
 from relay.test.support.models.linearizability import Operation, linearizable
 from relay.test.support.servers.node_process import report
-from relay.test.unit.cluster.test_kv_model import digest
 
 KEY = "register"
 WORKERS = 5

@@ -24,8 +24,8 @@ from typing import Any, Final, Protocol
 
 from relay.test.campaigns import quic_spoofed
 from relay.test.support.fixtures import quic
-from relay.test.unit.protocols.test_kcp_port import KEY, World
-from relay.test.unit.protocols.test_udp import Post
+from relay.test.support.fixtures.kcp import KEY, World
+from relay.test.support.fixtures.udp import Post
 from relay.wire import udp_packets as packets
 from relay.wire.kcp import segment
 from relay.wire.kcp.ciphers import KEYLESS, cipher_of, key_of

@@ -55,7 +55,14 @@ UNIT_TESTS: Final = {
     "directory": (*_MESSAGES, *_MOVES),
     "moves": _MOVES,
     "slots": ("test_store_replica", "test_slots"),
-    "queues": ("test_slot_queues", "test_queue_failover", "test_session_migration"),
+    "queues": (
+        "test_slot_queues",
+        "test_queues",
+        "test_queue_sessions",
+        "test_queue_leases",
+        "test_queue_failover",
+        "test_session_migration",
+    ),
 }
 """The unit test modules for each layer."""
 WORLDS: Final = {

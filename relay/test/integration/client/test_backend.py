@@ -23,7 +23,7 @@ from relay.backend import Backend, verify_webhook
 from relay.bench.ports import free_port
 from relay.bridges.webhooks import signature
 from relay.client import connect
-from relay.test.unit.protocols.test_tls import Authority
+from relay.test.support.fixtures.tls import Authority
 from relay.testing import RelayServer
 
 WEBHOOK_SECRET = "a secret for webhooks"

@@ -13,8 +13,8 @@ from relay.cluster.links.frames import BULK, URGENT
 from relay.cluster.links.handshake import HELLO_BYTES_MAX
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import LinkOptions, TcpTransport
+from relay.test.support.fixtures.links import anybody, framed, hello_of, side
 from relay.test.support.fixtures.reactor import ReactorTestCase
-from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of, side
 
 LOOK_S = 0.02
 

@@ -10,9 +10,8 @@ from twisted.internet.endpoints import serverFromString
 from relay.cluster.links.frames import BULK
 from relay.cluster.links.handshake import MESSAGES
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
+from relay.test.support.fixtures.links import Receiver, anybody, hello_of
 from relay.test.support.fixtures.reactor import ReactorTestCase
-from relay.test.unit.cluster.links.test_link_transport import Receiver
-from relay.test.unit.cluster.links.test_links import anybody, hello_of
 
 
 class UnixLinks(ReactorTestCase):

@@ -34,7 +34,7 @@ from relay.cluster.links.link import LENGTH, Deframer, IncomingLink, OutgoingLin
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver
-from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of, side
+from relay.test.support.fixtures.links import anybody, framed, hello_of, side
 from relay.wire.secure_records import LENGTH_BYTES, RECORD_BYTES_MAX, StreamSealer
 
 FRAME_BYTES_MAX = 4 << 20

@@ -14,8 +14,17 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
 from relay.bench.ports import free_port
+from relay.test.support.samples.cable_packets import (
+    ACCEPTED,
+    AUTH_FAILED,
+    KICKED,
+    PING,
+    PONG,
+    TO_CHANNEL,
+    TO_USER,
+    connect,
+)
 from relay.test.support.servers.node_process import NodeProcess
-from relay.test.unit.dialects.test_cable import ACCEPTED, AUTH_FAILED, KICKED, PING, PONG, TO_CHANNEL, TO_USER, connect
 from relay.wire.protobuf_fields import flat
 
 KEY: Final = "a-key-of-the-back-end"

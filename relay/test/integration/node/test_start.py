@@ -27,9 +27,9 @@ from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth, Jwt
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.node.process.banner import banner
+from relay.test.support.fixtures.tls import Authority
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
-from relay.test.unit.protocols.test_tls import Authority
 
 DOCKER_STOP_S = 10.0
 WAIT_S = 30.0

@@ -26,7 +26,7 @@ from relay.protocols.listener import ListenerService, endpoint_with_defaults, en
 from relay.test.support.fakes import FakeGate
 from relay.test.support.fixtures.http import saying
 from relay.test.support.fixtures.listener import binary_stream, echo, publication
-from relay.test.unit.protocols.test_tls import Authority
+from relay.test.support.fixtures.tls import Authority
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import encode_frame, encode_stream

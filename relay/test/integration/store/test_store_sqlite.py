@@ -24,8 +24,8 @@ from relay.store.sqlite.file import EXIT_STATUS_FATAL
 from relay.store.sqlite.retention import SHARE_MIN
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import inconsistencies
+from relay.test.support.fixtures.stores import InFile
 from relay.test.support.models.store_contract import Contract
-from relay.test.unit.store.test_store import InFile
 
 CHILD = """
 import os, sqlite3, sys

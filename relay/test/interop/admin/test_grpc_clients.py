@@ -34,12 +34,12 @@ from relay.admin.grpc import schema
 from relay.bench.ports import free_port
 from relay.test.interop.protocols.test_front_proxies import Proxy
 from relay.test.support.doc_samples import samples as samples_of
+from relay.test.support.fixtures.tls import Authority
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.console_world import Talker
 from relay.test.tools.make_proto import PROTO
-from relay.test.unit.protocols.test_tls import Authority
 from relay.wire.protobuf import text
 
 WAIT_S = 20

@@ -10,7 +10,7 @@ from relay.bench.ports import free_port
 from relay.bridges.redis.connection import REPLICA
 from relay.errors import Full, Unavailable
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
-from relay.test.unit.protocols.test_tls import Authority
+from relay.test.support.fixtures.tls import Authority
 
 
 class PrimaryTests(RedisTestCase):

@@ -28,10 +28,10 @@ from relay.node.bridges.remote_config import fetch_at_start
 from relay.node.checks.cluster import check_mesh, check_registry
 from relay.node.checks.config import check
 from relay.test.support.fixtures.registry import WithServers
+from relay.test.support.fixtures.tls import Authority
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import linked
 from relay.test.support.servers.registry_servers import ConsulServer, EtcdServer, Server, ZooKeeperServer
-from relay.test.unit.protocols.test_tls import Authority
 
 FIRST = Instance("10.0.0.1:7400", zone="a", region="north")
 SECOND = Instance("[2001:db8::2]:7400")

@@ -35,10 +35,10 @@ from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.length_prefixed import FramedCase
 from relay.test.support.fixtures.registry import WithServers
+from relay.test.support.samples.due_frames import ECC, frame
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.registry_servers import ConsulServer, EtcdServer
 from relay.test.support.strategies import runs
-from relay.test.unit.dialects.test_due_encryption import ECC, frame
 from relay.wire import kinds
 
 HI = bytes.fromhex("00000007 00 0001 0005 6869")

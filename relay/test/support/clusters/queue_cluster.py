@@ -167,3 +167,10 @@ class Cluster:
 
 def take_over(node: Node, states: Any) -> None:
     node.leadership.take_over(states)
+
+
+def as_cluster_node(core: QueueCore) -> QueueCore:
+    """Make ``core`` the only node of a cluster, so that its clients reach its queues through the cluster code."""
+    cluster = Cluster(0)
+    cluster.nodes[1] = Node(cluster, 1, core)
+    return core

@@ -18,7 +18,7 @@ from relay.store.memory.store import MemoryStore
 from relay.store.sqlite import reader
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.fixtures.api import ApiCase, key
-from relay.test.unit.core.test_fastpath import PUSH, SAFE, LaneCase
+from relay.test.support.fixtures.fastpath import PUSH, SAFE, LaneCase
 from relay.wire import kinds
 from relay.wire.message import Message
 

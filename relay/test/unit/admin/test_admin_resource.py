@@ -1,82 +1,13 @@
 """Runs the HTTP API tests against ``AdminResource``, mounted under a prefix in an application's own ``Site``."""
 
-import re
-
-from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
-from twisted.web.resource import Resource
-from twisted.web.server import Site as WebSite
 
-from relay.admin import AdminResource
 from relay.http.message import Response, RouteLimits
 from relay.http.resource import STALL_S
-from relay.http.site import Route, Site
+from relay.http.site import Route
 from relay.test.support.fakes import WireTransport
-from relay.test.support.fixtures import api
-from relay.test.support.fixtures.http import CLIENT, Later, Talk, mirror
-from relay.test.unit.admin import (
-    test_api,
-    test_api_channels,
-    test_api_config,
-    test_api_keys,
-    test_api_lists,
-    test_api_node,
-    test_api_queues,
-    test_traces,
-)
-
-
-class PrefixingTransport(WireTransport):
-    """Moves every request below ``/tools/relay``."""
-
-    def feed(self, data, step=0):
-        super().feed(re.sub(rb"\A([A-Z]+) /", rb"\1 /tools/relay/", data), step)
-
-    def pauseProducing(self):
-        pass
-
-    def resumeProducing(self):
-        pass
-
-
-class ResourceTalk(Talk):
-    """A ``Talk`` whose connection is served by ``twisted.web``."""
-
-    def __init__(self, *routes, client=None, wheel=None):
-        self.clock = self.reactor = Clock() if wheel is None else wheel.clock
-        self.wheel = wheel
-        self.admin_route = Site(routes).find
-        root, tools = Resource(), Resource()
-        root.putChild(b"tools", tools)
-        tools.putChild(b"relay", AdminResource(self, client and (lambda request: client)))
-        self.transport = PrefixingTransport(CLIENT)
-        self.transport.protocol = WebSite(root, reactor=self.clock, timeout=None).buildProtocol(CLIENT)
-        self.transport.protocol.makeConnection(self.transport)
-
-
-class OverResource:
-    def setUp(self):
-        for module in (api, test_api_keys):
-            self.patch(module, "Talk", ResourceTalk)
-        super().setUp()
-        self.assertIsInstance(self.talk, ResourceTalk)
-
-
-for _module in (
-    test_api,
-    test_api_channels,
-    test_api_config,
-    test_api_keys,
-    test_api_lists,
-    test_api_node,
-    test_api_queues,
-    test_traces,
-):
-    for _name, _case in vars(_module).items():
-        if isinstance(_case, type) and issubclass(_case, api.ApiCase) and _case.__module__ == _module.__name__:
-            _name = f"{_module.__name__.rpartition('.test_')[2]}_{_name}"
-            globals()[_name] = type(_name, (OverResource, _case), {"__module__": __name__})
-del _case
+from relay.test.support.fixtures.admin_resource import ResourceTalk
+from relay.test.support.fixtures.http import Later, mirror
 
 
 def get(path, method="GET"):

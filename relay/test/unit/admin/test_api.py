@@ -12,6 +12,7 @@ from relay.admin.schema.base import SESSION_CURSOR_PATTERN
 from relay.admin.schema.catalog import OPERATIONS
 from relay.config.api import Api as ApiConfig
 from relay.errors import BadBody
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import FORM, ApiCase
 from relay.test.support.paths import DOCS
 from relay.wire import kinds
@@ -300,3 +301,19 @@ class DocumentTests(ApiCase):
         guest.take()
         self.send("call", msgspec.json.encode(EXAMPLES["call"]))
         self.assertEqual(len(guest.take(kinds.PULL)), 1)
+
+
+class MessageTestsOverResource(OverResource, MessageTests):
+    pass
+
+
+class ManyTestsOverResource(OverResource, ManyTests):
+    pass
+
+
+class MistakeTestsOverResource(OverResource, MistakeTests):
+    pass
+
+
+class DocumentTestsOverResource(OverResource, DocumentTests):
+    pass

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from relay.config.api import Api as ApiConfig
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.wire import kinds
 
@@ -102,3 +103,7 @@ class ChannelTests(ApiCase):
             for name in ("channel.subscribe", "channel.unsubscribe"):
                 self.assertIn("allowed: room.*", self.problem(403, name, wanted, **bearer)["detail"])
         self.assertTrue(self.json("channel.subscribe", b'{"channel":"room.*","user":"eve"}', **bearer)["changed"])
+
+
+class ChannelTestsOverResource(OverResource, ChannelTests):
+    pass

@@ -15,6 +15,7 @@ from relay.core.auth.jwt import jwt_authenticator
 from relay.core.identity import Identity
 from relay.errors import ConfigError
 from relay.node.config_view import settings
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire.handshake import Hello
 
@@ -100,3 +101,7 @@ class ConfigTests(ApiCase):
         self.assertEqual((seen["valid"], seen["why"]), (False, "the token has expired"))
         self.config = Config()
         self.assertIn("auth.jwt", self.problem(409, "token.issue", b'{"user":"ann"}')["detail"])
+
+
+class ConfigTestsOverResource(OverResource, ConfigTests):
+    pass

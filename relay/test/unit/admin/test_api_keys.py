@@ -17,8 +17,8 @@ from relay.config.auth import Jwt
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.identity import Identity
 from relay.http.message import HttpPeer
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import AWAY, HERE, ApiCase, key
-from relay.test.support.fixtures.http import Talk
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 
@@ -41,7 +41,9 @@ class WhoTests(ApiCase):
     def test_default_node_lets_local_programs_only_publish(self):
         """A node without a configuration file lets programs on this machine publish, and nothing more."""
         keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, unconfigured=True)
-        self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel
+        )
         self.json("publish/a", b"x")
         self.problem(403, "session.list", method="GET")
 
@@ -69,7 +71,9 @@ class WhoTests(ApiCase):
             self.core.pass_time(WRONG_KEY_S)
             answer = self.answer()
             self.assertEqual((answer.status, answer.headers[b"www-authenticate"]), (401, b'Bearer realm="relay"'))
-        talks = [Talk(*self.api.routes(), client=AWAY, wheel=self.talk.wheel) for _ in range(WRONG_KEYS_MAX)]
+        talks = [
+            self.connection_class(*self.api.routes(), client=AWAY, wheel=self.talk.wheel) for _ in range(WRONG_KEYS_MAX)
+        ]
         request = b"POST /api/v1/publish/a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n\r\n"
         for talk in talks:
             talk.transport.feed(request)
@@ -94,7 +98,7 @@ class WhoTests(ApiCase):
         found = self.json("login", Authorization=once)
         self.assertEqual(found["may"], ["admin", "operate", "publish", "read"])
         self.core.pass_time(61)
-        self.talk = Talk(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
         for value in (once, mine):
             self.send("login", Authorization=value)
             self.core.pass_time(2 * WRONG_KEY_S)
@@ -140,7 +144,9 @@ class WhoTests(ApiCase):
     def test_keys_can_change_at_run_time(self):
         """Keys may be changed while the node runs."""
         keys = ApiKeyAuthenticator(ApiConfig(keys=(key("old"),)), self.core.hub.wheel)
-        self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel
+        )
         self.json("publish/a", b"x", Authorization="Bearer old")
         keys.configure(ApiConfig(keys=(key("new"),)))
         self.json("publish/a", b"x", Authorization="Bearer new")
@@ -172,7 +178,7 @@ class WhoTests(ApiCase):
         late = self.json("ticket", Authorization="Bearer k")["ticket"]
         login = self.json("login", Authorization="Bearer k")["key"]
         self.core.pass_time(found["expires_in_s"] + 1)
-        self.talk = Talk(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(*self.api.routes(), client=AWAY, wheel=self.core.hub.wheel)
         for value in (found["ticket"], late, login):
             self.send(f"channel.list?ticket={value}", method="GET")
             self.core.pass_time(2 * WRONG_KEY_S)
@@ -210,7 +216,9 @@ class WhoTests(ApiCase):
 
     def use_keys(self, keys: ApiKeyAuthenticator) -> None:
         """Serve a client elsewhere with these."""
-        self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)
+        self.talk = self.connection_class(
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel
+        )
 
 
 def identify(authenticator: JwtAuthenticator, token: str) -> Identity:
@@ -218,3 +226,7 @@ def identify(authenticator: JwtAuthenticator, token: str) -> Identity:
     found = authenticator.identify(Hello(token=token))
     assert isinstance(found, Identity)
     return attrs.evolve(found, realm="default")
+
+
+class WhoTestsOverResource(OverResource, WhoTests):
+    pass

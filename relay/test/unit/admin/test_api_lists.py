@@ -18,6 +18,7 @@ from relay.admin.handlers.users import UserOperations
 from relay.admin.pagination import SCAN_BATCH_SIZE, page
 from relay.config.api import Api as ApiConfig
 from relay.core.auth.revocations import Revocations
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
 
@@ -155,3 +156,7 @@ class ListTests(ApiCase):
                 rounds.append(list(clock.took))
             # Each step at its best: a collection of the whole process's garbage may fall into any one.
             self.assertLess(max(min(step) for step in zip(*rounds, strict=True)), STEP_S_MAX)
+
+
+class ListTestsOverResource(OverResource, ListTests):
+    pass

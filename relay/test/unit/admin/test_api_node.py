@@ -15,6 +15,7 @@ from relay.config import Listener
 from relay.config.api import Api as ApiConfig
 from relay.config.auth import Permit
 from relay.errors import Unauthenticated
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.test.support.fixtures.core import Guest
 from relay.wire import kinds
@@ -131,3 +132,7 @@ class NodeTests(ApiCase):
             now[0] += 2
         self.assertEqual((len(figures.seconds), len(figures.minutes)), (SECONDS, MINUTES))
         self.assertEqual((figures.minutes[-1].received, figures.minutes[-1].sessions), (2, 98))
+
+
+class NodeTestsOverResource(OverResource, NodeTests):
+    pass

@@ -9,6 +9,7 @@ import msgspec
 from relay.admin.handlers.queues import QueueOperations
 from relay.config.api import Api as ApiConfig
 from relay.config.queues import QueueRule
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
@@ -110,3 +111,7 @@ class QueueTests(ApiCase):
         refused = guest.answer(guest.send(kinds.QUEUE_KIND, "$inbox.ann", {"op": "purge"}))
         self.assertEqual((refused.kind, b"reserved" in refused.body), (kinds.ERROR, True))
         self.assertEqual(self.done("queue.purge", queue="$inbox.ann"), {"messages": 1})
+
+
+class QueueTestsOverResource(OverResource, QueueTests):
+    pass

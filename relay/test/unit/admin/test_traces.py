@@ -12,6 +12,7 @@ from relay.config.api import Api as ApiConfig
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
 from relay.errors import LimitExceeded
+from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -202,3 +203,7 @@ class TraceTests(ApiCase):
         self.assertIn(b'data: {"number":1', body)
         self.talk.transport.lose()
         self.assertIsNone(self.core.hub.on_accepted)
+
+
+class TraceTestsOverResource(OverResource, TraceTests):
+    pass

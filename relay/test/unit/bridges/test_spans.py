@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -20,48 +17,13 @@ from relay.errors import ApplicationError
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import ApiCase
 from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.spans import CALLER, NOT_SAMPLED, SAMPLED, TRACE, Memory, id_of, parent_of
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.trace_context import read_parent
 
-TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
-SAMPLED, NOT_SAMPLED = f"00-{TRACE}-{CALLER}-01", f"00-{TRACE}-{CALLER}-00"
 NONE = f"00-{'0' * 32}-{CALLER}-01"
 SEAMS = ("on_accepted", "on_stored", "on_delivered", "on_sent")
-
-
-class Memory:
-    """What spans need of a collector; they are in ``spans`` when they have ended."""
-
-    def __init__(self) -> None:
-        self.exporter = InMemorySpanExporter()
-        provider = TracerProvider(shutdown_on_exit=False)
-        provider.add_span_processor(SimpleSpanProcessor(self.exporter))
-        self.tracer = provider.get_tracer("test")
-        self.paused = False
-
-    def take(self) -> dict[str, tuple[str, str]]:
-        """Id and parent of each span that has ended, by name, and forget them."""
-        found = {each.name: (id_of(each), parent_of(each)) for each in self.exporter.get_finished_spans()}
-        self.exporter.clear()
-        return found
-
-    def names(self) -> list[str]:
-        """Their names, in the order in which they ended; and forget them."""
-        found = [each.name for each in self.exporter.get_finished_spans()]
-        self.exporter.clear()
-        return found
-
-
-def id_of(span: ReadableSpan) -> str:
-    """In hexadecimal digits."""
-    assert span.context is not None
-    return f"{span.context.span_id:016x}"
-
-
-def parent_of(span: ReadableSpan) -> str:
-    """Likewise; '' for the first of a trace."""
-    return "" if span.parent is None else f"{span.parent.span_id:016x}"
 
 
 class Shop:

@@ -15,7 +15,7 @@ from relay.client.options import ClientOptions
 from relay.client.tracing import Tracing
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.in_memory_client import JoinedClient
-from relay.test.unit.bridges.test_spans import CALLER, SAMPLED, TRACE, Memory, id_of, parent_of
+from relay.test.support.fixtures.spans import CALLER, SAMPLED, TRACE, Memory, id_of, parent_of
 from relay.wire import kinds
 from relay.wire.message import Message
 

@@ -18,9 +18,7 @@ from relay.cluster.kv.commands import CloseSession
 from relay.errors import BadName, Conflict, LimitExceeded, RelayError, RemoteProtocolError
 from relay.interfaces import ICandidacy, IElections, IRaftGroup
 from relay.test.support.fakes_raft import FakeCluster
-
-GIVE_UP_S = 0.1
-"""The promise: after so long at most the next one is on duty."""
+from relay.test.support.fixtures.kv import GIVE_UP_S
 
 
 class RaftElectionTests(SynchronousTestCase):

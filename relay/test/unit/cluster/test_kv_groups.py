@@ -19,8 +19,7 @@ from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_READ_INDEX, MSG_VOTE, Entry, Message
 from relay.errors import RelayError, RemoteProtocolError
 from relay.test.support.clusters import group_cluster
-from relay.test.unit.cluster.test_elections import GIVE_UP_S
-from relay.test.unit.cluster.test_kv_model import digest
+from relay.test.support.fixtures.kv import GIVE_UP_S, digest
 
 
 class GroupTests(SynchronousTestCase):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from typing import Any
 
 from hypothesis import given, settings
@@ -13,6 +12,7 @@ from relay.cluster.kv import commands as c
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.errors import Gone
+from relay.test.support.fixtures.kv import digest
 
 KEYS = ("a", "a/1", "a/2", "ab", "b", "ü")
 LEASES = (2, 3, 5)
@@ -175,11 +175,6 @@ class Model:
             elif deadline <= self.time:
                 self.end(lease)
         return True, (), ()
-
-
-def digest(machine: KeyValueMachine) -> str:
-    """The hash of all of a state."""
-    return hashlib.sha256(b"".join(machine.snapshot())).hexdigest()
 
 
 def restored(machine: KeyValueMachine, size: int = 7) -> KeyValueMachine:

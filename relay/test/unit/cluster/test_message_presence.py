@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.cluster.test_messages import MessageTestCase
 from relay.wire import kinds
 from relay.wire.handshake import Members, UserPresence, read
 from relay.wire.message import Message

@@ -2,59 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
 from relay import errors
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
+from relay.test.support.clusters.message_cases import PullTestCase
 from relay.test.support.fixtures.core import Guest
 from relay.test.support.fixtures.wamp import WampClient, WampNode
-from relay.test.unit.cluster.test_messages import MessageTestCase
-from relay.test.unit.dialects.wamp.test_wamp_parts import PARTS
+from relay.test.support.samples.wamp_options import PARTS
 from relay.wire import kinds
 from relay.wire.message import Message
-
-
-class PullTestCase(MessageTestCase):
-    """Three nodes; ``ann`` asks, from the first."""
-
-    def setUp(self):
-        self.cluster()
-        self.ann = self.all.guest(1, "ann")
-        self.session = self.ann.connection.session
-
-    def provider(self, node: int, name: str = "add", user: str = "", **options: Any) -> Guest:
-        """A session that provides ``name``."""
-        guest = self.all.guest(node, user or f"p{node}")
-        answer = self.ask(guest, kinds.REGISTER, name, options)
-        self.assertEqual(answer.kind, kinds.REPLY, answer.body)
-        guest.got.clear()
-        return guest
-
-    def pull(self, name: str = "add", body: bytes = b"?", **more: Any) -> int:
-        """Ask, and let the question arrive."""
-        seq = self.ann.send(kinds.PULL, name, body, **more)
-        self.all.settle()
-        return seq
-
-    def code(self, answer: Message) -> int | None:
-        """The number of an error, or None."""
-        found: int | None = answer.get(kinds.ERROR_CODE)
-        return found
-
-    def reply(self, provider: Guest, asked: Message, body: bytes = b"!", **more: Any) -> None:
-        """Answer, and let it arrive."""
-        provider.send(kinds.REPLY, "", body, seq=asked.seq, **more)
-        self.all.settle()
-
-    def nothing_is_left(self) -> None:
-        """No node waits for anything."""
-        for node, messages in self.all.messages.items():
-            self.assertEqual(len(messages.delivery.calls), 0, node)
-            self.assertEqual(messages.delivery.providers.in_flight, Counter())
-        self.assertEqual((self.session.calls, self.session.asked_bytes), ({}, 0))
 
 
 class ProcedureTests(PullTestCase):

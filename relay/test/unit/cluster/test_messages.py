@@ -4,42 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay import errors
 from relay.cluster.routing.codec import EVENT, TARGETED
-from relay.config import ChannelRule, Config
+from relay.config import Config
 from relay.config.auth import Auth, Permit
-from relay.config.history import ChannelHistory
 from relay.core.permissions import permissions_for
 from relay.interfaces import IDirectory, ILocalNode, IRaftReceiver, IRaftTransport, IRemoteNodes
 from relay.test.support.clusters.admin_requests import Desks
-from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.message_cases import KEPT, MessageTestCase
 from relay.test.support.fixtures.core import Guest
 from relay.wire import kinds
 from relay.wire.internode import USER, Target
 from relay.wire.message import Message
-
-
-class MessageTestCase(SynchronousTestCase):
-    """Three nodes."""
-
-    def cluster(self, *args: Any, **more: Any) -> MessageCluster:
-        self.all = MessageCluster(*args, **more)
-        return self.all
-
-    def ask(self, guest: Guest, kind: int, name: str, body: object = None, **more: Any) -> Message:
-        """A request and its answer."""
-        seq = guest.send(kind, name, body, **more)
-        self.all.settle()
-        for core in self.all.cores.values():
-            core.store()
-        return guest.answer(seq)
-
-    def bodies(self, guest: Guest, *wanted: int) -> list[bytes]:
-        """Of what came."""
-        return [message.body for message in guest.take(*wanted)]
 
 
 class PublishTests(MessageTestCase):
@@ -348,14 +326,6 @@ class DeviceTests(MessageTestCase):
             cluster.transports[source].carry(target)
         cluster.settle(1)
         self.assertEqual((one.peer.closed is None, two.peer.closed is None), (False, True))
-
-
-KEPT = Config(
-    channels=(
-        ChannelRule(pattern="mem.**", history=ChannelHistory(kind="memory")),
-        ChannelRule(pattern="disk.**", history=ChannelHistory(kind="durable")),
-    )
-)
 
 
 class HistoryTests(MessageTestCase):

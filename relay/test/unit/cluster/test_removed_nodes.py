@@ -13,9 +13,8 @@ from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
 from relay.cluster.membership.removed_nodes import RemovedNodes
 from relay.test.support.clusters.group_cluster import GroupCluster, Member, others
-from relay.test.unit.cluster.links.test_link_log import lines_said
-from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of, side
-from relay.test.unit.node.test_cluster_metrics import seen, transport
+from relay.test.support.fixtures.cluster_metrics import seen, transport
+from relay.test.support.fixtures.links import anybody, framed, hello_of, lines_said, side
 
 
 class MembershipTests(SynchronousTestCase):

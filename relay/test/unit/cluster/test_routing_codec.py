@@ -25,15 +25,14 @@ from relay.cluster.routing.codec import (
     numbered_record,
     read_counts,
     read_interest,
-    read_interest_ack,
     read_number,
-    read_peer_info,
     records_of,
 )
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, InterestCursor, Key, LocalInterest
 from relay.cluster.routing.sharded_dict import ShardedBitmaskDict
 from relay.errors import RemoteProtocolError
+from relay.test.support.samples.routing_readers import READERS
 from relay.test.support.strategies import messages, runs
 from relay.wire import kinds
 from relay.wire.binary import stamp
@@ -49,7 +48,6 @@ PATTERNS = st.builds(
     st.lists(st.sampled_from("ab*"), min_size=1, max_size=2),
     st.sampled_from(((), ("**",))),
 )
-READERS = (read_counts, read_number, read_interest, read_interest_ack, read_peer_info, OriginCache().read)
 
 
 class BatchTests(SynchronousTestCase):

@@ -15,7 +15,7 @@ from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue, Publication
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import Core
-from relay.test.unit.core.test_last_values import Disk, asked, core_of, keep
+from relay.test.support.fixtures.last_values import Disk, asked, core_of, keep
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message

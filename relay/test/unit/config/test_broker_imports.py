@@ -18,7 +18,7 @@ from relay.node.checks.config import problems
 from relay.test.integration.cli.test_cli_config import CommandCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door, request_head
-from relay.test.unit.dialects.test_payloads import Socket
+from relay.test.support.fixtures.payloads import Socket
 from relay.wire import kinds
 
 # Written by mosquitto_passwd 2.0.11. Both passwords are "secret".

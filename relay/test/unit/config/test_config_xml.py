@@ -13,8 +13,8 @@ from relay.config import Config
 from relay.config.imports.source_file import convert_file
 from relay.config.loader.load import read
 from relay.errors import ConfigError
+from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
-from relay.test.unit.config.test_config_load import EXAMPLES
 
 
 def as_xml(name, value):

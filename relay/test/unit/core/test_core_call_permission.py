@@ -6,7 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config_auth import Permit
 from relay.test.support.fixtures.core import Core
-from relay.test.unit.core.test_core_procedures import asked, code
+from relay.test.support.fixtures.procedures import asked, code
 from relay.wire import kinds
 
 

@@ -13,7 +13,7 @@ from relay.client.protocol.effects import Send
 from relay.config import Config, Limits
 from relay.test.support.fixtures.client import Bench
 from relay.test.support.fixtures.core import Core, FakePeer, Guest
-from relay.test.unit.core.test_core_resume import Device
+from relay.test.support.fixtures.resuming_client import Device
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.filters import wrap

@@ -16,21 +16,11 @@ from relay.config.auth import Auth, Permit, Procedures
 from relay.core.auth.dynamic import ProcedureAuthorizer
 from relay.interfaces import ILocalProvider, INode, IResponder
 from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.procedures import asked, code
 from relay.wire import kinds
 from relay.wire.contracts import DISCLOSE
 from relay.wire.filters import wrap
 from relay.wire.message import Message
-
-
-def code(message: Message) -> int | None:
-    """The number of an error, None of a reply."""
-    return message.get(kinds.ERROR_CODE) if message.kind == kinds.ERROR else None
-
-
-def asked(guest: Guest) -> Message:
-    """The pull that came, and nothing else."""
-    (message,) = guest.take(kinds.PULL)
-    return message
 
 
 class Pulling(SynchronousTestCase):

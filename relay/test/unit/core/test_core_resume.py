@@ -3,89 +3,15 @@ section 6)."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Timing
 from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.resuming_client import Device
 from relay.wire import kinds
-from relay.wire.handshake import Resume, Welcome, read
-from relay.wire.message import Message, is_loose
-
-
-class Device:
-    """A client by the letter of the protocol, over a network that loses what is under way when it breaks.
-
-    ``arrived``: session frames, in order. Frames of ours wait in ``kept`` until the server reports them; ``reach``
-    says how many of the frames of a burst get through before a break.
-    """
-
-    guest_of: Callable[[Core], Guest] = Guest
-
-    def __init__(self, core: Core, user: str) -> None:
-        self.core = core
-        self.arrived: list[Message] = []
-        self.received = 0
-        self.kept: deque[Message] = deque()
-        self.reported = 0
-        self.seq = 0
-        self.guest = self.guest_of(core)
-        self.welcome = self.guest.hello(user=user, features=["resume"])
-        self.read(None)
-
-    def read(self, limit: int | None) -> None:
-        """Take what came, at most ``limit`` frames of it; the rest is lost with the connection."""
-        got, self.guest.peer.got = self.guest.peer.got, []
-        for message in got[:limit]:
-            if message.kind >= kinds.SESSION_KIND_MIN:
-                # What a transport carries apart comes another way and is not counted: a client tells it by its flags.
-                self.received += not is_loose(message, self.guest.peer.apart)
-                self.arrived.append(message)
-            elif message.kind in (kinds.PONG, kinds.PING):
-                self.received += message.get(kinds.SKIPPED, 0)
-                self.learn(message.get(kinds.RECEIVED))
-
-    def learn(self, count: int | None) -> None:
-        """The server has ``count`` of our frames."""
-        while count is not None and self.reported < count:
-            self.kept.popleft()
-            self.reported += 1
-
-    def send(self, messages: list[Message], reach: int | None) -> None:
-        """Send frames; only ``reach`` of them get through (None: all)."""
-        self.kept.extend(messages)
-        for message in messages[:reach]:
-            self.guest.connection.receive(message)
-
-    def publish(self, name: str, body: bytes) -> Message:
-        """A publication with a new seq."""
-        self.seq += 1
-        return Message(kinds.PUBLISH, name, body, seq=self.seq)
-
-    def break_and_resume(self, noticed: bool, meanwhile: Callable[[], object] | None = None) -> Welcome:
-        """The network breaks; the server notices before we are back, or not. ``meanwhile``: what happens before."""
-        if noticed:
-            self.guest.vanish()
-        if meanwhile is not None:
-            meanwhile()
-        old, self.guest = self.guest, self.guest_of(self.core)
-        resume = Resume(self.welcome.session, self.welcome.secret, self.received)
-        self.guest.send(kinds.HELLO, "", {"resume": resume, "features": ["resume"]}, seq=0)
-        if not noticed:
-            old.vanish()
-        index = next(i for i, m in enumerate(self.guest.got) if m.kind == kinds.WELCOME)
-        welcome = read(self.guest.got[index], Welcome)
-        if welcome.resumed:
-            self.learn(welcome.received)
-            again = list(self.kept)
-            for message in again:
-                self.guest.connection.receive(message)
-        return welcome
-
+from relay.wire.message import Message
 
 STEPS = st.lists(
     st.tuples(

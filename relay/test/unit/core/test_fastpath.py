@@ -12,7 +12,6 @@ from typing import Any
 from unittest import mock
 
 import msgspec
-from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config import ChannelRule, Config, Limits, Timing
@@ -23,61 +22,12 @@ from relay.core.identity import Identity
 from relay.core.observers import MessageObserver
 from relay.core.permissions import permissions_for
 from relay.core.sessions.connection import Connection
-from relay.core.sessions.session import NO_RESUME_BUFFER, Session
+from relay.core.sessions.session import NO_RESUME_BUFFER
 from relay.test.campaigns.fastpath_fuzz import Walk, mutate
-from relay.test.support.models.fastpath_twins import Client, Side, Twins, slots_of
-from relay.test.support.requirements import require
+from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, LaneCase, asking, session_of
+from relay.test.support.models.fastpath_twins import Side, slots_of
 from relay.wire import kinds
 from relay.wire.message import Message
-
-PUSH = Message(kinds.PUSH, "m", b"hi", fields={kinds.USER: "bob"})
-PUBLISH = Message(kinds.PUBLISH, "room", b"hi")
-SAFE = [Message(kinds.PUBLISH, "safe", b"hi", kinds.TEXT, seq=seq) for seq in (7, 0, 7)]
-ALL = {"pull", "handler", "push", "publish"}
-
-
-def asking(kind: int, name: str, **options: object) -> Message:
-    """A request with options."""
-    return Message(kind, name, msgspec.json.encode(options), kinds.JSON, 0, 1)
-
-
-def session_of(side: Side, user: str) -> Session:
-    """The user's only one."""
-    (found,) = side.core.hub.realms["default"].users[user]
-    return found
-
-
-class LaneCase(SynchronousTestCase):
-    """Ann talks; Bob provides ``add`` and is a member of ``room``."""
-
-    def setUp(self) -> None:
-        require("extensions")
-        self.seq = 1
-        self.meet()
-
-    def meet(self, ann: str = "tcp", bob: str = "ws", resume: bool = True, **options: Any) -> None:
-        """Begin anew; ``options`` of ``Twins``."""
-        self.twins = Twins(**options)
-        self.ann = self.twins.client(ann, "ann", resume)
-        self.bob = self.twins.client(bob, "bob", resume)
-        self.bob.send(asking(kinds.REGISTER, "add"), asking(kinds.SUBSCRIBE, "room"))
-        self.ann.take()
-        self.bob.take()
-
-    def pull(self, name: str = "add", body: bytes = b"1", **fields: Any) -> Message:
-        """One with a new number."""
-        self.seq += 1
-        numbered = {kinds.FIELD_NUMBERS[key]: value for key, value in fields.items()}
-        return Message(kinds.PULL, name, body, seq=self.seq, fields=numbered or None)
-
-    def answers(self, provider: Client) -> list[Message]:
-        """The replies to all that it was asked."""
-        return [Message(kinds.REPLY, "", b"2", seq=each.seq) for each in provider.take() if each.kind == kinds.PULL]
-
-    def long_ways(self) -> set[str]:
-        """Ann sends one frame of each kind; those that do not take the lane."""
-        frames = {"pull": self.pull(), "handler": self.pull("own.echo"), "push": PUSH, "publish": PUBLISH}
-        return {name for name, message in frames.items() if self.ann.send(message)}
 
 
 class TakenTests(LaneCase):

@@ -12,8 +12,8 @@ from relay.config import Config, Timing
 from relay.config.history import HistoryLimits
 from relay.core.sessions.session import NO_RESUME_BUFFER
 from relay.interfaces import ISharedHistory
+from relay.test.support.fixtures.fastpath import SAFE, LaneCase, asking, session_of
 from relay.test.support.models.fastpath_twins import Side
-from relay.test.unit.core.test_fastpath import SAFE, LaneCase, asking, session_of
 from relay.wire import kinds
 from relay.wire.message import Message
 

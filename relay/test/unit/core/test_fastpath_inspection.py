@@ -14,8 +14,7 @@ from relay.config.api import Api
 from relay.core.rpc import procedures
 from relay.node.plugins import _check
 from relay.test.campaigns.fastpath_fuzz import Sampler
-from relay.test.unit.core import test_fastpath_remote_calls as remote_calls
-from relay.test.unit.core.test_fastpath import ALL, PUBLISH, PUSH, SAFE, LaneCase
+from relay.test.support.fixtures.fastpath import ALL, PUBLISH, PUSH, SAFE, CallsCase, LaneCase
 from relay.wire import kinds
 
 
@@ -102,7 +101,7 @@ class ScopedHookTests(LaneCase):
             self.assertIn("message_names", str(error))
 
 
-class RemoteScopedHookTests(remote_calls.CallsCase):
+class RemoteScopedHookTests(CallsCase):
     def test_hook_sees_every_part_of_a_streamed_call(self):
         self.meet(alone=True)
         plugin = Censor(["far"])

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from relay.config import Config, Limits
 from relay.core.fastpath.route_cache import PATHS
-from relay.test.unit.core.test_fastpath import PUBLISH, PUSH, LaneCase, asking
+from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, LaneCase, asking
 from relay.wire import kinds
 from relay.wire.message import Message
 

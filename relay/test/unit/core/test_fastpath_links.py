@@ -19,68 +19,21 @@ from relay.cluster.routing.fastpath import DecodeCache
 from relay.config import Config, Timing
 from relay.core.fastpath import extension, route_cache
 from relay.core.observers import MessageObserver
-from relay.errors import RemoteProtocolError
 from relay.test.campaigns.fastpath_fuzz import NARROW
-from relay.test.support.models.fastpath_links import Linked
-from relay.test.support.models.fastpath_twins import Side, Twins
-from relay.test.unit.core.test_fastpath import PUBLISH, PUSH, LaneCase, asking, session_of
+from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, TOLD, LinksCase, asking, session_of
+from relay.test.support.models.fastpath_twins import Side
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
 from relay.wire.senders import sender_of
 
 AWAY = Message(kinds.PUSH, "m", b"hi", kinds.TEXT, fields={kinds.USER: "eve"})
-TOLD = Message(kinds.PUSH, "m", b"hi", kinds.TEXT, sender=sender_of("default", "eve", "s2-1", "phone"))
 BOB = Target(internode.USER, "bob")
 
 
 def record(target: Target = BOB, number: int = 0, realm: bytes = b"default", **changes: Any) -> bytes:
     """A push of Eve, as her node writes it."""
     return message_record(realm, msgspec.structs.replace(TOLD, **changes), encode(target), number)
-
-
-class LinksCase(LaneCase):
-    """Ann and Bob are on node 1, in the lane and without. After each step both have sent the same to other nodes."""
-
-    def meet(self, ann: str = "tcp", bob: str = "ws", resume: bool = True, **options: Any) -> None:
-        """Begin anew."""
-        self.twins = Twins(**options)
-        self.nodes = {side: Linked(side, side is self.twins.sides[0]) for side in self.twins.sides}
-        self.node = self.nodes[self.twins.sides[0]]
-        self.ann = self.twins.client(ann, "ann", resume)
-        self.bob = self.twins.client(bob, "bob", resume)
-        self.agree()
-        self.ann.take()
-        self.bob.take()
-
-    def agree(self) -> None:
-        """Let everything arrive, and compare."""
-        self.twins.both(lambda side: self.nodes[side].cluster.settle())
-        self.twins.agree()
-        states = [each.state() for each in self.nodes.values()]
-        self.assertEqual(states[0], states[-1])
-
-    def sends(self, *messages: Message) -> int:
-        """Ann does, in one read; how many went the long way."""
-        routed = self.ann.send(*messages)
-        self.agree()
-        return routed
-
-    def arrive(self, *records: bytes) -> int:
-        """They come from node 2 as a batch; how many went the long way. Both end the link, or neither."""
-        before, ends = self.node.told, []
-
-        def received(side: Side) -> None:
-            try:
-                self.nodes[side].exchange.peers.received(2, frame_of(list(records)))
-            except RemoteProtocolError as error:
-                ends.append(str(error))
-
-        self.twins.both(received)
-        self.agree()
-        self.assertIn(ends, ([], ends[:1] * len(self.nodes)))
-        self.broken = bool(ends)
-        return self.node.told - before
 
 
 class LeavingTests(LinksCase):

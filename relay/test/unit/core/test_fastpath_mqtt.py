@@ -10,8 +10,8 @@ from relay.config.auth import Permit
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.packets import PUBACK
 from relay.test.campaigns.fastpath_fuzz_mqtt import Device, run_randomly
+from relay.test.support.fixtures.fastpath import LaneCase, asking
 from relay.test.support.fixtures.mqtt import V3, V5, Published, ack, publish, unsubscribe
-from relay.test.unit.core.test_fastpath import LaneCase, asking
 from relay.wire import kinds
 from relay.wire.message import Message
 

@@ -15,58 +15,12 @@ from relay.cluster.routing.codec import encode, message_record
 from relay.config import Config, Limits
 from relay.core.rpc.remote_calls import CANCEL_S
 from relay.test.campaigns.fastpath_fuzz import NARROW, Sampler
-from relay.test.unit.core.test_fastpath import asking, session_of
-from relay.test.unit.core.test_fastpath_links import TOLD, LinksCase
+from relay.test.support.fixtures.fastpath import TOLD, CallsCase, asking, session_of
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
 METADATA = {"trace": "é"}
-
-
-class CallsCase(LinksCase):
-    """Bob provides ``add`` on node 1, and Eve provides ``far`` on node 2."""
-
-    def meet(self, *args, policy="round_robin", **options):
-        super().meet(*args, **options)
-        self.bob.send(asking(kinds.REGISTER, "add", policy=policy))
-        self.eve_sends(kinds.REGISTER, "far", {"policy": policy})
-        self.bob.take()
-        self.eve_takes()
-
-    def eve_sends(self, *args, **more):
-        """Send a frame as Eve on both sides, and return how many records took the Python path on node 1."""
-        before = self.node.told
-        self.twins.both(lambda side: self.nodes[side].eve.send(*args, **more))
-        self.agree()
-        return self.node.told - before
-
-    def eve_takes(self):
-        got = [each.eve.take() for each in self.nodes.values()]
-        self.assertEqual(got[0], got[-1])
-        return got[0]
-
-    def eve_replies(self, **more):
-        return sum(self.eve_sends(kinds.REPLY, "", each.body, seq=each.seq, **more) for each in self.eve_takes())
-
-    def bob_sends(self, *messages):
-        routed = self.bob.send(*messages)
-        self.agree()
-        return routed
-
-    def wait(self, seconds):
-        self.twins.both(lambda side: self.nodes[side].cluster.settle(seconds))
-        self.agree()
-
-    def error_names(self):
-        return [each.get(kinds.ERROR_NAME) for each in self.ann.take()]
-
-    def assert_nothing_is_pending(self):
-        for linked in self.nodes.values():
-            for exchange in linked.cluster.messages.values():
-                self.assertEqual((len(exchange.delivery.calls), exchange.delivery.providers.in_flight), (0, {}))
-        for session in self.twins.sides[0].core.hub.sessions.values():
-            self.assertEqual((session.calls, session.pending, session.asked_bytes), ({}, {}, 0))
 
 
 class OutboundTests(CallsCase):

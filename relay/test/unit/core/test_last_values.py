@@ -3,79 +3,27 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Sequence
-from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
 from relay import errors
-from relay.config import ChannelHistory, ChannelRule, Config, HistoryLimits, LastValues
+from relay.config import HistoryLimits
 from relay.config.auth import Permit
 from relay.core.channels import last_value_requests, last_values
-from relay.errors import RelayError
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.test.integration.store.test_store_sqlite import FileCase
-from relay.test.support.fixtures.core import Core, Guest
 from relay.test.support.fixtures.history import outcome, settle, subscribe
+from relay.test.support.fixtures.last_values import Disk, asked, core_of, keep
 from relay.wire import kinds
-from relay.wire.handshake import LastValuesEnd, read
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
 from relay.wire.names import matches
-
-RULES = (
-    ChannelRule(pattern="mem.*", history=ChannelHistory()),
-    ChannelRule(pattern="disk.*", history=ChannelHistory(kind="durable")),
-    ChannelRule(pattern="pos.*", retained=True),
-)
-
-
-@implementer(ILastValues)
-class Disk:
-    """Keeps them when the test lets it."""
-
-    def __init__(self) -> None:
-        self.values: dict[tuple[str, str], LastValue] = {}
-        self.waiting: list[tuple[Sequence[LastValue], Callable[[RelayError | None], None]]] = []
-
-    def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Later."""
-        self.waiting.append((batch, done))
-
-    def take(self) -> Sequence[LastValue]:
-        """What there is."""
-        return list(self.values.values())
-
-    def work(self, error: RelayError | None = None) -> int:
-        """Do what waits, or fail; how much it was."""
-        waiting, self.waiting = self.waiting, []
-        for batch, done in waiting:
-            for each in batch:
-                self.values.pop((each.realm, each.channel), None)
-                if each.frame and error is None:
-                    self.values[each.realm, each.channel] = each
-            done(error)
-        return sum(len(batch) for batch, _ in waiting)
-
-
-def core_of(disk: Disk | None = None, history: HistoryLimits | None = None, **limits: Any) -> Core:
-    """A core with ``RULES``."""
-    core = Core(Config(channels=RULES, last_values=LastValues(**limits), history=history or HistoryLimits()))
-    if disk is not None:
-        core.router.last_values.load(disk)
-    return core
-
-
-def keep(guest: Guest, name: str, body: bytes, **more: Any) -> int:
-    """Publish a last value."""
-    return guest.send(kinds.PUBLISH, name, body, flags=kinds.RETAINED | more.pop("flags", 0), **more)
 
 
 def shown(messages: list[Message]) -> dict[str, bytes]:
@@ -83,16 +31,6 @@ def shown(messages: list[Message]) -> dict[str, bytes]:
     found = {each.name: each.body for each in messages if each.flags & kinds.RETAINED}
     assert len(found) == len(messages), messages
     return found
-
-
-def asked(core: Core, guest: Guest, pattern: str, **options: Any) -> tuple[dict[str, bytes], str]:
-    """The answer to a request: names with bodies, and where to go on."""
-    guest.take()
-    seq = guest.send(kinds.LAST_VALUES, pattern, options)
-    settle(core)
-    *values, end = guest.take()
-    assert {each.seq for each in (*values, end)} == {seq}
-    return {each.name: each.body for each in values}, read(end, LastValuesEnd).next
 
 
 class Subscribing(SynchronousTestCase):

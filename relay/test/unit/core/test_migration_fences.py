@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from relay.core.sessions.migration import presence
-from relay.test.unit.core.test_migration_races import RaceTestCase
-from relay.test.unit.core.test_session_migration import Traveller
+from relay.test.support.clusters.migration import RaceTestCase, Traveller
 from relay.wire import kinds
 from relay.wire.handshake import Member, write
 

@@ -8,55 +8,14 @@ from typing import Any
 
 from relay import errors
 from relay.cluster.routing.codec import TARGETED
-from relay.config import ChannelRule, Config, Limits, Timing
-from relay.config.history import ChannelHistory
+from relay.config import Config, Limits, Timing
 from relay.core.sessions import admission
 from relay.core.sessions.migration.barrier import MigrationBarrier
+from relay.test.support.clusters.migration import KEPT, RaceTestCase, Traveller, moves
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.cluster.test_messages import MessageTestCase
-from relay.test.unit.core.test_session_migration import Traveller, moves
 from relay.wire import kinds
-from relay.wire.handshake import Resume, Welcome, read
+from relay.wire.handshake import Welcome
 from relay.wire.message import Message
-
-KEPT = ChannelRule(pattern="kept", history=ChannelHistory(kind="durable"))
-
-
-class RaceTestCase(MessageTestCase):
-    """Three nodes; ann moves, bob and eve stay."""
-
-    config = Config(channels=(KEPT,), timing=Timing(resume_bytes_max=100_000))
-
-    def setUp(self):
-        self.cluster(config=self.config)
-        self.ann = Traveller(self.all, 1, "ann")
-        self.bob, self.eve = self.all.guest(2, "bob"), self.all.guest(3, "eve")
-
-    def knock(self, node: int) -> Guest:
-        """Ann says hello at ``node``, and time stands still."""
-        ann = self.ann
-        seq, ann.guest = ann.guest.seq, Guest(self.all.cores[node])
-        ann.guest.seq = seq
-        resume = Resume(ann.welcome.session, ann.welcome.secret, ann.received)
-        ann.guest.send(kinds.HELLO, "", {"features": ["resume"], "resume": resume}, seq=0)
-        self.all.settle()
-        return ann.guest
-
-    def hold(self, source: int, target: int) -> Callable[[], None]:
-        """A link carries nothing until the result is called."""
-        transport = self.all.transports[source]
-        transport.held.add(target)
-
-        def release() -> None:
-            transport.held.remove(target)
-            transport.carry(target)
-            self.all.settle(0.1)
-
-        return release
-
-    def resumed(self, guest: Guest) -> list[bool]:
-        """What the welcomes on a connection have said."""
-        return [read(each, Welcome).resumed for each in guest.got if each.kind == kinds.WELCOME]
 
 
 class StartTests(RaceTestCase):

@@ -11,7 +11,7 @@ from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door
 from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, subscribe
 from relay.test.support.fixtures.queue import QueueCore
-from relay.test.unit.core.test_stored_sessions import Disk
+from relay.test.support.fixtures.session_store import Disk
 from relay.wire import kinds
 
 

@@ -64,7 +64,8 @@ from relay.test.support.fixtures.majula_web import HERE
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.models.fastpath_twins import Twins
 from relay.test.support.requirements import require
-from relay.test.unit.dialects import test_cable, test_fabrica, test_teleport
+from relay.test.support.samples import cable_packets, fabrica_packets
+from relay.test.support.samples import teleport_frames as teleport_samples
 from relay.wire import kinds
 from relay.wire.handshake import Hello, write
 from relay.wire.message import Message
@@ -333,20 +334,20 @@ def due(kind, name):
 
 
 def teleport(route, type_=teleport_frames.CALL, **meta):
-    return stream("teleport", test_teleport.call(route, b"1", type_, **meta))
+    return stream("teleport", teleport_samples.call(route, b"1", type_, **meta))
 
 
 def cable_message(scope, name):
     body = bytes((0, 1, scope)) + cable.text(name) + b"hi"
-    return stream("cable", test_cable.connect("eve"), cable.packet(cable.MESSAGE, body))
+    return stream("cable", cable_packets.connect("eve"), cable.packet(cable.MESSAGE, body))
 
 
 def janus(world):
-    world.core.ahead = test_fabrica.NOW - world.core.hub.wall()
-    call = test_fabrica.secret(Packet(3, 1, 0, 1, b"hi"))
-    transport = world.connect("janus", janus=test_fabrica.KEYS)
+    world.core.ahead = fabrica_packets.NOW - world.core.hub.wall()
+    call = fabrica_packets.secret(Packet(3, 1, 0, 1, b"hi"))
+    transport = world.connect("janus", janus=fabrica_packets.KEYS)
     world.case.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
-    world.feed(transport, test_fabrica.HANDSHAKE, call)
+    world.feed(transport, fabrica_packets.HANDSHAKE, call)
 
 
 def majula_link(type_, data, **more):
@@ -434,9 +435,13 @@ PROTOCOLS = {
     "cable": {
         "push_user": Row((PUSH_USER,), cable_message(1, "bob")),
         "publish": Row((PUBLISH,), cable_message(2, "news")),
-        "call": Row((CALL,), stream("cable", test_cable.connect("eve"), cable.packet(cable.REQUEST, b"\0\0\x03sum\0"))),
+        "call": Row(
+            (CALL,), stream("cable", cable_packets.connect("eve"), cable.packet(cable.REQUEST, b"\0\0\x03sum\0"))
+        ),
     },
-    "fabrica": {"call": Row((CALL._replace(name="fabrica.1.0"),), stream("fabrica", test_fabrica.example(1, 0, b"")))},
+    "fabrica": {
+        "call": Row((CALL._replace(name="fabrica.1.0"),), stream("fabrica", fabrica_packets.example(1, 0, b"")))
+    },
     "janus": {"call": Row((CALL._replace(name="janus.3.1"),), janus)},
     "majula": {
         "link_publish": Row((PUBLISH,), majula_link(majula_frames.PUBLISH, "news|1")),

@@ -17,77 +17,17 @@ from relay.core.permissions import permissions_for
 from relay.core.rpc.remote_calls import OutboundRemoteCall
 from relay.core.sessions.migration import presence
 from relay.core.sessions.migration.incoming import IncomingMigration
-from relay.core.sessions.migration.manager import MigrationManager
 from relay.core.sessions.migration.outgoing import OutgoingMigration
 from relay.core.sessions.migration.pending_calls import LINGER_S
-from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.message_cases import MessageTestCase
+from relay.test.support.clusters.migration import Traveller, moves
 from relay.test.support.clusters.queue_cluster import Cluster
-from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.core import Guest
 from relay.test.support.fixtures.mqtt import CONFIG, MqttClient, MqttNode, Published, ack, publish, subscribe
-from relay.test.unit.cluster.test_messages import MessageTestCase
-from relay.test.unit.core.test_stored_sessions import Disk
+from relay.test.support.fixtures.session_store import Disk
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, Resume, Welcome, read, write
 from relay.wire.message import Message
-
-
-def moves(core: Core) -> MigrationManager:
-    """Those of a node."""
-    assert core.hub.migrations is not None
-    return core.hub.migrations
-
-
-class Traveller:
-    """A client that resumes its session at whichever node it is sent to. ``arrived``: session frames, in order."""
-
-    def __init__(self, cluster: MessageCluster, node: int, user: str, **more: Any) -> None:
-        self.cluster = cluster
-        self.arrived: list[Message] = []
-        self.received = 0
-        self.guest = Guest(cluster.cores[node])
-        self.welcome = self._hello(user=user, **more)
-
-    def _hello(self, **more: Any) -> Welcome:
-        self.guest.send(kinds.HELLO, "", {"features": ["resume"], **more}, seq=0)
-        for _ in range(30):  # a node that says nothing is waited for
-            self.cluster.settle(0.1)
-            found = [each for each in self.guest.got if each.kind == kinds.WELCOME]
-            if found:
-                break
-        return read(found[0], Welcome)
-
-    def read(self) -> list[Message]:
-        """What came since the last look."""
-        got, self.guest.peer.got = self.guest.peer.got, []
-        new = [each for each in got if each.kind >= kinds.SESSION_KIND_MIN]
-        self.received += len(new) + sum(each.get(kinds.SKIPPED, 0) for each in got)
-        self.arrived += new
-        return new
-
-    def bodies(self) -> list[bytes]:
-        """Of all events and pushes."""
-        self.read()
-        return [each.body for each in self.arrived if each.kind in (kinds.EVENT, kinds.PUSH)]
-
-    def go(self, node: int, noticed: bool = True) -> Welcome:
-        """Lose the connection, and come back at ``node``; the answer."""
-        self.leave(noticed)
-        return self.come(node)
-
-    def leave(self, noticed: bool = True) -> None:
-        """The connection breaks."""
-        self.read()
-        self.old = self.guest
-        if noticed:
-            self.guest.vanish()
-
-    def come(self, node: int) -> Welcome:
-        """Resume."""
-        seq = self.guest.seq
-        self.guest = Guest(self.cluster.cores[node])
-        self.guest.seq = seq
-        resume = Resume(self.welcome.session, self.welcome.secret, self.received)
-        return self._hello(resume=resume, user=self.welcome.user)
 
 
 class MoveTests(MessageTestCase):

@@ -6,8 +6,7 @@ from collections import deque
 
 from relay.config import Config, Timing
 from relay.core.sessions.migration import outgoing
-from relay.test.unit.core.test_migration_races import RaceTestCase
-from relay.test.unit.core.test_session_migration import moves
+from relay.test.support.clusters.migration import RaceTestCase, moves
 from relay.wire import kinds
 
 

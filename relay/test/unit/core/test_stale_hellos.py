@@ -8,8 +8,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.protocols.hang_up import has_hung_up
 from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.migration import Traveller
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.core.test_session_migration import Traveller
 from relay.wire import kinds
 from relay.wire.handshake import Resume
 

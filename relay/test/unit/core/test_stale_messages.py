@@ -16,7 +16,7 @@ from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
 from relay.test.support.fixtures.client import Bench
 from relay.test.support.fixtures.core import Core
-from relay.test.unit.core.test_core_resume import Device
+from relay.test.support.fixtures.resuming_client import Device
 from relay.wire import kinds
 from relay.wire.message import Message
 

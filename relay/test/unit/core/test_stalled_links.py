@@ -6,8 +6,8 @@ from unittest import mock
 
 import msgspec
 
+from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.core.test_migration_races import RaceTestCase
 from relay.wire import kinds
 
 WATCHED = {"presence": True}

@@ -8,8 +8,8 @@ import msgspec
 
 from relay import errors
 from relay.config import Config, Limits
+from relay.test.support.clusters.message_cases import PullTestCase
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.cluster.test_message_pulls import PullTestCase
 from relay.wire import kinds
 from relay.wire.message import Message
 

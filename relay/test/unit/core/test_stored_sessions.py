@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import random
-from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
 from relay import errors
@@ -17,7 +14,6 @@ from relay.config import Config, StoredSessions
 from relay.config import Limits as CoreLimits
 from relay.dialects import registry
 from relay.dialects.inflight import InflightWindow
-from relay.errors import RelayError
 from relay.interfaces import ISessionStore
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.store.sqlite.store import SqliteStore
@@ -25,7 +21,8 @@ from relay.test.integration.store.test_store_sqlite import FileCase
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door
-from relay.test.unit.dialects.test_dialects import Toy
+from relay.test.support.fixtures.session_store import Disk
+from relay.test.support.fixtures.toy_dialect import Toy
 from relay.wire import kinds
 
 AWAY_S = 7 * 86_400.0
@@ -51,49 +48,6 @@ ROW = registry.DialectSpec(
     stream=Patient,
     restored=lambda parts: InflightWindow(3, 5).restored(parts),
 )
-
-
-@implementer(ISessionStore)
-class Disk:
-    """Stores a batch when the test lets it. ``failing``: why it does not."""
-
-    def __init__(self) -> None:
-        self.sessions: dict[int, StoredSession] = {}
-        self.waiting: list[tuple[Sequence[SessionChange], Callable[[RelayError | None], None]]] = []
-        self.at_once = True
-        self.failing: RelayError | None = None
-
-    def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
-        """Now, or later."""
-        self.waiting.append((copy.deepcopy(batch), done))
-        if self.at_once:
-            self.work()
-
-    def take(self) -> Sequence[StoredSession]:
-        """All."""
-        return list(self.sessions.values())
-
-    def work(self) -> None:
-        """Do what waits."""
-        waiting, self.waiting = self.waiting, []
-        for batch, done in waiting:
-            for each in batch if self.failing is None else ():
-                self.apply(each)
-            done(self.failing)
-
-    def apply(self, change: SessionChange) -> None:
-        """As a store does."""
-        if change.ended:
-            self.sessions.pop(change.number, None)
-            return
-        if change.owner is not None:
-            self.sessions[change.number] = StoredSession(change.number, *change.owner, 0, {}, [])
-        old = self.sessions[change.number]
-        parts = {name: value for name, value in {**old.parts, **change.parts}.items() if value}
-        messages = [each for each in old.messages if each[0] > change.done] + change.messages
-        self.sessions[change.number] = msgspec.structs.replace(
-            old, parts=parts, messages=messages, ends_ms=change.ends_ms
-        )
 
 
 class Node:

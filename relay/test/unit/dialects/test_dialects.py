@@ -16,7 +16,6 @@ bye
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
@@ -27,133 +26,17 @@ from relay.config.loader.load import read as read_config
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.dialects import registry
-from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
-from relay.dialects.inflight import InflightWindow
-from relay.errors import ConfigError, FrameTooLarge, RemoteProtocolError, Unauthenticated
+from relay.errors import ConfigError, Unauthenticated
 from relay.interfaces import IPeer
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core, Guest
+from relay.test.support.fixtures.kcp import Client as KcpClient
+from relay.test.support.fixtures.kcp import World
 from relay.test.support.fixtures.listener import MASK, Door, request_head
-from relay.test.unit.protocols.test_kcp_port import Client as KcpClient
-from relay.test.unit.protocols.test_kcp_port import World
-from relay.wire import kinds, names
-from relay.wire.handshake import Hello, Login, Resume, Welcome, read, write
-from relay.wire.message import Message
+from relay.test.support.fixtures.toy_dialect import Toy
+from relay.wire import kinds
+from relay.wire.handshake import Hello
 from relay.wire.websocket import TEXT, client_frame
-
-WILDCARDS = {"+": "*", "#": "**"}
-REQUESTS = {
-    "publish": kinds.PUBLISH,
-    "subscribe": kinds.SUBSCRIBE,
-    "offer": kinds.REGISTER,
-    "call": kinds.PULL,
-    "answer": kinds.REPLY,
-}
-
-
-class Line(SharedEncoding):
-    """What all subscribers have in common: topic and text."""
-
-    def __init__(self, message: Message) -> None:
-        super().__init__(message)
-        self.tail = f"{names.to_text(message.name, '/', '+# ')} ".encode() + message.body + b"\n"
-
-
-class Toy(DialectProtocol):
-    """One client."""
-
-    name = "toy"
-    text = True
-    encode = Line
-    silence_s: float | None = None
-
-    def __init__(self, setting: ListenerSettings) -> None:
-        super().__init__(setting)
-        self.data = b""
-        self.window: InflightWindow[Line] = InflightWindow(3, 5)
-        self.welcome = Welcome("")
-        self.wills: list[tuple[float, Message]] = []
-
-    def receive(self, data: bytes) -> Iterator[Message]:
-        """A line is a message."""
-        self.data += data
-        while b"\n" in self.data and self.failed is None:
-            line, _, self.data = self.data.partition(b"\n")
-            word, _, rest = line.decode().partition(" ")
-            if word == "hello":
-                device, _, user = rest.partition(" ")
-                yield write(
-                    kinds.HELLO,
-                    Login(device=device, user=user, go_on=True, features=("resume",), silence_s=self.silence_s),
-                )
-            elif word == "resume":
-                session, _, secret = rest.partition(" ")
-                yield write(kinds.HELLO, Login(resume=Resume(session, secret), key="proved"))
-            elif word == "ack":
-                self.window.acknowledge(int(rest))
-                for its_number, _, event in self.window.released():
-                    self.line.write(b"event %d " % its_number, event.tail)
-            elif word == "proof":
-                if not self.line.answered(rest):
-                    self.failed = RemoteProtocolError("nobody has asked")
-            elif word == "will":
-                delay, topic, text = rest.split(" ", 2)
-                self.wills = [(float(delay), Message(kinds.PUBLISH, names.to_name(topic, "/"), text.encode()))]
-            elif word == "bye":
-                self.wills = []
-                yield write(kinds.GOODBYE, {"reason": kinds.NORMAL})
-            elif word in REQUESTS:
-                number, _, rest = rest.partition(" ")
-                topic, _, text = rest.partition(" ") if word != "answer" else ("", "", rest)
-                name = names.to_name(topic, "/", WILDCARDS) if word == "subscribe" else names.to_name(topic, "/")
-                body = text.encode()
-                yield Message(REQUESTS[word], name, body, kinds.TEXT if body else kinds.RAW, 0, int(number))
-            else:
-                self.failed = RemoteProtocolError(f"{word!r} means nothing")
-        if len(self.data) > self.frame_bytes_max:
-            self.failed = FrameTooLarge(f"a line of more than {self.frame_bytes_max} bytes")
-
-    def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """The client's own number before what all have."""
-        assert isinstance(shared, Line)
-        message = shared.message
-        if message.kind == kinds.WELCOME:
-            self.welcome = read(message, Welcome)
-            self.line.write(b"hello known\n" if self.welcome.resumed else b"hello new\n")
-        elif message.kind == kinds.EVENT:
-            number, _ = self.window.number(shared)
-            if number:
-                self.line.write(b"event %d " % number, shared.tail)
-            elif self.window.full:
-                self.line.overflow()
-        elif message.kind >= kinds.SESSION_KIND_MIN and self.window.unnumbered():
-            if message.kind == kinds.PULL:
-                self.line.write(b"asked %d " % message.seq, shared.tail)
-            elif message.kind == kinds.ERROR:
-                self.line.write(b"no %d %d\n" % (message.seq, message.get(kinds.ERROR_CODE)))
-            elif message.kind == kinds.REPLY:
-                body = message.body
-                self.line.write(b"result %d %b\n" % (message.seq, body) if body else b"ok %d\n" % message.seq)
-
-    def recall(self, memory: SessionState | None) -> SessionState:
-        """What was not acknowledged is numbered as before."""
-        if isinstance(memory, InflightWindow):
-            self.window = memory
-            memory.resumed()
-        return self.window
-
-    def challenge(self, question: str) -> None:
-        """To the client."""
-        self.line.write(f"prove {question}\n".encode())
-
-    def will_messages(self) -> list[tuple[float, Message]]:
-        """The last will."""
-        return self.wills
-
-    def knows(self, memory: SessionState) -> bool:
-        """Its own."""
-        return isinstance(memory, InflightWindow)
-
 
 ROW = registry.DialectSpec(
     name="toy",

@@ -12,14 +12,11 @@ from relay.errors import Unsupported
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.length_prefixed import FramedCase
 from relay.test.support.fixtures.listener import MASK, request_head
+from relay.test.support.samples.due_frames import EMPTY, HEARTBEAT, HELLO, SHORT
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.websocket import BINARY, client_frame, server_frame
 
-HELLO = bytes.fromhex("00000010 00 0001 0001 68656c6c6f20776f726c64")
-EMPTY = bytes.fromhex("00000005 00 0002 0000")
-SHORT = bytes.fromhex("00000003 00 0001")
-HEARTBEAT = bytes.fromhex("00000001 80")
 ROUTES = (
     DueRoute(route=1, name="shop.buy"),
     DueRoute(route=2, name="shop.log", kind="push"),

@@ -6,7 +6,7 @@ from base64 import b64decode
 from os import urandom
 
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -16,12 +16,9 @@ from relay.config.due import Due, DueCluster, DueEncryptor
 from relay.errors import RemoteProtocolError
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.samples.due_frames import ECC, P256, frame, pem
 from relay.wire import kinds
 from relay.wire.message import Message
-
-
-def pem(key):
-    return key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()).decode()
 
 
 def rsa_key(p, q):
@@ -30,14 +27,8 @@ def rsa_key(p, q):
     return rsa.RSAPrivateNumbers(p, q, d, d % (p - 1), d % (q - 1), pow(q, -1, p), public).private_key()
 
 
-def frame(payload, route=1, seq=5):
-    return (5 + len(payload)).to_bytes(4) + b"\0" + route.to_bytes(2) + seq.to_bytes(2) + payload
-
-
-P256 = pem(ec.derive_private_key(7, ec.SECP256R1())).replace("EC PRIVATE", "ECDSA PRIVATE")  # as due labels it
 P384 = pem(ec.derive_private_key(7, ec.SECP384R1()))
 RSA = pem(rsa_key(2**607 - 1, 2**521 - 1))
-ECC = DueEncryptor(kind="ecc", private_key=P256)
 VECTORS = (
     (
         DueEncryptor(kind="ecc", private_key=P256),

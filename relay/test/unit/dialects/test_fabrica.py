@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import base64
 import zlib
 from collections.abc import Iterator
 from typing import Any
 
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +14,7 @@ from hypothesis import strategies as st
 from relay import errors
 from relay.compat.fabrica.janus_auth import JanusAuthenticator
 from relay.compat.fabrica.protocol import packets
-from relay.compat.fabrica.protocol.keys import keys_of, sealed, unsealed
+from relay.compat.fabrica.protocol.keys import keys_of, unsealed
 from relay.compat.fabrica.protocol.packets import Packet
 from relay.config import Config, Listener
 from relay.config.auth import JanusTokens
@@ -27,47 +24,30 @@ from relay.node.checks.config import problems
 from relay.protocols.listener_context import ListenerContext
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.length_prefixed import FramedCase
+from relay.test.support.samples.fabrica_packets import (
+    CLIENT_SIGNS,
+    HANDSHAKE,
+    HEARTBEAT,
+    KEYS,
+    NOW,
+    SERVER_SIGNS,
+    SHARED,
+    example,
+    framed,
+    secret,
+)
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 from relay.wire.protobuf_fields import FlatMessage, flat
 
-REST = b'"data_version":0,"conn_id":0,"frag_id":0,"frag_count":0,"frag_index":0}'
 NUMBERS = st.integers(-(2**63), 2**63 - 1)
-NOW = 1_900_000_000
 TOKEN_KEY = "0123456789abcdef0123456789abcdef"
-TOKEN = b"BQUFBQUFBQUFBQUF8Uzi5lZ7cfBTjOjgwYgMRi2FymDtsXzzwzA="
-CLIENT_SIGNS, SERVER_SIGNS = (Ed25519PrivateKey.from_private_bytes(bytes([each]) * 32) for each in (3, 4))
-KEYS = Janus(client_key=CLIENT_SIGNS.public_key().public_bytes_raw().hex(), server_key="04" * 32)
-SHARED = AESGCM(bytes.fromhex("2ed76ab549b1e73c031eb49c9448f0798aea81b698279a0c3dc3e49fbfc4b953"))
-HANDSHAKE = bytes.fromhex(
-    "000000a9 0aa201 0a20 a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209 1240"
-    "1e05439a5ff9ff5a9ab5aa3c0fd390437bf6608c9e38571d0be976676ae576f9"
-    f"8aad9b05558590df13ca975f1a5aa7695a7bc50cc8ff3d1aafa2d63e95cc0d09 1a34 {TOKEN.hex()} 2001 2880e6fe8907 2001 2801"
-)
 ANSWER = bytes.fromhex(
     "00000072 0a6c 0a20 ce8d3ad1ccb633ec7b70c17814a5c76ecd029685050d344745ba05870e587d59 1240"
     "0f0aa11591eb8607fecca48eb8f3e7de7cd790504a1baee2e609d61b19411662"
     "693bf58d74f501d4b18b530e8c00b5825484768b06a16f845a46370950fb7003 1880e6fe8907 2801 2001 2801"
 )
-HEARTBEAT = bytes.fromhex(
-    "0000002a 060606060606060606060606 e55202c8794ed3aa7e5c84fb213388b40a9d6e4aeff6bc09366249e2ac37"
-)
-
-
-def framed(pack: bytes) -> bytes:
-    """Behind its length."""
-    return len(pack).to_bytes(4) + pack
-
-
-def secret(packet: Packet) -> bytes:
-    """Sealed by the key of the vectors."""
-    return framed(sealed(SHARED, bytes(12), packets.to_protobuf(packet)))
-
-
-def example(mod: int, index: int, data: bytes) -> bytes:
-    """As the library's examples write a packet."""
-    return framed(b'{"mod":%d,"seq":0,"obj":1,"index":%d,"data":"%b",%b' % (mod, index, base64.b64encode(data), REST))
 
 
 class FabricaTests(FramedCase):

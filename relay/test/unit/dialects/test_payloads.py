@@ -16,18 +16,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.dialects.wamp import serializers
-from relay.protocols.websocket import frames_of
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.events import EventsNode
-from relay.test.support.fixtures.listener import MASK, Door, request_head
+from relay.test.support.fixtures.listener import Door
+from relay.test.support.fixtures.payloads import DUMP, Socket
 from relay.test.support.fixtures.wamp import ROLES, WampNode
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.lenient_json import repaired
-from relay.wire.websocket import BINARY, TEXT, client_frame
 
-DUMP = {"json": lambda value: json.dumps(value).encode(), "msgpack": msgspec.msgpack.encode, "cbor": cbor2.dumps}
-LOAD = {"json": msgspec.json.decode, "msgpack": msgspec.msgpack.decode, "cbor": cbor2.loads}
 WHEN = datetime.datetime(2026, 5, 1, tzinfo=datetime.UTC)
 SHARED = [{1: math.inf}, {None: 1}, {(1, 2): True}, math.nan, "\0text", "\0AAAA", b"", 5e9, WHEN, {b"k": b"v"}]
 ODD = {
@@ -59,26 +56,6 @@ PAYLOADS = st.one_of(
     st.tuples(st.sampled_from(("centrifuge", "relay")), values("json")),
     st.tuples(st.sampled_from(("mqtt", *kinds.CODECS)), st.sampled_from(ODD_BYTES) | st.binary(max_size=6)),
 )
-
-
-class Socket:
-    """A WebSocket client that exchanges values in the serializer ``form``."""
-
-    def __init__(self, door, path, subprotocol, form="json"):
-        self.door, self.form = door, form
-        self.transport = door.connect()
-        self.transport.feed(request_head(path, subprotocol))
-        self.transport.take()
-
-    def say(self, value):
-        self.transport.feed(client_frame(TEXT if self.form == "json" else BINARY, DUMP[self.form](value), MASK))
-
-    def frames(self):
-        self.door.turn()
-        return [data for opcode, data in frames_of(self.transport.take()) if opcode in (TEXT, BINARY)]
-
-    def heard(self):
-        return [LOAD[self.form](each) for each in self.frames()]
 
 
 class PayloadTests(SynchronousTestCase):

@@ -29,11 +29,11 @@ from relay.http2.h2_tuning import PREFACE, WINDOW_BYTES, Http2Options
 from relay.http2.methods import BODY_S, BidiStreamingMethod, ServerStreamingMethod, UnaryMethod
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fakes import WireTransport
+from relay.test.support.samples.grpc_headers import HEAD
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.grpc_lengths import PREFIX, framed
 
 BYTES_MAX = 300_000
-HEAD = [(":method", "POST"), (":scheme", "http"), (":authority", "localhost"), ("content-type", "application/grpc")]
 
 
 class Answer:

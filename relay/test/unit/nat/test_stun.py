@@ -11,17 +11,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
 from relay.nat.ice.binding import answer
+from relay.test.support.samples.stun_messages import REQUEST
 from relay.test.support.strategies import runs
 
 TRANSACTION = bytes.fromhex("b7e7a701bc34d686fa87dfae")
-REQUEST = bytes.fromhex(
-    "000100582112a442b7e7a701bc34d686fa87dfae"
-    "802200105354554e207465737420636c69656e74"
-    "002400046e0001ff80290008932ff9b151263b36"
-    "000600096576746a3a68367659202020"
-    "000800149aeaa70cbfd8cb56781ef2b5b2d3f249c1b571a2"
-    "80280004e57a3bcf"
-)
 ANSWER_4 = bytes.fromhex(
     "0101003c2112a442b7e7a701bc34d686fa87dfae"
     "8022000b7465737420766563746f7220"

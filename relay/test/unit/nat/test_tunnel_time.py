@@ -20,7 +20,7 @@ from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.nat.tunnels.quotas import DAY_S
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.nat.tunnels import udp
-from relay.test.unit.nat.test_tunnel_wire import End, Taker
+from relay.test.support.fixtures.tunnel_ends import End, Taker
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.frames import WELCOME
 from relay.wire.tunnels.messages import FlowWindows, TunnelRequest

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -11,81 +10,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import Full, RemoteProtocolError
 from relay.protocols import proxy_protocol
+from relay.test.support.fixtures.tunnel_ends import End, Taker
 from relay.wire.tunnels import datagram_path, frames, mux, proxy_header
 from relay.wire.tunnels.datagram_path import DatagramPath
 from relay.wire.tunnels.frames import HEAD, PAYLOAD_BYTES_MAX, WINDOW_BYTES, StreamOpenInfo
 from relay.wire.tunnels.messages import FlowWindows
-from relay.wire.tunnels.mux import CONTROL_BYTES_MAX, Mux
-from relay.wire.tunnels.stream import Stream
+from relay.wire.tunnels.mux import CONTROL_BYTES_MAX
 
 MIB = 2**20
-
-
-class Taker:
-    """A sink that keeps what happens."""
-
-    stream: Stream
-
-    def __init__(self) -> None:
-        self.got = bytearray()
-        self.events: list[str] = []
-        self.may_write = True
-
-    def data(self, data: bytes) -> None:
-        """As ``Sink``."""
-        assert not self.events
-        self.got += data
-
-    def ended(self) -> None:
-        """As ``Sink``."""
-        self.events.append("ended")
-
-    def closed(self, why: str) -> None:
-        """As ``Sink``."""
-        self.events.append(f"closed {why}".strip())
-
-    def writable(self, yes: bool) -> None:
-        """As ``Sink``."""
-        self.may_write = yes
-
-
-class End:
-    """One side: ``out`` is what it has written and the other has not got."""
-
-    def __init__(self, windows: FlowWindows, now: Callable[[], float]) -> None:
-        self.due: list[Callable[[], object]] = []
-        self.mux = Mux(self, windows, now, self.due.append)
-        self.out = bytearray()
-        self.takers: list[Taker] = []
-        self.heard: list[object] = []
-
-    def open(self) -> Taker:
-        """A stream from this side."""
-        taker = Taker()
-        taker.stream = self.mux.open(StreamOpenInfo(1), taker)
-        return taker
-
-    def take(self, size: int | None = None) -> bytes:
-        """The end of a turn; what was written."""
-        while self.due:
-            self.due.pop()()
-        data = bytes(self.out[:size])
-        del self.out[:size]
-        return data
-
-    def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
-        """As ``Listening``."""
-        stream.sink = taker = Taker()
-        taker.stream = stream
-        self.takers.append(taker)
-
-    def datagram(self, number: int, flow: int, data: bytes) -> None:
-        """As ``Listening``."""
-        self.heard.append((number, flow, data))
-
-    def left(self, why: str) -> None:
-        """As ``Listening``."""
-        self.heard.append(why)
 
 
 class Pair:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Sequence
-from itertools import count
+from collections.abc import Sequence
 from typing import Any
 
 from hypothesis import given
@@ -19,69 +18,12 @@ from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts
 from relay.nat.ice.turn.allocation import Allocation
 from relay.nat.ice.turn.peer_policy import PeerPolicy
-from relay.nat.ice.turn.server import TurnServer
 from relay.node.checks.config import problems
+from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, World, _ids
 from relay.test.support.strategies import runs
 
-OWN = "93.184.0.1"
-ALSO_OWN = "93.184.0.2"
 PEER = ("93.184.1.1", 5000)
-SECRET = b"secret"
 UDP = {stun.REQUESTED_TRANSPORT: 17}
-_ids = count()
-
-
-class Port:
-    """A relayed port that keeps what is sent."""
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.sent: list[tuple[bytes, HostPort]] = []
-
-    def send(self, datagrams: Sequence[bytes], place: HostPort) -> None:
-        self.sent += [(data, place) for data in datagrams]
-
-
-class World:
-    """The machine, the one wire and the clocks of a server."""
-
-    padded = False
-
-    def __init__(self, **config: Any) -> None:
-        self.now = 1000.0
-        self.ports: dict[int, Port] = {}
-        self.allocations: dict[Any, Allocation] = {}
-        self.got: list[tuple[bytes, HostPort]] = []
-        self.server = TurnServer(Turn(addresses=(OWN,), **config), SECRET, self, lambda: self.now, lambda: self.now)
-
-    def open(self, host: str, ports: range, count: int) -> list[tuple[Any, int]]:
-        first = next((each for each in ports if self.ports.keys().isdisjoint(range(each, each + count))), 0)
-        return [(self.ports.setdefault(each, Port(each)), each) for each in range(first, first + count) if first]
-
-    def serve(self, relay: Any, allocation: Allocation) -> None:
-        pass
-
-    def close(self, relay: Any) -> None:
-        del self.ports[relay.number]
-
-    def is_own(self, host: str) -> bool:
-        return host in (OWN, ALSO_OWN)
-
-    def own_ports(self) -> Collection[int]:
-        return (3478,)
-
-    def random_bytes(self, size: int) -> bytes:
-        return next(_ids).to_bytes(size)
-
-    def send(self, datagrams: Sequence[bytes], place: Any) -> None:
-        self.got += [(each, place) for each in datagrams]
-
-    def released(self) -> None:
-        pass
-
-    def wait(self, seconds: float) -> None:
-        self.now += seconds
-        self.server.tick()
 
 
 class User:

@@ -6,11 +6,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from relay.test.support.fixtures.credentials import token
-from relay.test.unit.nat import test_upload_access
+from relay.test.support.fixtures.uploads import UploadCase
 from relay.wire.files import check_file_name, safe_file_name
 
 
-class TusTests(test_upload_access.UploadCase):
+class TusTests(UploadCase):
     def ask(self, line, *headers, body=b""):
         lines = (f"{line} HTTP/1.1", "Host: localhost", f"Content-Length: {len(body)}", *headers, "", "")
         self.talk.transport.feed("\r\n".join(lines).encode() + body)

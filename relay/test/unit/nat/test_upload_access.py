@@ -1,49 +1,9 @@
 """Tests for access control on HTTP uploads to the file store."""
 
 import base64
-from pathlib import Path
-from types import SimpleNamespace
 
-import msgspec
-from twisted.internet.defer import execute
-from twisted.trial.unittest import SynchronousTestCase
-
-from relay.config.auth import Procedures
-from relay.config.file_store import FileStore
-from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
-from relay.nat.files.store import FileRepository
-from relay.node.auth import AuthService
-from relay.node.core import CoreService
-from relay.node.nat.files import FileService
-from relay.test.support.fixtures.authorizer import Authorizer
-from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
-from relay.test.support.fixtures.http import Talk
-
-AUTH = msgspec.structs.replace(CONFIG.auth, procedures=Procedures(authorizer="may", authorized_roles=("user",)))
-
-
-class Services(dict):
-    """The services of a node, by class."""
-
-    config = CONFIG
-
-
-class UploadCase(SynchronousTestCase):
-    def setUp(self):
-        core = self.core = Core(msgspec.structs.replace(CONFIG, auth=AUTH))
-        core.identify = lambda hello, peer: Identity(
-            hello.user, "default", permissions_for(core.permit, hello.user), "test", authrole="trusted"
-        )
-        self.authorizer = Authorizer(core)
-        chain = Credentials(self.mktemp(), core).chain
-        service = FileService(Services({CoreService: SimpleNamespace(hub=core.hub), AuthService: chain}))
-        self.store = service.repository = FileRepository(
-            FileStore(free_bytes_min=0), Path(self.mktemp()), execute, core.hub.wall, lambda record: None
-        )
-        self.store.load()
-        self.talk = Talk(*service.routes(), wheel=core.hub.wheel)
+from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.uploads import UploadCase
 
 
 class UploadAccessTests(UploadCase):

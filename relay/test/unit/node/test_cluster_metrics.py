@@ -6,18 +6,15 @@ import re
 from types import SimpleNamespace
 from typing import Any
 
-from prometheus_client import CollectorRegistry
-from prometheus_client.exposition import generate_latest
-from prometheus_client.registry import Collector
 from twisted.internet.error import ConnectionLost
-from twisted.internet.testing import MemoryReactorClock, StringTransport
+from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.links.frames import BULK, SNAPSHOT
 from relay.cluster.links.handshake import HELLO_BYTES_MAX, Handshake
 from relay.cluster.links.link import Deframer
-from relay.cluster.links.transport import AcceptFactory, TcpTransport
+from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.node.cluster.metrics import ClusterCollector, MessageCollector, RouteCollector, collector
 from relay.store.wal.log import WriteAheadLog
@@ -25,34 +22,9 @@ from relay.store.wal.sync_histogram import BOUNDS_S, SyncHistogram
 from relay.test.support.clusters.group_cluster import LOG_OPTIONS, GroupCluster, Member, others
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.faults.simulated_files import SimulatedFiles
+from relay.test.support.fixtures.cluster_metrics import samples, seen, text_of, transport
+from relay.test.support.fixtures.links import anybody, framed, hello_of
 from relay.test.support.paths import DOCS
-from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of
-
-
-def transport(node: int = 1) -> TcpTransport:
-    """The links of ``node``, none yet."""
-    reactor: Any = MemoryReactorClock()
-    return TcpTransport(
-        reactor, b"", hello_of(node), anybody, lambda hello: None, lambda node, error: None, lambda: 0.0, bytes
-    )
-
-
-def text_of(collector: Collector) -> str:
-    """What is served."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(collector)
-    return generate_latest(registry).decode()
-
-
-def samples(text: str) -> dict[str, float]:
-    """All samples, by name with labels, without what all of them begin with."""
-    pairs = [line.rpartition(" ") for line in text.splitlines() if not line.startswith("#")]
-    return {name.removeprefix("relay_cluster_"): float(value) for name, _, value in pairs}
-
-
-def seen(member: Member, groups_max: int = 64, links: TcpTransport | None = None) -> dict[str, float]:
-    """What ``member`` serves now."""
-    return samples(text_of(ClusterCollector(lambda: member.groups, links or transport(), member.log, groups_max)))
 
 
 class GroupTests(SynchronousTestCase):

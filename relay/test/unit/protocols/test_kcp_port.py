@@ -5,134 +5,21 @@ from __future__ import annotations
 import random
 from typing import Any
 
-import msgspec
-from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import Limits, Listener, Slow, Timing
+from relay.config import Limits, Slow, Timing
 from relay.config.kcp import Kcp
-from relay.core.sessions.outbox import Flusher
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
-from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.endpoint import cipher_for, options_of
-from relay.protocols.kcp.port import KcpPort
-from relay.protocols.listener_context import ListenerContext
-from relay.test.support.fakes import FakeGate
-from relay.test.support.fixtures.listener import binary_stream, echo, json_lines, publication
-from relay.util.timer_wheel import TimerWheel
+from relay.test.support.fixtures.kcp import HOME, Client, World
+from relay.test.support.fixtures.listener import binary_stream, json_lines, publication
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.kcp import smux
-from relay.wire.kcp.options import KcpOptions
 from relay.wire.kcp.session import KcpSession
 
-HOME = ("192.0.2.7", 40_000)
 AWAY = ("198.51.100.9", 50_000)
-KEY = "hex:" + bytes(range(32)).hex()
-
-
-class FakeSocket:
-    """Keeps what is sent, by address."""
-
-    place = ("192.0.2.1", 4000)
-
-    def __init__(self) -> None:
-        self.sent: dict[Any, list[bytes]] = {}
-        self.closed = False
-
-    def send(self, datagrams: Any, place: Any) -> None:
-        """Keep."""
-        self.sent.setdefault(place, []).extend(datagrams)
-
-    def start(self) -> None:
-        """Nothing to read from."""
-
-    def close(self) -> None:
-        """Closed."""
-        self.closed = True
-
-
-class Client:
-    """A peer of the port at ``place``."""
-
-    def __init__(self, world: World, place: Any = HOME, conv: int = 77, options: KcpOptions | None = None) -> None:
-        self.world = world
-        self.place = place
-        cipher = cipher_for(world.settings)
-        self.session = KcpSession(conv, options or options_of(world.settings), cipher, random.Random(conv).randbytes)
-        self.got = b""
-        world.clients[place] = self
-
-    def move(self, place: Any) -> None:
-        """From another address on."""
-        del self.world.clients[self.place]
-        self.place = place
-        self.world.clients[place] = self
-
-    def say(self, data: bytes) -> None:
-        """Send, and let all happen that follows at once."""
-        self.session.send(data)
-        self.world.settle()
-
-    def datagrams(self) -> list[bytes]:
-        """What is due."""
-        return self.session.flush(self.world.now())
-
-
-class World:
-    """A port behind the real entrance, with the fake gate; ``settle`` lets datagrams go both ways until all is said."""
-
-    def __init__(self, limits: Limits | None = None, on_receive: Any = echo, **settings: Any) -> None:
-        self.settings = msgspec.convert({"key": KEY, **settings}, Kcp)
-        self.clock = Clock()
-        self.gate = FakeGate(on_receive)
-        self.wheel = TimerWheel(self.clock)
-        self.wheel.start()
-        flusher = Flusher(lambda function: self.clock.callLater(0, function))
-        listener = Listener(name="kcp", address="udp:0.0.0.0:4000", transport="kcp", kcp=self.settings)
-        self.listener_context = ListenerContext(
-            listener, self.gate, flusher, self.wheel, self.clock, limits or Limits(), Timing(), Slow()
-        )
-        self.port = KcpPort(
-            ProtocolDetectorFactory(self.listener_context),
-            self.settings,
-            options_of(self.settings),
-            cipher_for(self.settings),
-            self.clock,
-            self.clock.seconds,
-            random.Random(1).randbytes,
-        )
-        self.socket = FakeSocket()
-        self.port.open(self.socket)  # type: ignore[arg-type]  # what is used of it is there
-        self.clients: dict[Any, Client] = {}
-
-    def now(self) -> int:
-        """Milliseconds of the clients."""
-        return int(self.clock.seconds() * 1000)
-
-    def settle(self) -> None:
-        """Until nothing is under way."""
-        for _ in range(50):
-            batch = [(each, client.place) for client in self.clients.values() for each in client.datagrams()]
-            if batch:
-                self.port.receive(batch)
-            self.clock.advance(0)
-            sent, self.socket.sent = self.socket.sent, {}
-            for place, datagrams in sent.items():
-                client = self.clients.get(place)
-                if client is not None:
-                    for datagram in datagrams:
-                        client.session.receive_datagram(datagram, self.now())
-                    client.got += client.session.receive() or b""
-            if not batch and not sent:
-                return
-
-    def pass_time(self, seconds: float, step: float = 0.1) -> None:
-        """Let it pass; datagrams go both ways."""
-        for _ in range(int(seconds / step) + 1):
-            self.clock.advance(step)
-            self.settle()
 
 
 def reply(*messages: Any) -> bytes:

@@ -35,7 +35,7 @@ from relay.protocols.quic.endpoint import certificate_of, check_package, key_log
 from relay.protocols.tls import TlsContexts
 from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.quic import Client, World
-from relay.test.unit.protocols.test_tls import Authority
+from relay.test.support.fixtures.tls import Authority
 
 PLACE = "udp:127.0.0.1:8443"
 

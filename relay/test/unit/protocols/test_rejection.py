@@ -13,7 +13,7 @@ from relay.protocols.listener_context import HttpLocation
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import LOCAL, Door, echo, opened, request_head
-from relay.test.unit.protocols.test_websocket import compressing
+from relay.test.support.fixtures.websocket import compressing
 from relay.wire import kinds
 from relay.wire.text import decode_json
 

@@ -2,179 +2,22 @@
 
 from __future__ import annotations
 
-import datetime
 import os
-from collections.abc import Sequence
-from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
+from cryptography.hazmat.primitives import serialization
 from OpenSSL import SSL
 from twisted.internet.interfaces import IOpenSSLServerConnectionCreator
 from twisted.internet.task import Clock
-from twisted.protocols.tls import TLSMemoryBIOFactory
-from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.config import Timing, Tls
 from relay.errors import ConfigError
 from relay.protocols.tls import TlsContexts, context_of
-from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.listener import Door, binary_stream, echo, publication, request_head, websocket_frames
+from relay.test.support.fixtures.tls import Authority, TlsCase, TlsClient
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
-
-Key = ec.EllipticCurvePrivateKey
-
-
-class Authority:
-    """Signs certificates; its own is in ``certificate``."""
-
-    def __init__(self, name: str) -> None:
-        self.key = ec.generate_private_key(ec.SECP256R1())
-        self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        self.certificate = self._sign(self.name, self.key.public_key(), True)
-
-    def issue(self, name: str, usage: x509.ObjectIdentifier | None = None, address: str = "") -> tuple[bytes, bytes]:
-        """A certificate for ``name`` and ``address``, for one ``usage`` or all, and its key, as PEM."""
-        key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        return self._sign(subject, key.public_key(), False, usage, address), pem_of(key)
-
-    def _sign(
-        self,
-        subject: x509.Name,
-        key: Any,
-        authority: bool,
-        usage: x509.ObjectIdentifier | None = None,
-        address: str = "",
-    ) -> bytes:
-        start = datetime.datetime(2020, 1, 1)
-        made = (
-            x509.CertificateBuilder()
-            .subject_name(subject)
-            .issuer_name(self.name)
-            .public_key(key)
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(start)
-            .not_valid_after(datetime.datetime(2090, 1, 1))
-            .add_extension(x509.BasicConstraints(ca=authority, path_length=None), critical=True)
-        )
-        if address:
-            made = made.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address(address))]), False)
-        if usage is not None:
-            made = made.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
-        return made.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
-
-
-def pem_of(key: Key) -> bytes:
-    """A private key as PEM."""
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-
-
-class TlsClient:
-    """The other end of a fake transport: OpenSSL on memory buffers."""
-
-    def __init__(
-        self,
-        transport: WireTransport,
-        certificate: str = "",
-        key: str = "",
-        version: int = 0,
-        spoken: Sequence[bytes] = (b"h2", b"http/1.1"),
-    ) -> None:
-        context = SSL.Context(SSL.TLS_CLIENT_METHOD)
-        if spoken:
-            context.set_alpn_protos(list(spoken))
-        if version:
-            context.set_max_proto_version(version)
-        if certificate:
-            context.use_certificate_file(certificate)
-            context.use_privatekey_file(key)
-        self.transport = transport
-        self.tls = SSL.Connection(context, None)
-        self.tls.set_connect_state()
-        self.received = b""
-
-    def pump(self) -> None:
-        """Carry bytes both ways until neither side has more. Raises ``SSL.Error`` as OpenSSL does."""
-        while True:
-            try:
-                self.tls.do_handshake()
-                self.received += self.tls.recv(65_536)
-            except SSL.WantReadError:
-                pass
-            try:
-                out = self.tls.bio_read(65_536)
-            except SSL.WantReadError:
-                out = b""
-            if out:
-                self.transport.feed(out)
-            back = self.transport.take()
-            if back:
-                self.tls.bio_write(back)
-            if not out and not back:
-                return
-
-    def send(self, data: bytes) -> None:
-        """Send ``data`` once the handshake is done."""
-        self.pump()
-        self.tls.send(data)
-        self.pump()
-
-    @property
-    def server_name(self) -> str:
-        """The common name of the server's certificate."""
-        certificate = self.tls.get_peer_certificate()
-        assert certificate is not None
-        return str(certificate.to_cryptography().subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
-
-
-class TlsCase(SynchronousTestCase):
-    """Certificates in files."""
-
-    def setUp(self) -> None:
-        self.directory = self.mktemp()
-        os.mkdir(self.directory)
-        self.authority = Authority("authority")
-        self.number = 0
-        self.certificate, self.key = self.install(self.authority.issue("relay.example"), "server")
-
-    def path(self, name: str) -> str:
-        """A file of this test."""
-        return os.path.join(self.directory, name)
-
-    def write(self, name: str, data: bytes) -> str:
-        """Write a file over; its time of change is a new one, however fast the test is."""
-        path = self.path(name)
-        with open(path, "wb") as file:
-            file.write(data)
-        self.number += 1
-        os.utime(path, ns=(self.number * 10**9, self.number * 10**9))
-        return path
-
-    def install(self, pair: tuple[bytes, bytes], name: str) -> tuple[str, str]:
-        """Write certificate and key."""
-        return self.write(name + ".crt", pair[0]), self.write(name + ".key", pair[1])
-
-    def options(self, **more: Any) -> Tls:
-        """The configuration."""
-        return Tls(certificate=self.certificate, key=self.key, **more)
-
-    def door(self, *protocols: str, tls: Tls | None = None, **more: Any) -> Door:
-        """A listener inside of TLS."""
-        options = tls or self.options()
-        door = Door(*(protocols or ("relay", "websocket")), tls=options, **more)
-        self.contexts = TlsContexts(options, door.clock)
-        self.contexts.start()
-        door.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, door.factory, door.clock)
-        return door
 
 
 class FilesTests(TlsCase):

@@ -17,7 +17,7 @@ from relay.protocols import tls_records
 from relay.protocols.tls import TlsContexts
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.listener import CLIENT
-from relay.test.unit.protocols.test_tls import TlsCase, TlsClient
+from relay.test.support.fixtures.tls import TlsCase, TlsClient
 
 
 class Recorder(Protocol):

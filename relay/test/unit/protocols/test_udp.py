@@ -3,147 +3,23 @@
 from __future__ import annotations
 
 import random
-from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import Limits, Secure, Timing
+from relay.config import Limits, Timing
 from relay.config.udp import Udp
-from relay.protocols.udp.port import UdpPort
 from relay.protocols.udp.transport import BUFFERED_BYTES_MAX, BUFFERED_FRAMES_MAX
-from relay.test.support.fixtures.listener import Door, echo, publication
+from relay.test.support.fixtures.listener import publication
+from relay.test.support.fixtures.udp import AWAY, HOME, Client, Post
 from relay.wire import kinds
 from relay.wire import udp_packets as packets
-from relay.wire.binary import decode_frame, encode_frame, encode_stream
+from relay.wire.binary import encode_frame, encode_stream
 from relay.wire.message import Message
-from relay.wire.secure import ClientHandshake, public_identity
-from relay.wire.secure_records import OVERHEAD_BYTES, DatagramOpener, DatagramSealer
-from relay.wire.udp_link import CHALLENGE, CONTENT, CONTENT_BYTES, RELIABLE, UdpLink
-
-NODE = bytes(range(32))
-HOME = ("192.0.2.7", 40_000)
-AWAY = ("198.51.100.9", 50_000)
-
-
-class Wire:
-    """The port's socket: what was sent, by address."""
-
-    place = ("192.0.2.1", 8000)
-
-    def __init__(self) -> None:
-        self.sent: list[tuple[bytes, Any]] = []
-        self.open = True
-
-    def send(self, datagrams: list[bytes], place: Any) -> None:
-        """Keep them."""
-        self.sent += [(datagram, place) for datagram in datagrams]
-
-    def start(self) -> None:
-        """Nothing to do."""
-
-    def close(self) -> None:
-        """No more."""
-        self.open = False
-
-    def take(self, place: Any = None) -> list[bytes]:
-        """What was sent (to ``place``) since the last time."""
-        taken = [datagram for datagram, to in self.sent if place in (None, to)]
-        self.sent = [] if place is None else [each for each in self.sent if each[1] != place]
-        return taken
-
-
-class Post:
-    """A listener with its port and its wire."""
-
-    def __init__(self, udp: Udp | None = None, secure: bool = False, plain: bool = False, **options: Any) -> None:
-        on_receive = options.pop("on_receive", echo)
-        if secure:
-            options["secure"] = Secure(plain=plain)
-        self.door = Door(on_receive=on_receive, **options)
-        self.door.listener_context.identity = NODE if secure else b""
-        self.door.listener_context.plain = plain
-        self.clock = self.door.clock
-        self.clock.advance(100)
-        self.wire = Wire()
-        self.port = UdpPort(self.door.factory, udp or Udp(), self.clock, self.clock.seconds, random.Random(1).randbytes)
-        self.port.open(self.wire)  # type: ignore[arg-type]  # what is used of a DatagramSocket is there
-
-    def give(self, datagram: bytes, place: Any = HOME) -> list[bytes]:
-        """Let a datagram arrive; what is sent back to its address by the end of the turn."""
-        self.port.receive([(datagram, place)])
-        self.clock.advance(0)
-        return self.wire.take(place)
-
-    def hello(self, nonce: bytes = b"nonce 01", place: Any = HOME, secure: bytes = b"") -> bytes:
-        """A hello with a good cookie."""
-        (retry,) = self.give(packets.encode_hello(packets.Hello(nonce, secure=secure)), place)
-        _, cookie = packets.decode_retry(retry)
-        return packets.encode_hello(packets.Hello(nonce, cookie, secure))
-
-    @property
-    def peers(self) -> list[Any]:
-        """The peers that the core met."""
-        return [connection.peer for connection in self.door.gate.connections]
-
-    @property
-    def names(self) -> list[str]:
-        """The names of the messages that came, of all connections."""
-        return [message.name for connection in self.door.gate.connections for message in connection.messages]
-
-
-class Client:
-    """The other side of one connection."""
-
-    def __init__(self, post: Post, place: Any = HOME, nonce: bytes = b"nonce 01", private: bytes = b"") -> None:
-        self.post = post
-        self.place = place
-        self.frames: list[Message] = []
-        self.sealer: DatagramSealer | None = None
-        self.opener: DatagramOpener | None = None
-        secure = bool(post.door.listener_context.identity)
-        trust = ClientHandshake(bytes(range(2, 34)), lambda identity: identity == public_identity(NODE), private)
-        hello = post.hello(nonce, place, trust.hello if secure else b"")
-        (datagram,) = post.give(hello, place)
-        accept = packets.decode_accept(datagram)
-        self.connection = accept.connection
-        self.head = bytes((packets.PACKET,)) + accept.connection
-        self.link = UdpLink(1200 - packets.HEAD_BYTES - (OVERHEAD_BYTES if secure else 0))
-        if secure:
-            self.finish = bytes((packets.FINISH,)) + accept.connection + trust.receive(accept.secure)
-            assert trust.keys is not None
-            self.sealer = DatagramSealer(trust.keys.suite, trust.keys.sending)
-            self.opener = DatagramOpener(trust.keys.suite, trust.keys.receiving)
-            self.hear(post.give(self.finish, place))
-
-    def hear(self, datagrams: list[bytes]) -> None:
-        """Take what came."""
-        for datagram in datagrams:
-            content: bytes | None = datagram[packets.HEAD_BYTES :]
-            if self.opener is not None:
-                content = self.opener.open(datagram[packets.HEAD_BYTES :], self.head)
-            if content is not None:
-                now = self.post.clock.seconds()
-                self.frames += [decode_frame(frame) for frame, _ in self.link.receive(content, now)]
-
-    def datagrams(self) -> list[bytes]:
-        """What the link wants to send."""
-        contents = self.link.transmit(self.post.clock.seconds())
-        if self.sealer is None:
-            return [self.head + content for content in contents]
-        return [self.head + self.sealer.seal(content, self.head) for content in contents]
-
-    def say(self, *messages: Message) -> None:
-        """Send frames that have to arrive; and hear what comes back."""
-        for message in messages:
-            self.link.send(encode_frame(message))
-        self.flush()
-
-    def flush(self) -> None:
-        """Send what is to be sent."""
-        for datagram in self.datagrams():
-            self.hear(self.post.give(datagram, self.place))
+from relay.wire.secure import ClientHandshake
+from relay.wire.secure_records import OVERHEAD_BYTES
+from relay.wire.udp_link import CHALLENGE, CONTENT, CONTENT_BYTES, RELIABLE
 
 
 class Opening(SynchronousTestCase):

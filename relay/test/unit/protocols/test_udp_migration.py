@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.listener import publication
-from relay.test.unit.protocols.test_udp import AWAY, HOME, Client, Post
+from relay.test.support.fixtures.udp import AWAY, HOME, Client, Post
 from relay.wire.binary import encode_frame, encode_stream
 
 

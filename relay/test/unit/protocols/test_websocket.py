@@ -22,10 +22,10 @@ from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
 from relay.protocols.websocket import frames_of
 from relay.protocols.websocket_autobahn import AutobahnProtocol
-from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import MASK, Door, echo, opened, publication, request_head, websocket_frames
-from relay.wire import kinds, websocket
+from relay.test.support.fixtures.websocket import DEFLATE, closing, compressing
+from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 from relay.wire.text import encode_json
@@ -33,7 +33,6 @@ from relay.wire.websocket import BINARY, CLOSE, PING, PONG, TEXT, client_frame, 
 
 NAMES = ["one", "two", "three"]
 MESSAGES = [publication(name) for name in NAMES]
-DEFLATE: dict[str, str | None] = {"Sec-WebSocket-Extensions": "permessage-deflate; client_max_window_bits"}
 
 ODD: dict[str, str | None] = {"Connection": "Upgrade, close"}
 """Not what clients send: opened by Autobahn."""
@@ -42,11 +41,6 @@ ODD: dict[str, str | None] = {"Connection": "Upgrade, close"}
 def door(**options: Any) -> Door:
     """A listener with WebSocket alone."""
     return Door("websocket", **options)
-
-
-def compressing(**options: Any) -> Door:
-    """A listener that offers permessage-deflate."""
-    return Door("websocket", websocket=WebSocket(compression=True, message_bytes_max=100_000), **options)
 
 
 def status_of(response: bytes) -> int:
@@ -59,13 +53,6 @@ def status_of(response: bytes) -> int:
     # RFC 9110 section 7.8: who sends Upgrade says so in Connection.
     assert fields[b"connection"] == (b"upgrade, close" if status == 426 else b"close"), response
     return status
-
-
-def closing(transport: WireTransport) -> tuple[int, str]:
-    """Code and text of the close frame that was written last."""
-    opcode, payload = list(frames_of(transport.take()))[-1]
-    assert opcode == CLOSE
-    return websocket.close_of(payload)
 
 
 class HandshakeTests(SynchronousTestCase):

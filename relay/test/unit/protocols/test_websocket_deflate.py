@@ -16,7 +16,7 @@ from relay.errors import FrameTooLarge
 from relay.protocols.websocket import frames_of
 from relay.protocols.websocket_autobahn import WINDOW_BITS, AutobahnProtocol
 from relay.test.support.fixtures.listener import MASK, Door, echo, opened, publication, request_head, websocket_frames
-from relay.test.unit.protocols.test_websocket import DEFLATE, closing, compressing
+from relay.test.support.fixtures.websocket import DEFLATE, closing, compressing
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.deflate import CACHE_BYTES_MAX, SharedCompressor

@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay.interfaces.records import Retention
 from relay.store.age_clock import STEP_MS, AgeClock
+from relay.test.support.fixtures.stores import InFile, InMemory
 from relay.test.support.models.store_contract import Contract
-from relay.test.unit.store.test_store import InFile, InMemory
 
 DAY_MS = 86_400_000
 HOUR_MS = 3_600_000

@@ -14,7 +14,7 @@ from relay.store.sqlite import store as sqlite_store
 from relay.store.sqlite.replica import store
 from relay.store.sqlite.replica.snapshots import applied_in
 from relay.store.sqlite.replica.verification import digest_of, verify
-from relay.test.unit.store.test_store_replica import NOW_MS, Log, append
+from relay.test.support.fixtures.replica_log import NOW_MS, Log, append
 
 
 class NoThreads:

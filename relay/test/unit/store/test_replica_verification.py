@@ -15,7 +15,7 @@ from relay.interfaces.slot_commands import AdvanceTime, Audit, appends_of, puts_
 from relay.store.sqlite.file import PAGE_BYTES
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.replica.verification import digest_of, verify
-from relay.test.unit.store.test_store_replica import NOW_MS, Log, append
+from relay.test.support.fixtures.replica_log import NOW_MS, Log, append
 
 
 class VerificationTests(SynchronousTestCase):

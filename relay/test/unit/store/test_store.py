@@ -14,73 +14,14 @@ from relay.config.store import Store
 from relay.errors import Full
 from relay.interfaces import IEventHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
-from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
 from relay.store.quota import OVERHEAD_BYTES
-from relay.store.sqlite.store import SqliteStore
+from relay.test.support.fixtures.stores import InFile, InMemory
 from relay.test.support.models.store_contract import NOW_MS, HistoryContract
 from relay.test.support.models.store_contract_queues import PresenceContract, QueueContract
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message, Sender
-
-TRIMMED_TICKS = 70
-"""Enough for what is looked at once in 60."""
-
-
-class InMemory:
-    """Makes stores in memory."""
-
-    now_ms: int
-    ahead_ms = 0
-    """By how much somebody has set the clock forward."""
-
-    def store(self, **settings: Any) -> MemoryStore:
-        """See ``store_contract``."""
-        past = AgeClock(lambda: self.now_ms, lambda: self.now_ms - self.ahead_ms)
-        return MemoryStore(Store(**settings), lambda: self.now_ms, os.urandom, past)
-
-    def settled(self, store: MemoryStore) -> None:
-        """It is."""
-
-    async def trimmed(self, store: MemoryStore) -> None:
-        """See ``store_contract``."""
-        for _ in range(3):
-            store.sweep()
-
-
-class InFile(TestCase):
-    """Makes SQLite stores, without their threads."""
-
-    now_ms: int
-    ahead_ms = 0
-    """As above."""
-
-    def store(self, **settings: Any) -> SqliteStore:
-        """See ``store_contract``."""
-        self.path = os.path.join(self.mktemp(), "relay.db")
-        return self.opened(**settings)
-
-    def opened(self, **settings: Any) -> SqliteStore:
-        """The store in ``self.path``."""
-        past = AgeClock(lambda: self.now_ms, lambda: self.now_ms - self.ahead_ms)
-        store = SqliteStore(
-            self.path, Store(**settings), lambda: self.now_ms, os.urandom, past=past, on_fatal=self.fail
-        )
-        store.open()
-        store.writer._connection.execute("PRAGMA synchronous = OFF")  # what is waited for here is no disk
-        self.addCleanup(store.stop)
-        return store
-
-    def settled(self, store: SqliteStore) -> None:
-        """See ``store_contract``."""
-        store.run_once()
-
-    async def trimmed(self, store: SqliteStore) -> None:
-        """See ``store_contract``."""
-        for _ in range(TRIMMED_TICKS):
-            store.tick()
-            store.run_once()
 
 
 class MemoryHistoryTests(InMemory, HistoryContract, TestCase):

@@ -3,50 +3,27 @@
 from __future__ import annotations
 
 import os
-from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.store import Store
 from relay.errors import Conflict
 from relay.interfaces.records import (
-    HistoryAppend,
     HistoryQuery,
     HistoryResult,
-    Retention,
 )
 from relay.interfaces.slot_commands import (
     Command,
     ForgetKeys,
     Import,
     ImportedPublication,
-    Operation,
     PurgeChannel,
     appends_of,
     encode,
 )
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.replica.writer import EntryOp
-
-NOW_MS = 1_700_000_000_000
-
-
-def append(frame: bytes, channel: str = "c", **fields: Any) -> HistoryAppend:
-    """A publication."""
-    return HistoryAppend("r", channel, frame, NOW_MS, Retention(5), **fields)
-
-
-class Log:
-    """Entries of two nodes' lives."""
-
-    def __init__(self) -> None:
-        self.entries: list[bytes] = []
-        self.numbers = {1: 0, 2: 0}
-
-    def add(self, operation: Operation, life: int = 1, number: int = 0) -> None:
-        """The next command of a life, or that ``number``."""
-        self.numbers[life] = number or self.numbers[life] + 1
-        self.entries.append(encode(Command(life, self.numbers[life], operation)))
+from relay.test.support.fixtures.replica_log import NOW_MS, Log, append
 
 
 class ViewTests(SynchronousTestCase):

@@ -12,7 +12,7 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.dialects.wamp.broker import audience_of
 from relay.dialects.wamp.messages import PublishOptions
-from relay.test.unit.cluster.test_messages import KEPT, MessageTestCase
+from relay.test.support.clusters.message_cases import KEPT, MessageTestCase
 from relay.wire import kinds
 from relay.wire.audience import Audience, AudienceList, number_of
 from relay.wire.message import Message

@@ -2,27 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from twisted.internet.task import Clock
-from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.links.link_log import INBOUND_HOSTS_MAX, NODES_MAX, LinkLog
 from relay.errors import RemoteProtocolError
-
-
-def lines_said(test: SynchronousTestCase) -> list[str]:
-    """The log's lines from now on, while ``test`` runs."""
-    lines: list[str] = []
-
-    def noted(event: Any) -> None:
-        lines.append(formatEvent(event))
-
-    observer: Any = noted
-    globalLogPublisher.addObserver(observer)
-    test.addCleanup(globalLogPublisher.removeObserver, observer)
-    return lines
+from relay.test.support.fixtures.links import lines_said
 
 
 class LinesTests(SynchronousTestCase):

@@ -22,8 +22,7 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
-from relay.test.unit.cluster.links.test_link_transport import Receiver
-from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of
+from relay.test.support.fixtures.links import Receiver, anybody, framed, hello_of
 
 
 class PurposeTests(SynchronousTestCase):

@@ -11,7 +11,6 @@ from twisted.internet.error import ConnectionDone, ConnectionLost, ConnectionRef
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
 from relay.cluster.links.frames import BULK, URGENT
@@ -28,32 +27,9 @@ from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import STABLE_S, WAITING_MAX, AcceptFactory, LinkOptions, TcpTransport
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
-from relay.test.unit.cluster.links.test_link_log import lines_said
-from relay.test.unit.cluster.links.test_links import anybody, framed, hello_of, side
+from relay.test.support.fixtures.links import Receiver, anybody, framed, hello_of, lines_said, side
 from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, ephemeral_public
 from relay.wire.secure_records import StreamOpener, StreamSealer
-
-
-@implementer(IRaftReceiver)
-class Receiver:
-    """Notes what it is told."""
-
-    def __init__(self) -> None:
-        self.told: list[Any] = []
-
-    def received(self, node: int, frame: bytes) -> None:
-        if frame == b"bad":
-            raise RemoteProtocolError("a bad frame")
-        self.told.append(("received", node, frame))
-
-    def linked(self, node: int) -> None:
-        self.told.append(("linked", node))
-
-    def unlinked(self, node: int) -> None:
-        self.told.append(("unlinked", node))
-
-    def unreachable(self, node: int) -> None:
-        self.told.append(("unreachable", node))
 
 
 class NotedLines(LinkLog):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -27,7 +26,6 @@ from relay.cluster.links.handshake import (
     VERSION,
     VERSION_MIN,
     Handshake,
-    Hello,
     LinkRefused,
     Proof,
     Refusal,
@@ -35,32 +33,9 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import LENGTH, Deframer, OutgoingLink
 from relay.errors import FrameTooLarge
+from relay.test.support.fixtures.links import anybody, framed, hello_of, side
 
-Check = Callable[[Hello], tuple[int, str] | None]
 LANES = (1000, 2000, 500)
-
-
-def framed(*frames: bytes) -> bytes:
-    return b"".join(LENGTH.pack(len(frame)) + frame for frame in frames)
-
-
-def hello_of(node: int, **other: Any) -> Any:
-    """What makes ``node``'s hellos."""
-
-    def make(to: int) -> Hello:
-        hello = Hello(VERSION, "c", node, bytes([node]) * 16, 1, to, f"tcp:h{node}:1", (), bytes([node]) * 16)
-        return msgspec.structs.replace(hello, **other)
-
-    return make
-
-
-def anybody(hello: Hello) -> tuple[int, str] | None:
-    return None
-
-
-def side(secret: bytes, make: Any, check: Check = anybody, dialled: int = 0, ephemeral: bytes = b"") -> Handshake:
-    """A side of a handshake, with a key that is the same each time unless it is given."""
-    return Handshake(secret, (ephemeral or bytes([64 + dialled]) * 32) if secret else b"", make, check, dialled)
 
 
 class HandshakeTests(SynchronousTestCase):

@@ -6,8 +6,8 @@ from relay.core.sessions import positions
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.records import StoredSession
+from relay.test.support.clusters.stored_session_case import Case
 from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe, unsubscribe
-from relay.test.unit.cluster.slots.test_slot_sessions import Case
 
 
 class GapFillTests(Case):

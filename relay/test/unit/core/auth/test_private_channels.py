@@ -16,9 +16,9 @@ from relay.test.support.fixtures.core import Core, Guest
 from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, issuer, token
 from relay.test.support.fixtures.events import EventsNode
 from relay.test.support.fixtures.mqtt import MqttNode
+from relay.test.support.fixtures.session_rights import RightsCase
 from relay.test.support.fixtures.token import sign
 from relay.test.support.fixtures.wamp import WampNode
-from relay.test.unit.core.auth.test_session_rights import RightsCase
 from relay.wire import kinds
 
 LOGIN = token("eve", {})

@@ -19,9 +19,9 @@ from relay.test.support.fixtures.core import Guest
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer
 from relay.test.support.fixtures.mqtt import MqttNode, subscribe
 from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.session_store import Disk
 from relay.test.support.fixtures.token import sign
 from relay.test.support.strategies import runs
-from relay.test.unit.core.test_stored_sessions import Disk
 from relay.wire import kinds
 
 ACTIONS = ("subscribe", "register", "consume")

@@ -27,17 +27,17 @@ from relay.core.system_topics import SystemTopics
 from relay.node.core import CoreService
 from relay.node.nat.direct import DirectPathService
 from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.migration import Traveller
 from relay.test.support.fixtures.core import Core, Guest
 from relay.test.support.fixtures.credentials import ALL, CONFIG, Credentials, issuer, token
 from relay.test.support.fixtures.mqtt import MqttNode
-from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.rooms import RoomCase
+from relay.test.support.fixtures.session_rights import UNDO, RightsCase
+from relay.test.support.fixtures.session_store import Disk
 from relay.test.support.fixtures.token import sign
+from relay.test.support.fixtures.turn import World
+from relay.test.support.fixtures.uploads import Services
 from relay.test.support.fixtures.wamp import WampNode
-from relay.test.unit.core.test_session_migration import Traveller
-from relay.test.unit.core.test_stored_sessions import Disk
-from relay.test.unit.nat.test_turn import World
-from relay.test.unit.nat.test_upload_access import Services
 from relay.wire import kinds
 
 WIDE = {"subscribe": ["secret.**"], "register": ["secret.**"], "consume": ["secret.**"], "presence": ["**"]}
@@ -48,37 +48,12 @@ HELD = (
     (kinds.REGISTER, "secret.c"),
     (kinds.CONSUME, "secret.d"),
 )
-UNDO = {kinds.SUBSCRIBE: kinds.UNSUBSCRIBE, kinds.REGISTER: kinds.UNREGISTER, kinds.CONSUME: kinds.UNCONSUME}
 
 
 def hashed(password):
     salt = b"0123456789abcdef"
     key = hashlib.scrypt(password.encode(), salt=salt, n=1024, r=8, p=1, dklen=32)
     return "scrypt$1024$8$1$" + "$".join(base64.b64encode(each).decode() for each in (salt, key))
-
-
-class RightsCase(SynchronousTestCase):
-    def setUp(self):
-        self.node = Credentials(self.mktemp(), QueueCore(config=CONFIG))
-        self.core = self.node.core
-
-    def ask(self, guest, kind, name="", body=None):
-        return guest.answer(guest.send(kind, name, body))
-
-    def succeeds(self, guest, kind, name="", body=None):
-        answer = self.ask(guest, kind, name, body)
-        self.assertEqual(answer.kind, kinds.REPLY, answer.body)
-
-    def denied(self, guest, kind, name="", body=None):
-        answer = self.ask(guest, kind, name, body)
-        self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Denied.code, answer.body)
-        return answer.body.decode()
-
-    def ended(self, guest):
-        """Return the kind and name of each right that the server has ended as denied."""
-        found = guest.take(*UNDO.values())
-        self.assertEqual({each.get(kinds.ERROR_CODE) for each in found} - {errors.Denied.code}, set())
-        return {(each.kind, each.name) for each in found}
 
 
 class TurnCredentialTests(RightsCase):

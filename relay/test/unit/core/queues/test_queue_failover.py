@@ -15,16 +15,16 @@ from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S, RESPONSE_TIMEOU
 from relay.core.rpc.pending_calls import error_of
 from relay.errors import Full, Unavailable
 from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
+from relay.test.support.clusters.queue_case import ThreeNodes
 from relay.test.support.clusters.queue_cluster import Cluster, take_over
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.cluster.slots import test_slot_queues
 from relay.wire import kinds
 
 OVER_S = CLAIMS_S + 0.3
 
 
-class Failover(test_slot_queues.ThreeNodes):
+class Failover(ThreeNodes):
     """Node 1 leads at first; ann puts at node 2, bob consumes at node 3."""
 
     def setUp(self) -> None:

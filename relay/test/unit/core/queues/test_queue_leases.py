@@ -7,6 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config.queues import QueueRule
+from relay.test.support.clusters.queue_cluster import as_cluster_node
 from relay.test.support.fixtures.core import Guest
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
@@ -17,9 +18,12 @@ JOBS = QueueRule(pattern="jobs", lease_s=10, backoff_s_min=1, backoff_s_max=4)
 class Renewing(SynchronousTestCase):
     """The kind ``renew``."""
 
+    def make_core(self, **rule_options):
+        return QueueCore(msgspec.structs.replace(JOBS, **rule_options))
+
     def begin(self, **more):
         """A queue with two messages, both held by ``worker``; keywords change the rule."""
-        self.core = QueueCore(msgspec.structs.replace(JOBS, **more))
+        self.core = self.make_core(**more)
         self.ann, self.worker = self.core.guest("ann"), self.core.worker(credits=2)
         for _ in range(2):
             self.core.put(self.ann)
@@ -64,3 +68,10 @@ class Renewing(SynchronousTestCase):
         self.begin()
         for asked, found in ((["resume", "renew", "new"], ("resume", "renew")), (["resume"], ("resume",)), ([], ())):
             self.assertEqual(Guest(self.core).hello(features=asked).features, found)
+
+
+class SharedLeases(Renewing):
+    """The same guarantees hold in a cluster."""
+
+    def make_core(self, **rule_options):
+        return as_cluster_node(super().make_core(**rule_options))

@@ -5,16 +5,20 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.test.support.clusters.queue_cluster import as_cluster_node
 from relay.test.support.fixtures.core import Guest
-from relay.test.unit.core.queues.test_queues import core
+from relay.test.support.fixtures.jobs_queue import core
 from relay.wire import kinds
 
 
 class Sessions(SynchronousTestCase):
     """What the life of sessions means for what they hold."""
 
+    def make_core(self, **rule_options):
+        return core(**rule_options)
+
     def setUp(self):
-        self.core = core(backoff_s_min=0)
+        self.core = self.make_core(backoff_s_min=0)
         self.ann = self.core.guest("ann")
 
     def test_ended_session_returns_its_messages(self):
@@ -155,3 +159,10 @@ class Sessions(SynchronousTestCase):
         again = self.core.worker("$inbox", user="bob")
         self.core.turn()
         self.assertEqual(self.core.command(again, "info", "$inbox")["leased"], 2)
+
+
+class SharedSessions(Sessions):
+    """The same guarantees hold in a cluster."""
+
+    def make_core(self, **rule_options):
+        return as_cluster_node(super().make_core(**rule_options))

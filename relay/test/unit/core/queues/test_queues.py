@@ -7,23 +7,21 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config import Config
-from relay.config.queues import QueueLimits, QueueRule
+from relay.config.queues import QueueLimits
+from relay.test.support.clusters.queue_cluster import as_cluster_node
+from relay.test.support.fixtures.jobs_queue import JOBS, core
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
-
-JOBS = QueueRule(pattern="jobs", lease_s=10, deliveries_max=3, backoff_s_min=1, backoff_s_max=4)
-
-
-def core(rule=JOBS, **more):
-    """A core with one rule, for the queue ``jobs``; keywords change the rule."""
-    return QueueCore(msgspec.structs.replace(rule, **more))
 
 
 class Delivering(SynchronousTestCase):
     """Who gets what, and when."""
 
+    def make_core(self, **rule_options):
+        return core(**rule_options)
+
     def setUp(self):
-        self.core = core()
+        self.core = self.make_core()
         self.ann = self.core.guest("ann")
 
     def put(self, *bodies, **more):
@@ -73,7 +71,7 @@ class Delivering(SynchronousTestCase):
 
     def test_messages_wait_for_first_consumer(self):
         """Messages wait for the first consumer; more than the window are read as they are taken."""
-        self.core = core(window=8)
+        self.core = self.make_core(window=8)
         self.ann = self.core.guest("ann")
         self.put(*[b"x"] * 30)
         self.assertIsNone(self.core.queues.registry.find("default", "jobs").window)
@@ -90,7 +88,7 @@ class Delivering(SynchronousTestCase):
 
     def test_higher_priority_is_delivered_first(self):
         """Level 0 goes first, 1 is the default, 2 last; an urgent one overtakes what is not read yet."""
-        self.core = core(window=8)
+        self.core = self.make_core(window=8)
         self.ann = self.core.guest("ann")
         worker = self.core.worker(credits=1)
         self.put(b"first")
@@ -119,7 +117,7 @@ class Delivering(SynchronousTestCase):
 
     def test_scheduled_message_waits_for_its_time(self):
         """Not before its time, and others are not held back; also when far more are scheduled than the window holds."""
-        self.core = core(window=8)
+        self.core = self.make_core(window=8)
         self.ann = self.core.guest("ann")
         worker = self.core.worker(credits=100)
         now = int(self.core.hub.wall() * 1000)
@@ -138,7 +136,7 @@ class Delivering(SynchronousTestCase):
 
     def test_expired_message_is_not_delivered(self):
         """What has expired is not delivered; the time counts from when it is due, the rule's is the longest."""
-        self.core = core(ttl_s=5)
+        self.core = self.make_core(ttl_s=5)
         self.ann = self.core.guest("ann")
         self.put(b"1000 ms", ttl_ms=1000)
         self.put(b"rule", ttl_ms=60_000)
@@ -170,8 +168,11 @@ class Delivering(SynchronousTestCase):
 class Settling(SynchronousTestCase):
     """What becomes of deliveries."""
 
+    def make_core(self, **rule_options):
+        return core(**rule_options)
+
     def setUp(self):
-        self.core = core()
+        self.core = self.make_core()
         self.ann = self.core.guest("ann")
         self.worker = self.core.worker()
 
@@ -216,7 +217,7 @@ class Settling(SynchronousTestCase):
 
     def test_redelivery_backoff_doubles(self):
         """The wait doubles with each delivery, up to its limit; the last delivery is followed by none."""
-        self.core = core(deliveries_max=5)
+        self.core = self.make_core(deliveries_max=5)
         self.ann, self.worker = self.core.guest("ann"), self.core.worker()
         self.put()
         waits = []
@@ -235,7 +236,7 @@ class Settling(SynchronousTestCase):
 
     def test_expired_lease_causes_redelivery(self):
         """After the lease somebody else gets it; who was late is told, and gets no more until then."""
-        self.core = core(backoff_s_min=0)
+        self.core = self.make_core(backoff_s_min=0)
         self.ann, self.worker = self.core.guest("ann"), self.core.worker(credits=1)
         self.assertEqual(self.put(2), [1])
         other = self.core.worker(credits=1)
@@ -271,7 +272,7 @@ class Settling(SynchronousTestCase):
 
     def test_dead_letter_is_published_with_reason(self):
         """The rule's channel gets the body, and in the metadata why; also when the message's own leaves no room."""
-        self.core = core(dead_letter="dead.jobs")
+        self.core = self.make_core(dead_letter="dead.jobs")
         self.ann, self.worker = self.core.guest("ann"), self.core.worker()
         self.ann.send(kinds.SUBSCRIBE, "dead.jobs")
         self.ann.got.clear()
@@ -389,3 +390,17 @@ class Restarts(SynchronousTestCase):
             [(kinds.REPLY, ""), (kinds.PUSH, "job"), (kinds.REPLY, ""), (kinds.PUSH, "told")],
         )
         self.assertEqual((early.router.behind.backlogs, ann.peer.pauses), ({}, set()))
+
+
+class SharedDelivering(Delivering):
+    """The same guarantees hold in a cluster."""
+
+    def make_core(self, **rule_options):
+        return as_cluster_node(super().make_core(**rule_options))
+
+
+class SharedSettling(Settling):
+    """The same guarantees hold in a cluster."""
+
+    def make_core(self, **rule_options):
+        return as_cluster_node(super().make_core(**rule_options))

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import random
-from typing import Any
 
 import msgspec
-from centrifuge.protocol import client_pb2
 from google.protobuf.json_format import ParseDict
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,12 +18,12 @@ from relay.protocols.websocket import frames_of
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.centrifuge import PATH, CentrifugeNode, Json
 from relay.test.support.fixtures.listener import MASK, request_head
+from relay.test.support.samples.centrifuge_commands import SEEDS, lines
+from relay.test.support.samples.centrifuge_protobuf import _with_bytes, encoded, pb
 from relay.test.support.strategies import runs
-from relay.test.unit.dialects.centrifuge.test_centrifuge import SEEDS, lines
-from relay.wire.protobuf_fields import read_varint, sized
+from relay.wire.protobuf_fields import read_varint
 from relay.wire.websocket import BINARY, TEXT, client_frame
 
-pb: Any = client_pb2
 REPLIES: tuple[Json, ...] = (
     {},
     {"id": 300, "publish": {}},
@@ -48,18 +46,6 @@ REPLIES: tuple[Json, ...] = (
     {"id": 4, "presence": {"presence": {"c": {"user": "u", "client": "c"}}}},
     {"push": {"channel": "a", "unsubscribe": {"code": 2501, "reason": "expired"}}},
 )
-
-
-def encoded(said: Json) -> bytes:
-    """A command as an SDK writes it."""
-    said = json.loads(json.dumps(said), object_hook=_with_bytes)
-    data = ParseDict(said, pb.Command()).SerializeToString()
-    return sized(data)
-
-
-def _with_bytes(said: Json) -> Json:
-    # Bytes are base64 in the JSON of protobuf: what ``data`` is does not matter here.
-    return {key: "MQ==" if key == "data" else value for key, value in said.items()}
 
 
 class Parsing(SynchronousTestCase):

@@ -19,12 +19,10 @@ from relay.core.hub import Hub
 from relay.nat.signaling import SignalingService
 from relay.node.checks.config import problems
 from relay.protocols.stun.port import StunPort
-from relay.test.support.fixtures.majula_web import Socket, WebCase
+from relay.test.support.fixtures.majula_signaling import REQUEST, RESPONSE, SignalingCase, frame, request, response
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 
-RESPONSE = "kcp_connection_response"
-REQUEST = "request_kcp_connection"
 QUESTION = b'{"node_id":"node1","port":4000}'
 
 
@@ -32,42 +30,6 @@ def calls_of(hub: Hub) -> int:
     """How many calls for a direct path the node has."""
     assert isinstance(hub.calls, SignalingService)
     return len(hub.calls)
-
-
-def request(to: str, invoke_id: str = "i1") -> dict[str, Any]:
-    """It says that it is somebody else's."""
-    return {"type": REQUEST, "from": "forged", "data": {"to_node_id": to, "invoke_id": invoke_id}}
-
-
-def response(caller: str, address: str = "203.0.113.5:4000", invoke_id: str = "i1") -> dict[str, Any]:
-    """Of the node ``b``."""
-    data = {"invoke_id": invoke_id, "from_node_id": caller, "to_node_id": "b", "public_addr": address}
-    return {"type": RESPONSE, "from": "b", "data": data | {"success": True, "error_msg": ""}}
-
-
-def frame(type_: str, sender: str, to: str, data: object) -> dict[str, object]:
-    """Of the server."""
-    return {"type": type_, "from": sender, "to": to, "data": data, "timestamp": ANY}
-
-
-class SignalingCase(WebCase):
-    """A signaling server."""
-
-    protocols = (NAME, "http")
-
-    def node(self, name: str, target: str = "/ws", far: bool = False) -> Socket:
-        """One that has registered."""
-        socket = self.socket(target, far)
-        said = socket.send({"type": "register", "from": name, "data": {"node_id": name, "name": name.upper()}})
-        self.assertEqual(said, [frame("register_response", "server", name, {"status": "success"})])
-        return socket
-
-    def assert_fails(self, said: list[Any], words: str) -> None:
-        """The server's response to a request has them."""
-        data = dict.fromkeys(("error", "error_msg", "invoke_id", "to_node_id"), ANY)
-        data |= {"from_node_id": "a", "public_addr": "", "success": False}
-        self.assertEqual(said, [frame(RESPONSE, "server", "a", data)])
-        self.assertIn(words, said[0]["data"]["error"])
 
 
 class Requests(SignalingCase):

@@ -19,6 +19,7 @@ from relay.errors import BadName
 from relay.node.checks.config import problems
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.majula import TOKEN, MajulaCase, Neighbour, Relay, unframed
+from relay.test.support.samples.majula_frames import HEARTBEAT
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 from relay.wire.names import check_name
@@ -28,10 +29,6 @@ REGISTER = bytes.fromhex("020000c3") + (
     b'"To":"","Route":"","TTL":0,"Lost":false,"VersionSeq":0,"LastSender":"","InvokeId":0}'
 )
 """As Majula's own node takes it."""
-HEARTBEAT = (
-    '{"node2":{"node1":{"source":"node2","target":"node1","cost":71262849,"version":1,"Channel":"node2-1",'
-    '"LastUpdateTime":"2026-11-20T22:57:17.606384075Z"}}}'
-)
 TEXTS = st.lists(st.sampled_from([*"a.%*$|\né", "init", "%2E", "%24", "2E", "**"]), max_size=4).map("".join)
 JSON = st.recursive(
     st.none() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXTS,

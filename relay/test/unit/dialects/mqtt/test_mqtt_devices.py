@@ -27,7 +27,7 @@ from relay.test.support.fixtures.mqtt import (
     subscribe,
     unsubscribe,
 )
-from relay.test.unit.core.test_stored_sessions import Disk
+from relay.test.support.fixtures.session_store import Disk
 from relay.wire import kinds, names
 from relay.wire.handshake import Hello
 

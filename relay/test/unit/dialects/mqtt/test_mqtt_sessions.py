@@ -9,7 +9,7 @@ from relay.config import StoredSessions
 from relay.dialects.mqtt import codec
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import CONFIG, V3, V5, MqttNode, Published, ack, publish, subscribe, unsubscribe
-from relay.test.unit.core.test_stored_sessions import Disk
+from relay.test.support.fixtures.session_store import Disk
 
 
 class Sessions(SynchronousTestCase):

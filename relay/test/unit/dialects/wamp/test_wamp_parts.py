@@ -7,10 +7,9 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.wamp import WampNode
+from relay.test.support.samples.wamp_options import PARTS
 from relay.wire import kinds
 
-ABLE: dict[str, Any] = {"call_canceling": True, "progressive_call_invocations": True}
-PARTS = {"callee": {"features": ABLE}}
 PASSED = {"ppt_scheme": "x_mine", "ppt_serializer": "cbor", "ppt_keyid": "k"}
 ENCRYPTED = {"enc_algo": "cryptobox", "enc_key": "k"}
 SEALED = "\0AP8="

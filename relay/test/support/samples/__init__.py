@@ -1,0 +1,1 @@
+"""Sample protocol messages that the unit tests and the fuzzers share."""
