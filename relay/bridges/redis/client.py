@@ -86,7 +86,12 @@ class RedisClient:
         This is "" while everything works, and during the first attempt to connect.
         """
         error = self.entry.error if self.cluster is None else self.cluster.error
-        return error or next((each.connection.error for each in self._dedicated if each.connection.error), "")
+        if error:
+            return error
+        for dedicated in self._dedicated:
+            if dedicated.connection.error:
+                return dedicated.connection.error
+        return ""
 
     def start(self) -> None:
         """Connect, and reconnect after every failure."""
@@ -94,7 +99,10 @@ class RedisClient:
 
     def stop(self) -> Deferred[Any]:
         """Close the connections for commands. Dedicated connections are stopped by their owners."""
-        return gatherResults([self.entry.stop(), *([] if self.cluster is None else [self.cluster.stop()])])
+        closing = [self.entry.stop()]
+        if self.cluster is not None:
+            closing.append(self.cluster.stop())
+        return gatherResults(closing)
 
     def execute(self, key: str, *words: Word) -> Deferred[Any]:
         """Send a command that uses ``key``. Any other keys in the command must have the same hash tag.
@@ -120,7 +128,7 @@ class RedisClient:
 
         def connected(protocol: Any) -> None:
             up(protocol)
-            self._follow(dedicated)  # the slot may have moved during the login
+            self._reconnect_if_moved(dedicated)  # the slot may have moved during the login
 
         endpoint = _Endpoint(lambda factory: self._connect_dedicated(dedicated, factory))
         connection = RedisConnection(endpoint, self._login, self._outages, self._clock, connected, down, message)
@@ -151,19 +159,22 @@ class RedisClient:
 
     def _entry_up(self, protocol: object) -> None:
         if self.entry.cluster and self.cluster is None:
-            self.cluster = RedisCluster(self.entry, self._connect_primary, self._clock, self.timeout_s, self._changed)
+            self.cluster = RedisCluster(
+                self.entry, self._connect_primary, self._clock, self.timeout_s, self._topology_changed
+            )
             self.cluster.start()
         elif not self.entry.cluster:
-            cluster, self.cluster = self.cluster, None
+            cluster = self.cluster
+            self.cluster = None
             if cluster is not None:
                 cluster.stop()
-            self._changed()
+            self._topology_changed()
             self._primary_up(protocol)
 
     def _entry_down(self) -> None:
         if self.entry.error == REPLICA:
-            for each in self._dedicated:
-                each.connection.drop(REPLICA)
+            for dedicated in self._dedicated:
+                dedicated.connection.drop(REPLICA)
 
     def _notice_demotion(self, failure: Failure) -> Failure:
         if self._login.primary and "READONLY" in failure.getErrorMessage():
@@ -181,12 +192,15 @@ class RedisClient:
         if self.cluster is not None:
             self.cluster.refresh_soon()
 
-    def _changed(self) -> None:
-        for each in self._dedicated:
-            self._follow(each)
-        waiting, self._waiting = self._waiting, []
+    def _topology_changed(self) -> None:
+        for dedicated in self._dedicated:
+            self._reconnect_if_moved(dedicated)
+
+        waiting = self._waiting
+        self._waiting = []
         for attempt in waiting:
             attempt.callback(None)
+
         for observer in self.observers:
             observer()
 
@@ -197,6 +211,7 @@ class RedisClient:
             dedicated.address = self._owner(dedicated)
             if self.cluster is not None and dedicated.address is None:
                 raise NotSent(f"slot {dedicated.slot} has no known primary")
+
             endpoint = self._entries[0] if dedicated.address is None else self._endpoint(*dedicated.address)
             connecting: Deferred[Any] = endpoint.connect(factory)
             if self.cluster is None:
@@ -204,17 +219,17 @@ class RedisClient:
             # A dead primary must not keep the connection from trying its successor.
             return connecting.addTimeout(self.timeout_s, self._clock, _timed_out)
 
-        known: Deferred[None] = Deferred(lambda cancelled: self._waiting.remove(cancelled))
+        server_known: Deferred[None] = Deferred(lambda cancelled: self._waiting.remove(cancelled))
         if self._has_connected or self._owner(dedicated) is not None:
-            known.callback(None)
+            server_known.callback(None)
         else:
-            self._waiting.append(known)
-        return known.addCallback(connect)
+            self._waiting.append(server_known)
+        return server_known.addCallback(connect)
 
     def _owner(self, dedicated: _DedicatedConnection) -> Address | None:
         return None if self.cluster is None else self.cluster.owner(dedicated.slot)
 
-    def _follow(self, dedicated: _DedicatedConnection) -> None:
+    def _reconnect_if_moved(self, dedicated: _DedicatedConnection) -> None:
         if dedicated.address != self._owner(dedicated):
             dedicated.connection.drop(f"slot {dedicated.slot} has a new primary")
 

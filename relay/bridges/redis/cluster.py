@@ -129,7 +129,7 @@ class RedisCluster:
         self._stuck_until: dict[int, float] = {}
         self._map_error = ""
         self._source = entry
-        self._suspect = False
+        self._is_source_suspect = False
         """Whether the server that supplied the slot map may be cut off from the rest of the cluster.
 
         If so, another server is asked next time.
@@ -149,7 +149,7 @@ class RedisCluster:
     @property
     def up(self) -> bool:
         """Whether every slot has a primary, and all primaries are connected."""
-        connected = all(each.protocol is not None for each in self._connections.values())
+        connected = all(connection.protocol is not None for connection in self._connections.values())
         return self._loaded and connected and not self._map_error
 
     def owner(self, slot: int) -> Address | None:
@@ -166,11 +166,12 @@ class RedisCluster:
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
             self._refresh_timer = None
+
         for queue in list(self._queues.values()):
             if queue.timer is not None:
                 queue.timer.cancel()
             self._resume(queue)
-        return gatherResults([each.stop() for each in list(self._connections.values())])
+        return gatherResults([connection.stop() for connection in list(self._connections.values())])
 
     # --- commands ---------------------------------------------------------------------------------------------------
 
@@ -181,16 +182,18 @@ class RedisCluster:
             queue = self._queues[key] = _KeyQueue(key)
         elif len(queue.waiting) >= WAITING_MAX:
             return fail(NotSent(f"too many commands are waiting for slot {queue.slot}; try again later"))
+
         command = _Command(words, self._clock.seconds() + self._timeout_s)
         queue.waiting.append(command)
-        self._advance(queue)
+        self._send_waiting(queue)
         return command.result
 
-    def _advance(self, queue: _KeyQueue) -> None:
+    def _send_waiting(self, queue: _KeyQueue) -> None:
         """Send a key's waiting commands, as far as that is possible without changing the order in which they run."""
         if queue.rejected and not queue.in_flight:
             queue.waiting.extendleft(reversed(queue.rejected))
             queue.rejected = []
+
         while queue.waiting and queue.timer is None:
             command = queue.waiting[0]
             address = command.asking or self._owners[queue.slot]
@@ -199,15 +202,14 @@ class RedisCluster:
             if self._stopped:
                 queue.waiting.popleft().result.errback(NotSent("the client is stopping"))
                 continue
+
             connection = None if address is None else self._connection(address)
             if connection is not None and connection.protocol is not None and connection.protocol.connected:
                 queue.address = address
                 self._send(queue, queue.waiting.popleft(), connection)
                 continue
-            if address is None or connection is None:
-                reason = self._map_error and f"slot {queue.slot} has no known primary: {self._map_error}"
-            else:
-                reason = connection.error and f"cluster primary {written(*address)}: {connection.error}"
+
+            reason = self._describe_outage(queue.slot, address)
             if reason or self._clock.seconds() >= command.deadline:
                 self.refresh_soon()
                 queue.waiting.popleft().result.errback(
@@ -215,31 +217,44 @@ class RedisCluster:
                 )
             else:  # the first attempt to connect is still in progress
                 self._pause(queue)
-        if not (queue.waiting or queue.in_flight or queue.timer) and self._queues.get(queue.key) is queue:
+
+        is_idle = not (queue.waiting or queue.in_flight or queue.timer)
+        if is_idle and self._queues.get(queue.key) is queue:
             del self._queues[queue.key]
 
+    def _describe_outage(self, slot: int, address: Address | None) -> str:
+        """Return why a slot's primary is not connected, or "" if the first attempt is still in progress."""
+        if address is None:
+            return f"slot {slot} has no known primary: {self._map_error}" if self._map_error else ""
+        error = self._connections[address].error
+        return f"cluster primary {written(*address)}: {error}" if error else ""
+
     def _send(self, queue: _KeyQueue, command: _Command, connection: RedisConnection) -> None:
-        words, digest, scripts = command.words, "", connection.protocol.script_hashes
+        words = command.words
+        digest = ""
+        scripts = connection.protocol.script_hashes
         if words[0] == "EVAL":
             # A batch needs one call for each slot, so avoid sending and hashing the script's text every time.
             digest = _digest(words[1])
             if digest in scripts:
                 words = ("EVALSHA", digest, *words[2:])
+
         if command.asking is not None:
             connection.execute("ASKING").addErrback(Failure.trap, RedisError)  # the command itself then fails too
         queue.in_flight += 1
-        connection.execute(*words).addBoth(self._answered, queue, command, scripts, digest)
+        connection.execute(*words).addBoth(self._reply_received, queue, command, scripts, digest)
 
-    def _answered(self, reply: Any, queue: _KeyQueue, command: _Command, scripts: set[str], digest: str) -> None:
+    def _reply_received(self, reply: Any, queue: _KeyQueue, command: _Command, scripts: set[str], digest: str) -> None:
         queue.in_flight -= 1
         failed = isinstance(reply, Failure)
         if failed and reply.check(ResponseError):
             if reply.getErrorMessage().startswith("NOSCRIPT"):
                 scripts.clear()
-            reply = self._rejected(queue, command, reply)
+            reply = self._handle_error_reply(queue, command, reply)
         else:
             # This command has run, or may have, so the earlier ones that were rejected can no longer run in order.
-            overtaken, queue.rejected = queue.rejected, []
+            overtaken = queue.rejected
+            queue.rejected = []
             if failed:
                 self.refresh_soon()
             else:
@@ -247,41 +262,41 @@ class RedisCluster:
                 self._stuck_until.pop(queue.slot, None)
                 if digest:
                     scripts.add(digest)
-            for each in overtaken:
-                each.result.errback(NotSent(f"slot {queue.slot} was briefly unavailable; try again"))
+            for earlier in overtaken:
+                earlier.result.errback(NotSent(f"slot {queue.slot} was briefly unavailable; try again"))
+
         if failed and reply is None:
             queue.rejected.append(command)
         else:
             command.result.callback(reply)
-        self._advance(queue)
+        self._send_waiting(queue)
 
-    def _rejected(self, queue: _KeyQueue, command: _Command, failure: Failure) -> Failure | None:
+    def _handle_error_reply(self, queue: _KeyQueue, command: _Command, failure: Failure) -> Failure | None:
         """Handle an error reply. Return None if the command will be resent, or else the failure to report."""
         code, _, details = failure.getErrorMessage().partition(" ")
         if code == "CLUSTERDOWN":
-            self._suspect = True
+            self._is_source_suspect = True
             self.refresh_soon()
         if code not in ("MOVED", "ASK", "TRYAGAIN", "NOSCRIPT") or self._stopped:
             return failure
+
         command.asking = None
         if code in ("MOVED", "ASK"):
             assert queue.address is not None
             host, _, port = details.partition(" ")[2].rpartition(":")
-            address = _address(host, int(port), queue.address[0])
+            address = _resolve_address(host, int(port), queue.address[0])
             if code == "ASK":
                 command.asking = address
             else:
                 self._moved(queue.slot, address)
+
         now = self._clock.seconds()
         command.rejections += 1
         if code == "TRYAGAIN" or command.rejections > IMMEDIATE_RETRIES:
             if now >= command.deadline or now < self._stuck_until.get(queue.slot, 0):
                 self._stuck_until[queue.slot] = now + STUCK_S
-                return Failure(
-                    ResponseError(
-                        f"slot {queue.slot} is still migrating; if no resharding is running, use redis-cli --cluster fix"
-                    )
-                )
+                remedy = "if no resharding is running, use redis-cli --cluster fix"
+                return Failure(ResponseError(f"slot {queue.slot} is still migrating; {remedy}"))
             self._pause(queue)
         queue.serial = True
         return None
@@ -292,7 +307,7 @@ class RedisCluster:
 
     def _resume(self, queue: _KeyQueue) -> None:
         queue.timer = None
-        self._advance(queue)
+        self._send_waiting(queue)
 
     def _connection(self, address: Address) -> RedisConnection:
         connection = self._connections.get(address)
@@ -312,7 +327,8 @@ class RedisCluster:
     def _moved(self, slot: int, address: Address) -> None:
         self.refresh_soon()
         if self._owners[slot] != address:
-            self._owners[slot], self._ranges = address, None
+            self._owners[slot] = address
+            self._ranges = None
             self._changed()
 
     def _refresh(self) -> None:
@@ -322,55 +338,63 @@ class RedisCluster:
         times, so alternating between them could bring back an outdated map.
         """
         self._refresh_timer = None
-        sources = [each for each in (self._entry, *self._connections.values()) if each.protocol is not None]
+        connections = [self._entry, *self._connections.values()]
+        sources = [connection for connection in connections if connection.protocol is not None]
         if self._source not in sources:
             self._source = sources[0] if sources else self._entry
-        elif self._suspect or self.error:
+        elif self._is_source_suspect or self.error:
             self._source = sources[(sources.index(self._source) + 1) % len(sources)]
-        self._suspect = False
+        self._is_source_suspect = False
+
         protocol = self._source.protocol
-        host = getattr(protocol and protocol.transport.getPeer(), "host", "127.0.0.1")
-        self._source.execute("CLUSTER", "SLOTS").addCallback(self._load, host).addBoth(self._refreshed)
+        peer = None if protocol is None else protocol.transport.getPeer()
+        host = getattr(peer, "host", "127.0.0.1")
+        self._source.execute("CLUSTER", "SLOTS").addCallback(self._load_slot_map, host).addBoth(self._refreshed)
 
     def _refreshed(self, result: Failure | None) -> None:
         if self._stopped:
             return
         if result is not None:
-            self._suspect = True
+            self._is_source_suspect = True
             if not self._loaded:
                 self._map_error = f"cannot load the cluster's slot map: {result.getErrorMessage()}"
+
         self._refresh_timer = self._clock.callLater(REFRESH_INTERVAL_S, self._refresh)
-        if self._suspect or self.error:
+        if self._is_source_suspect or self.error:
             self._refresh_timer.reset(REFRESH_INTERVAL_S / 4)
         if result is not None:
             result.trap(RedisError)
 
-    def _load(self, reply: list[Any], own_host: str) -> None:
+    def _load_slot_map(self, reply: list[Any], own_host: str) -> None:
         if self._stopped:
             return
         ranges = sorted(
-            (first, last, _address((host or b"").decode(), port, own_host))
+            (first, last, _resolve_address((host or b"").decode(), port, own_host))
             for first, last, (host, port, *_), *_ in reply
         )
         served = sum(last - first + 1 for first, last, _ in ranges)
         if not served and self._loaded:
-            self._suspect = True  # this server has been removed from the cluster
+            self._is_source_suspect = True  # this server has been removed from the cluster
             return
+
         self._loaded = True
         self._map_error = "" if served == SLOTS else f"only {served} of the cluster's {SLOTS} slots are assigned"
         if ranges != self._ranges:
-            self._ranges, self._owners = ranges, [None] * SLOTS
+            self._ranges = ranges
+            self._owners = [None] * SLOTS
             for first, last, address in ranges:
                 self._owners[first : last + 1] = [address] * (last - first + 1)
             self._changed()
+
         primaries = {address for _, _, address in ranges}
         for address in primaries:
             self._connection(address)
-        for address in self._connections.keys() - primaries - {each.address for each in self._queues.values()}:
+        in_use = {queue.address for queue in self._queues.values()}
+        for address in self._connections.keys() - primaries - in_use:
             self._connections.pop(address).stop()
 
 
-def _address(host: str, port: int, own_host: str) -> Address:
+def _resolve_address(host: str, port: int, own_host: str) -> Address:
     """Return the address that a server reported.
 
     If its host is unknown, use ``own_host``, the reporting server's host.

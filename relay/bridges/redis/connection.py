@@ -127,14 +127,17 @@ class RedisConnection:
         self._outages = outages
         self._clock = clock
         self._endpoint = endpoint
+
         self._factory = _CommandFactory(None, None, 1) if message is None else _SubscriberFactory()
         self._factory.owner = self
         # Return replies as raw bytes, without guessing their type.
-        self._factory.charset, self._factory.convertNumbers = None, False
+        self._factory.charset = None
+        self._factory.convertNumbers = False
         self._factory.replyTimeout = login.timeout_s if answers else None
+
         self._role_checks = LoopingCall(self._check_role)
         self._role_checks.clock = clock
-        self._checking = False
+        self._is_checking_role = False
 
     @property
     def cluster(self) -> bool:
@@ -184,13 +187,17 @@ class RedisConnection:
         if login.database and self.message is None:
             steps.append(protocol.select(login.database))
         if login.inspect or login.primary:
-            steps.append(protocol.execute_command("INFO").addErrback(_no_info).addCallback(self._inspect))
-        gatherResults(steps, consumeErrors=True).addTimeout(login.timeout_s, self._clock).addCallbacks(
-            lambda _: self._ready(protocol), lambda failure: self._refused(protocol, failure)
-        ).addErrback(lambda failure: log.failure("redis {where}", failure=failure, where=self._outages.label))
+            steps.append(protocol.execute_command("INFO").addErrback(_tolerate_missing_info).addCallback(self._inspect))
+
+        logging_in = gatherResults(steps, consumeErrors=True)
+        logging_in.addTimeout(login.timeout_s, self._clock)
+        logging_in.addCallbacks(
+            lambda _: self._logged_in(protocol), lambda failure: self._login_failed(protocol, failure)
+        )
+        logging_in.addErrback(lambda failure: log.failure("redis {where}", failure=failure, where=self._outages.label))
 
     def _inspect(self, reply: bytes) -> None:
-        self.info = _fields(reply)
+        self.info = parse_info(reply)
         if self.info.get("loading") == "1":
             raise NotConnected("the server is loading its data")
         if self.cluster and self.info.get("redis_version", "").startswith(("5.", "6.")):
@@ -198,12 +205,14 @@ class RedisConnection:
         if self._login.primary and not self.cluster and self.info.get("role") == "slave":
             raise NotConnected(REPLICA)
 
-    def _ready(self, protocol: Any) -> None:
+    def _logged_in(self, protocol: Any) -> None:
         protocol.begin()
         self.protocol = protocol
         self.error = ""
         self._outages.mark_healthy(self)
-        if self._login.primary and self.info and not self.cluster and self.message is None and not self._stopped:
+
+        can_be_demoted = self._login.primary and self.info and not self.cluster
+        if can_be_demoted and self.message is None and not self._stopped:
             self._role_checks.start(CHECK_INTERVAL_S, now=False)
         self._up(protocol)
 
@@ -214,21 +223,21 @@ class RedisConnection:
         """
 
         def answered(reply: bytes | Failure) -> None:
-            self._checking = False
+            self._is_checking_role = False
             if isinstance(reply, Failure):
                 reply.trap(RedisError)  # a broken connection is reported by ``lost``
-            elif _fields(reply).get("role") == "slave":
+            elif parse_info(reply).get("role") == "slave":
                 self.drop(REPLICA)
 
-        if not self._checking:
-            self._checking = True
+        if not self._is_checking_role:
+            self._is_checking_role = True
             self.execute("INFO", "replication").addBoth(answered)
 
     def _stop_checking(self) -> None:
         if self._role_checks.running:
             self._role_checks.stop()
 
-    def _refused(self, protocol: Any, failure: Failure) -> None:
+    def _login_failed(self, protocol: Any, failure: Failure) -> None:
         if failure.check(FirstError):
             first: Any = failure.value
             failure = first.subFailure
@@ -262,14 +271,21 @@ def describe(failure: Failure, login: RedisCredentials) -> str:
     return f"{text}; set the database to 0" if "SELECT is not allowed" in text else text
 
 
-def _no_info(failure: Failure) -> bytes | Failure:
+def _tolerate_missing_info(failure: Failure) -> bytes | Failure:
     """Handle a server that forbids or does not implement INFO, by treating it as a standalone primary."""
     text = failure.getErrorMessage()
-    return b"" if failure.check(ResponseError) and (text.startswith("NOPERM") or "unknown command" in text) else failure
+    is_unsupported = text.startswith("NOPERM") or "unknown command" in text
+    if failure.check(ResponseError) and is_unsupported:
+        return b""
+    return failure
 
 
-def _fields(info: bytes) -> dict[str, str]:
-    return dict(line.partition(":")[::2] for line in info.decode(errors="replace").splitlines())
+def parse_info(info: bytes) -> dict[str, str]:
+    fields = {}
+    for line in info.decode(errors="replace").splitlines():
+        name, _, value = line.partition(":")
+        fields[name] = value
+    return fields
 
 
 class ExplainingMixin:
@@ -331,12 +347,14 @@ class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  #
 
 class _CommandFactory(RedisFactory):  # type: ignore[misc]  # as above
     protocol = _Commands
-    initialDelay, maxDelay = RETRY_S_MIN, RETRY_S_MAX  # noqa: N815 - txredisapi's names
+    initialDelay = RETRY_S_MIN  # noqa: N815 - txredisapi's name
+    maxDelay = RETRY_S_MAX  # noqa: N815 - txredisapi's name
 
 
 class _SubscriberFactory(SubscriberFactory):  # type: ignore[misc]  # as above
     protocol = _Subscriber
-    initialDelay, maxDelay = RETRY_S_MIN, RETRY_S_MAX  # noqa: N815 - txredisapi's names
+    initialDelay = RETRY_S_MIN  # noqa: N815 - txredisapi's name
+    maxDelay = RETRY_S_MAX  # noqa: N815 - txredisapi's name
 
 
 @implementer(IStreamClientEndpoint)

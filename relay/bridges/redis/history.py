@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import accumulate, pairwise
 from struct import Struct
 from typing import Any, Final
 from zlib import crc32
@@ -52,6 +51,8 @@ compromise.
 """
 REJECTION_MS: Final = 10_000
 """How long ``RedisHistory.rejection`` keeps returning the error after Redis has rejected a write."""
+_DUPLICATE: Final = 1
+_CONFLICT: Final = 2
 _BROADCAST: Final = Struct(">dddHHH")
 _LENGTH: Final = Struct(">I")
 _pack: Final = msgspec.msgpack.Encoder().encode
@@ -111,7 +112,7 @@ class RedisHistory:
 
     def partition_channels(self) -> list[bytes]:
         """Return the sharded pub/sub channel on which a Redis Cluster sends the publications of each partition."""
-        return [f"{self._names}:{{{each}}}:history".encode() for each in range(PARTITIONS)]
+        return [f"{self._names}:{{{partition}}}:history".encode() for partition in range(PARTITIONS)]
 
     def _prefix(self, partition: int) -> str:
         return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
@@ -129,29 +130,30 @@ class RedisHistory:
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store and publish a batch with one script call for each partition."""
         parts: dict[int, list[HistoryAppend]] = {}
-        for each in batch:
-            parts.setdefault(self.partition(each.realm, each.channel), []).append(each)
+        for append in batch:
+            parts.setdefault(self.partition(append.realm, append.channel), []).append(append)
+
         pending = _PendingBatch(batch, done, len(parts) + 1)
         self._pending.append(pending)
-        fresh = self._random_bytes(EPOCH_BYTES).hex()
+        new_epoch = self._random_bytes(EPOCH_BYTES).hex()
         for partition, part in parts.items():
             packed = _pack(
                 [
                     (
-                        each.realm,
-                        each.channel,
-                        each.at_ms,
-                        each.expires_ms,
-                        each.retention.messages_max,
-                        each.retention.bytes_max,
-                        each.retention.age_ms_max,
-                        each.retained,
-                        each.key,
-                        each.key_until_ms,
-                        str(each.digest),
-                        _slot(each.realm, each.channel),
+                        append.realm,
+                        append.channel,
+                        append.at_ms,
+                        append.expires_ms,
+                        append.retention.messages_max,
+                        append.retention.bytes_max,
+                        append.retention.age_ms_max,
+                        append.retained,
+                        append.key,
+                        append.key_until_ms,
+                        str(append.digest),
+                        _deletion_counter(append.realm, append.channel),
                     )
-                    for each in part
+                    for append in part
                 ]
             )
             prefix = self._prefix(partition)
@@ -163,8 +165,8 @@ class RedisHistory:
                 self._run_id(),
                 self._idle_ms,
                 f"{prefix}:history",
-                fresh,
-                *[each.frame for each in part],
+                new_epoch,
+                *[append.frame for append in part],
             ).addBoth(partial(self._appended, pending, part))
         self._finish(pending)
 
@@ -174,14 +176,16 @@ class RedisHistory:
                 if result.check(ResponseError):
                     self._rejection = result.getErrorMessage().partition(" script: ")[0].rstrip(".")
                     self._rejected_at_ms = self._now_ms()
-                error = _error_of(result)
-                for each in part:
-                    each.error = error
+                error = to_relay_error(result)
+                for append in part:
+                    append.error = error
                 return
-            for each, (offset, epoch, status) in zip(part, result, strict=True):
-                each.offset, each.epoch, each.repeated = offset, epoch.decode(), status == 1
-                if status == 2:
-                    each.error = Conflict("another message was stored under that idempotency key")
+            for append, (offset, epoch, status) in zip(part, result, strict=True):
+                append.offset = offset
+                append.epoch = epoch.decode()
+                append.repeated = status == _DUPLICATE
+                if status == _CONFLICT:
+                    append.error = Conflict("another message was stored under that idempotency key")
         finally:
             self._finish(pending)
 
@@ -201,14 +205,14 @@ class RedisHistory:
         # Redis also expires channels without counting them, but never within one such period.
         period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
 
-        def found(answer: Sequence[Any]) -> None:
+        def page_received(answer: Sequence[Any]) -> None:
             epoch, first, last, publications, retained, evicted = answer
             done(
                 HistoryResult(
                     epoch.decode(),
                     first,
                     last,
-                    tuple(Publication(*each) for each in publications),
+                    tuple(Publication(*row) for row in publications),
                     Publication(*retained) if retained else None,
                     None,
                     0 if query.after else period + evicted,
@@ -216,7 +220,7 @@ class RedisHistory:
             )
 
         def failed(failure: Failure) -> None:
-            done(HistoryResult("", 1, 0, error=_error_of(failure)))
+            done(HistoryResult("", 1, 0, error=to_relay_error(failure)))
 
         prefix = self._prefix(self.partition(query.realm, query.channel))
         self._evaluate(
@@ -232,14 +236,14 @@ class RedisHistory:
             query.limit,
             query.bytes_max or READ_BYTES_MAX,
             int(query.backwards),
-            _slot(query.realm, query.channel),
-        ).addCallbacks(found, failed)
+            _deletion_counter(query.realm, query.channel),
+        ).addCallbacks(page_received, failed)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""
         prefix = self._prefix(self.partition(realm, channel))
-        self._evaluate(PURGE, prefix, f"{prefix}:h:{realm}\0{channel}", _slot(realm, channel)).addCallbacks(
-            lambda _: done(None), lambda failure: done(_error_of(failure))
+        self._evaluate(PURGE, prefix, f"{prefix}:h:{realm}\0{channel}", _deletion_counter(realm, channel)).addCallbacks(
+            lambda _: done(None), lambda failure: done(to_relay_error(failure))
         )
 
 
@@ -248,25 +252,31 @@ def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:
 
     Return a (realm, channel, epoch, publication) tuple for each publication in it.
     """
-    found, at = [], 0
-    while at < len(content):
-        (length,) = _LENGTH.unpack_from(content, at)
-        at += _LENGTH.size
-        offset, at_ms, expires_ms, realm, channel, epoch = _BROADCAST.unpack_from(content, at)
-        texts, end = at + _BROADCAST.size, at + length
-        ends = tuple(accumulate((realm, channel, epoch), initial=texts))
-        names = [content[one:other].decode() for one, other in pairwise(ends)]
-        publication = Publication(int(offset), int(at_ms), int(expires_ms), content[ends[-1] : end])
-        found.append((names[0], names[1], names[2], publication))
-        at = end
-    return found
+    publications = []
+    position = 0
+    while position < len(content):
+        (length,) = _LENGTH.unpack_from(content, position)
+        position += _LENGTH.size
+        offset, at_ms, expires_ms, realm_size, channel_size, epoch_size = _BROADCAST.unpack_from(content, position)
+        realm_start = position + _BROADCAST.size
+        channel_start = realm_start + realm_size
+        epoch_start = channel_start + channel_size
+        frame_start = epoch_start + epoch_size
+        position += length
+
+        realm = content[realm_start:channel_start].decode()
+        channel = content[channel_start:epoch_start].decode()
+        epoch = content[epoch_start:frame_start].decode()
+        publication = Publication(int(offset), int(at_ms), int(expires_ms), content[frame_start:position])
+        publications.append((realm, channel, epoch, publication))
+    return publications
 
 
 def _checksum(realm: str, channel: str) -> int:
     return crc32(f"{realm}\0{channel}".encode())
 
 
-def _slot(realm: str, channel: str) -> int:
+def _deletion_counter(realm: str, channel: str) -> int:
     """Return the index of the counter that is incremented when this channel is deleted.
 
     Channels share 256 such counters, which are the fields of the Redis hash named ``forgotten``.
@@ -274,7 +284,7 @@ def _slot(realm: str, channel: str) -> int:
     return _checksum(realm, channel) & 0xFF
 
 
-def _error_of(failure: Failure) -> RelayError:
+def to_relay_error(failure: Failure) -> RelayError:
     """Convert a failed command into a ``RelayError``. The outcome is unknown unless Redis rejected the command."""
     text = failure.getErrorMessage()
     if failure.check(ResponseError, NotSent):

@@ -67,7 +67,8 @@ class _Position:
 
     def move(self, epoch: str, offset: int) -> None:
         if epoch != self.epoch:
-            self.retired, self.epoch = self.epoch, epoch
+            self.retired = self.epoch
+            self.epoch = epoch
         self.offset = offset
 
 
@@ -78,7 +79,7 @@ class ChannelCatchUp:
     meantime.
     """
 
-    __slots__ = ("after", "buffered", "epoch", "key", "more", "partition", "since_ms")
+    __slots__ = ("after", "buffered", "epoch", "key", "needs_another_read", "partition", "since_ms")
 
     def __init__(self, key: ChannelKey, partition: int, epoch: str, after: int, since_ms: int) -> None:
         self.key = key
@@ -87,7 +88,7 @@ class ChannelCatchUp:
         self.after = after
         self.since_ms = since_ms
         self.buffered: list[tuple[str, Publication]] = []
-        self.more = False
+        self.needs_another_read = False
 
 
 class RedisHistorySubscriber:
@@ -119,7 +120,7 @@ class RedisHistorySubscriber:
         self._now_ms = now_ms
         self._partition = partition
         self._silent_ms = int(silent_s * 1000)
-        self._newest: OrderedDict[ChannelKey, _Position] = OrderedDict()
+        self._positions: OrderedDict[ChannelKey, _Position] = OrderedDict()
         """The channels' positions, least recently used first."""
         self._evicted_ms: dict[int, int] = {}
         """For each partition, the time of the latest publication whose channel's position has been evicted."""
@@ -135,9 +136,9 @@ class RedisHistorySubscriber:
     def publication_received(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Handle a live publication. Redis sends them in offset order."""
         key = realm, channel
-        reading = self._catching_up.get(key) if self._catching_up else None
-        if reading is None:
-            last = self._newest.get(key)
+        catch_up = self._catching_up.get(key) if self._catching_up else None
+        if catch_up is None:
+            last = self._positions.get(key)
             if last is not None and epoch == last.retired:
                 # A replaced primary that wakes up still broadcasts the commands it had buffered. But a slot can also
                 # return to its earlier shard, so let the current primary decide.
@@ -145,20 +146,21 @@ class RedisHistorySubscriber:
                 self._start_reads()
             else:
                 self._deliver(key, epoch, publication)
-        elif len(reading.buffered) < BUFFERED_MAX:
-            reading.buffered.append((epoch, publication))
+        elif len(catch_up.buffered) < BUFFERED_MAX:
+            catch_up.buffered.append((epoch, publication))
         else:
-            reading.more = True  # the catch-up will read it instead
+            catch_up.needs_another_read = True  # the catch-up will read it instead
 
     def _deliver(self, key: ChannelKey, epoch: str, publication: Publication) -> None:
-        newest = self._newest
-        last = newest.get(key)
+        positions = self._positions
+        last = positions.get(key)
         if last is None:
             self._evict()
-            last = newest[key] = _Position(epoch)
+            last = positions[key] = _Position(epoch)
         elif publication.offset <= last.offset and epoch == last.epoch:
             return  # a catch-up read it before it arrived on the subscription
-        newest.move_to_end(key)
+
+        positions.move_to_end(key)
         last.move(epoch, publication.offset)
         last.stale = False
         last.latest_ms = max(last.latest_ms, publication.at_ms)
@@ -170,12 +172,12 @@ class RedisHistorySubscriber:
         Recent positions are kept if possible. Once a channel's position is evicted, its catch-up must select the missed
         publications by timestamp, which depends on the accuracy of the nodes' clocks.
         """
-        newest = self._newest
-        while len(newest) >= min(CHANNELS_IDLE_MAX, CHANNELS_MAX):
-            key, last = next(iter(newest.items()))
-            if len(newest) < CHANNELS_MAX and last.latest_ms >= self._now_ms() - SLACK_MS:
+        positions = self._positions
+        while len(positions) >= min(CHANNELS_IDLE_MAX, CHANNELS_MAX):
+            key, last = next(iter(positions.items()))
+            if len(positions) < CHANNELS_MAX and last.latest_ms >= self._now_ms() - SLACK_MS:
                 return
-            del newest[key]
+            del positions[key]
             partition = self._partition(*key)
             delivered_ms = min(last.latest_ms, self._now_ms())  # the publishing node's clock may be far ahead
             self._evicted_ms[partition] = max(self._evicted_ms.get(partition, 0), delivered_ms)
@@ -189,19 +191,21 @@ class RedisHistorySubscriber:
         """
         changed = set(partitions)
         if not subscribed:
-            for each in changed:
-                self._lost_at_ms.setdefault(each, self._now_ms() - self._silent_ms)
+            for partition in changed:
+                self._lost_at_ms.setdefault(partition, self._now_ms() - self._silent_ms)
             self._subscribed -= changed
             return
+
         self._subscribed |= changed
-        lost_at_ms = {each: self._lost_at_ms.pop(each, self._started_at_ms) for each in changed}
-        for reading in self._catching_up.values():
-            if reading.partition in changed:
-                reading.more = True  # its last page may predate this outage
-        self._waiting.extend(each for each in self._parked if each.partition in changed)
-        self._parked = [each for each in self._parked if each.partition not in changed]
-        followed = set(self._followed(self._newest))
-        for key, last in self._newest.items():
+        lost_at_ms = {partition: self._lost_at_ms.pop(partition, self._started_at_ms) for partition in changed}
+        for catch_up in self._catching_up.values():
+            if catch_up.partition in changed:
+                catch_up.needs_another_read = True  # its last page may predate this outage
+        self._waiting.extend(parked for parked in self._parked if parked.partition in changed)
+        self._parked = [parked for parked in self._parked if parked.partition not in changed]
+
+        followed = set(self._followed(self._positions))
+        for key, last in self._positions.items():
             if key not in followed and self._partition(*key) in changed:
                 last.stale = True
         for key in followed:
@@ -212,88 +216,96 @@ class RedisHistorySubscriber:
 
     def _catch_up(self, key: ChannelKey, since_ms: int) -> None:
         """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown or stale."""
-        last, partition = self._newest.get(key), self._partition(*key)
+        last = self._positions.get(key)
+        partition = self._partition(*key)
         if last is None:
-            start = "", 0, max(since_ms, self._evicted_ms.get(partition, 0) + 1)
+            since_ms = max(since_ms, self._evicted_ms.get(partition, 0) + 1)
+            catch_up = ChannelCatchUp(key, partition, epoch="", after=0, since_ms=since_ms)
         else:
-            start = last.epoch, last.offset, since_ms if last.stale else 0
-        reading = self._catching_up[key] = ChannelCatchUp(key, partition, *start)
-        self._waiting.append(reading)
+            catch_up = ChannelCatchUp(key, partition, last.epoch, last.offset, since_ms if last.stale else 0)
+        self._catching_up[key] = catch_up
+        self._waiting.append(catch_up)
 
     def _start_reads(self) -> None:
         while self._waiting and self._reads < READS_MAX:
-            reading = self._waiting.popleft()
-            if reading.partition in self._subscribed:
+            catch_up = self._waiting.popleft()
+            if catch_up.partition in self._subscribed:
                 self._reads += 1
-                self._read(reading)
+                self._read(catch_up)
             else:
-                self._parked.append(reading)
+                self._parked.append(catch_up)
 
-    def _read(self, reading: ChannelCatchUp) -> None:
-        query = HistoryQuery(*reading.key, after=reading.after, since_ms=reading.since_ms, limit=PAGE)
-        self._history.read(query, partial(self._found, reading))
+    def _read(self, catch_up: ChannelCatchUp) -> None:
+        query = HistoryQuery(*catch_up.key, after=catch_up.after, since_ms=catch_up.since_ms, limit=PAGE)
+        self._history.read(query, partial(self._page_received, catch_up))
 
-    def _retry(self, reading: ChannelCatchUp) -> None:
-        if reading.partition in self._subscribed:
-            self._clock.callLater(RETRY_S, self._read, reading)
+    def _retry(self, catch_up: ChannelCatchUp) -> None:
+        if catch_up.partition in self._subscribed:
+            self._clock.callLater(RETRY_S, self._read, catch_up)
         else:
-            self._parked.append(reading)
+            self._parked.append(catch_up)
             self._reads -= 1
             self._start_reads()
 
-    def _found(self, reading: ChannelCatchUp, page: HistoryResult) -> None:
+    def _page_received(self, catch_up: ChannelCatchUp, page: HistoryResult) -> None:
         if page.error is not None:
-            self._retry(reading)
+            self._retry(catch_up)
             return
-        if reading.after and page.epoch and page.epoch != reading.epoch:
-            self._change_epoch(reading, page.epoch)
+        if catch_up.after and page.epoch and page.epoch != catch_up.epoch:
+            self._change_epoch(catch_up, page.epoch)
             return
-        for each in page.publications:
-            self._deliver(reading.key, page.epoch, each)
-            reading.after, reading.epoch = each.offset, page.epoch
-        ambiguous = any(epoch != page.epoch and _log(epoch) == _log(page.epoch) for epoch, _ in reading.buffered)
-        if reading.more or ambiguous or (page.publications and reading.after < page.last):
-            reading.more = False
-            reading.buffered.clear()  # the next read includes them
-            self._read(reading)
+
+        for publication in page.publications:
+            self._deliver(catch_up.key, page.epoch, publication)
+            catch_up.after = publication.offset
+            catch_up.epoch = page.epoch
+
+        ambiguous = any(epoch != page.epoch and _log_id(epoch) == _log_id(page.epoch) for epoch, _ in catch_up.buffered)
+        if catch_up.needs_another_read or ambiguous or (page.publications and catch_up.after < page.last):
+            catch_up.needs_another_read = False
+            catch_up.buffered.clear()  # the next read includes them
+            self._read(catch_up)
             return
-        del self._catching_up[reading.key]
-        for epoch, publication in reading.buffered:
-            if _log(epoch) != _log(page.epoch) or publication.offset > reading.after:
-                self._deliver(reading.key, epoch, publication)
+
+        del self._catching_up[catch_up.key]
+        for epoch, publication in catch_up.buffered:
+            if _log_id(epoch) != _log_id(page.epoch) or publication.offset > catch_up.after:
+                self._deliver(catch_up.key, epoch, publication)
         self._reads -= 1
         self._start_reads()
 
-    def _change_epoch(self, reading: ChannelCatchUp, epoch: str) -> None:
+    def _change_epoch(self, catch_up: ChannelCatchUp, epoch: str) -> None:
         """Find the offset from which to continue in a new epoch.
 
         A new primary may have lost the end of the log, and then reused the lost offsets for new publications. A
         publication with a reused offset is recognized by its timestamp, which is later than that of any publication
         delivered so far.
         """
-        if _log(epoch) != _log(reading.epoch):  # Redis deleted the channel and has started a new log.
-            reading.after, reading.epoch = 0, epoch
-            self._read(reading)
+        if _log_id(epoch) != _log_id(catch_up.epoch):  # Redis deleted the channel and has started a new log.
+            catch_up.after = 0
+            catch_up.epoch = epoch
+            self._read(catch_up)
             return
 
-        def found(page: HistoryResult) -> None:
+        def page_received(page: HistoryResult) -> None:
             if page.error is not None:
-                self._retry(reading)
+                self._retry(catch_up)
                 return
             if page.epoch == epoch:
-                reading.after = min(reading.after, page.last, *(each.offset - 1 for each in page.publications))
-                reading.epoch = epoch
+                before_reused = [publication.offset - 1 for publication in page.publications]
+                catch_up.after = min(catch_up.after, page.last, *before_reused)
+                catch_up.epoch = epoch
                 if last is not None:
-                    last.move(epoch, reading.after)
-            self._read(reading)
+                    last.move(epoch, catch_up.after)
+            self._read(catch_up)
 
-        last = self._newest.get(reading.key)
+        last = self._positions.get(catch_up.key)
         latest_ms = self._now_ms() if last is None else last.latest_ms
-        after = max(0, reading.after - REWRITTEN_MAX)
-        query = HistoryQuery(*reading.key, after=after, before=reading.after + 1, since_ms=latest_ms + 1, limit=1)
-        self._history.read(query, found)
+        after = max(0, catch_up.after - REWRITTEN_MAX)
+        query = HistoryQuery(*catch_up.key, after=after, before=catch_up.after + 1, since_ms=latest_ms + 1, limit=1)
+        self._history.read(query, page_received)
 
 
-def _log(epoch: str) -> str:
+def _log_id(epoch: str) -> str:
     """Return the part of an epoch that identifies the channel's log. A failover changes only the rest of the epoch."""
     return epoch.partition(".")[0]

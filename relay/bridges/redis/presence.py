@@ -29,45 +29,45 @@ class RedisPresence:
 
     def __init__(self, client: RedisClient, names: str, users_max: int, own: IPresence | None) -> None:
         self._client = client
-        self._names = f"{names}:seen:"
+        self._key_prefix = f"{names}:seen:"
         self._users_max = users_max
-        self._own = own
+        self._local_store = own
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record last-seen times locally, and in Redis on a best-effort basis."""
-        if self._own is not None:
-            self._own.seen(batch)
+        if self._local_store is not None:
+            self._local_store.seen(batch)
         realms: dict[str, list[str | int]] = {}
         for realm, user, at_ms in batch:
             realms.setdefault(realm, []).extend((at_ms, user))
         for realm, pairs in realms.items():
-            key = self._names + realm
-            self._client.execute(key, "ZADD", key, "GT", *pairs).addErrback(_not_written)
-            self._client.execute(key, "ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_not_written)
+            key = self._key_prefix + realm
+            self._client.execute(key, "ZADD", key, "GT", *pairs).addErrback(_log_failed_write)
+            self._client.execute(key, "ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_log_failed_write)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the later of the times in Redis and in the local store."""
 
-        def found(score: bytes | None) -> None:
+        def score_received(score: bytes | None) -> None:
             seen_at = int(float(score or 0))
-            if self._own is None:
+            if self._local_store is None:
                 done(seen_at)
             else:
-                self._own.last_seen(
+                self._local_store.last_seen(
                     realm, user, lambda own: done(max(seen_at, own) if isinstance(own, int) else seen_at)
                 )
 
         def failed(failure: Failure) -> None:
             failure.trap(RedisError)
-            if self._own is None:
+            if self._local_store is None:
                 done(Unavailable(f"redis: {failure.getErrorMessage()}"))
             else:
-                self._own.last_seen(realm, user, done)
+                self._local_store.last_seen(realm, user, done)
 
-        key = self._names + realm
-        self._client.execute(key, "ZSCORE", key, user).addCallbacks(found, failed)
+        key = self._key_prefix + realm
+        self._client.execute(key, "ZSCORE", key, user).addCallbacks(score_received, failed)
 
 
-def _not_written(failure: Failure) -> None:
+def _log_failed_write(failure: Failure) -> None:
     failure.trap(RedisError)
     log.debug("last-seen times: redis: {error}", error=failure.getErrorMessage())

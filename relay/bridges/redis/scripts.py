@@ -32,7 +32,7 @@ from __future__ import annotations
 from typing import Final
 
 COMMON: Final = """
-local slots = KEYS[2]
+local deletions = KEYS[2]
 -- Return the epoch suffix that identifies this server's current term as primary. The replication ID changes with every
 -- restart and promotion. Earlier versions of relay use the run ID, so a single server keeps using that until its
 -- replication ID first changes, which lets both versions agree during an upgrade. `run` is empty in a cluster.
@@ -48,100 +48,102 @@ local function lineage(run)
 end
 local function text(number) return string.format('%.0f', number) end
 local function number(text) return tonumber(text) or 0 end
--- Delete the publications that have expired or exceed the channel's limits, oldest first, and update `known`.
-local function trim(name, known, now)
-  local stream, before = name .. '\\0s', known.b
+-- Delete the publications that have expired or exceed the channel's limits, oldest first, and update `state`.
+local function trim(name, state, now)
+  local stream, before = name .. '\\0s', state.b
   local count = redis.call('XLEN', stream)
   while count > 0 do
     local oldest = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
     local values = oldest[2]
-    local at, ends = number(values[4]), number(values[6])
-    if not ((known.cm > 0 and count > known.cm) or (known.bm > 0 and known.b > known.bm)
-        or (known.am > 0 and at < now - known.am) or (ends > 0 and ends <= now)) then
-      known.first = number(string.match(oldest[1], '^%d+'))
+    local at, expires = number(values[4]), number(values[6])
+    if not ((state.cm > 0 and count > state.cm) or (state.bm > 0 and state.b > state.bm)
+        or (state.am > 0 and at < now - state.am) or (expires > 0 and expires <= now)) then
+      state.first = number(string.match(oldest[1], '^%d+'))
       break
     end
     redis.call('XDEL', stream, oldest[1])
-    known.b, count = known.b - #values[2], count - 1
+    state.b, count = state.b - #values[2], count - 1
   end
-  if count == 0 then known.first = known.l + 1 end
-  if known.b ~= before then redis.call('HSET', name, 'b', text(known.b)) end
-  known.count = count
+  if count == 0 then state.first = state.l + 1 end
+  if state.b ~= before then redis.call('HSET', name, 'b', text(state.b)) end
+  state.count = count
 end
-local function forget(name, slot)
-  if redis.call('DEL', name, name .. '\\0s') > 0 then redis.call('HINCRBY', slots, slot, 1) end
+local function delete_channel(name, slot)
+  if redis.call('DEL', name, name .. '\\0s') > 0 then redis.call('HINCRBY', deletions, slot, 1) end
 end
 -- Return the channel's state, or nil if it does not exist or has been empty for too long.
 local function find(name, now, idle, slot)
-  local found = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'ro')
-  if not found[1] then return nil end
-  local known = {e = found[1], l = number(found[2]), b = number(found[3]), u = number(found[4]),
-    cm = number(found[5]), bm = number(found[6]), am = number(found[7])}
-  trim(name, known, now)
-  if found[9] and number(found[8]) > 0 and number(found[8]) <= now then
+  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'ro')
+  if not rows[1] then return nil end
+  local state = {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
+    cm = number(rows[5]), bm = number(rows[6]), am = number(rows[7])}
+  trim(name, state, now)
+  if rows[9] and number(rows[8]) > 0 and number(rows[8]) <= now then
     redis.call('HDEL', name, 'ro', 'rf', 'rt', 'rx')
-    found[9] = false
+    rows[9] = false
   end
-  if known.count == 0 and not found[9] and now - known.u > idle then
-    forget(name, slot)
+  if state.count == 0 and not rows[9] and now - state.u > idle then
+    delete_channel(name, slot)
     return nil
   end
-  return known
+  return state
 end
 """
 
 APPEND: Final = (
     COMMON
     + """
-local batch, prefix, idle, fresh = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
+local batch, prefix, idle, new_epoch = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
 -- Redis checks maxmemory only at a script's first write, and only if that command can use memory.
 redis.call('HINCRBY', prefix .. batch[1][1] .. '\\0' .. batch[1][2], 'l', 0)
-local run, answers, told = lineage(ARGV[3]), {}, {}
-for place, each in ipairs(batch) do
-  local frame = ARGV[6 + place]
-  local realm, channel, now, ends, cm, bm, am, retained, key, until_, digest, slot = unpack(each)
+local run, answers, broadcast = lineage(ARGV[3]), {}, {}
+for index, entry in ipairs(batch) do
+  local frame = ARGV[6 + index]
+  local realm, channel, now, expires, cm, bm, am, retained, key, until_, digest, slot = unpack(entry)
   local name = prefix .. realm .. '\\0' .. channel
-  local known = find(name, now, idle, slot)
-  if not known then
+  local state = find(name, now, idle, slot)
+  if not state then
     -- A stream without its hash was left by an eviction: its offsets mean nothing any more.
     redis.call('DEL', name .. '\\0s')
-    known = {e = fresh, l = 0, b = 0}
-    redis.call('HSET', name, 'e', fresh)
+    state = {e = new_epoch, l = 0, b = 0}
+    redis.call('HSET', name, 'e', new_epoch)
   end
-  local epoch = known.e .. '.' .. run
+  local epoch = state.e .. '.' .. run
   local stored = false
   if key ~= '' then
-    key = name .. '\\0' .. known.e .. '\\0' .. key
+    key = name .. '\\0' .. state.e .. '\\0' .. key
     stored = redis.call('GET', key)
     if stored then
       local offset, other, ending = string.match(stored, '^(%d+) (%d+) (%d+)$')
       if tonumber(ending) <= now then stored = false
-      elseif digest ~= '0' and other ~= '0' and digest ~= other then answers[place] = {0, epoch, 2}
-      else answers[place] = {tonumber(offset), epoch, 1} end
+      elseif digest ~= '0' and other ~= '0' and digest ~= other then answers[index] = {0, epoch, 2}
+      else answers[index] = {tonumber(offset), epoch, 1} end
     end
   end
   if not stored then
-    known.l, known.b = known.l + 1, known.b + #frame
-    redis.call('XADD', name .. '\\0s', text(known.l) .. '-0', 'f', frame, 't', text(now), 'x', text(ends))
-    redis.call('HSET', name, 'l', text(known.l), 'b', text(known.b), 'u', text(now), 'cm', text(cm), 'bm', text(bm),
+    state.l, state.b = state.l + 1, state.b + #frame
+    redis.call('XADD', name .. '\\0s', text(state.l) .. '-0', 'f', frame, 't', text(now), 'x', text(expires))
+    redis.call('HSET', name, 'l', text(state.l), 'b', text(state.b), 'u', text(now), 'cm', text(cm), 'bm', text(bm),
       'am', text(am))
-    if retained then redis.call('HSET', name, 'ro', text(known.l), 'rf', frame, 'rt', text(now), 'rx', text(ends)) end
-    known.cm, known.bm, known.am = cm, bm, am
-    trim(name, known, now)
+    if retained then
+      redis.call('HSET', name, 'ro', text(state.l), 'rf', frame, 'rt', text(now), 'rx', text(expires))
+    end
+    state.cm, state.bm, state.am = cm, bm, am
+    trim(name, state, now)
     if key ~= '' then
-      local value = text(known.l) .. ' ' .. digest .. ' ' .. text(until_)
+      local value = text(state.l) .. ' ' .. digest .. ' ' .. text(until_)
       redis.call('SET', key, value, 'PX', text(math.max(1, until_ - now)))
     end
-    for _, kept in ipairs({name, name .. '\\0s'}) do
-      if am > 0 then redis.call('PEXPIRE', kept, text(am + idle)) else redis.call('PERSIST', kept) end
+    for _, channel_key in ipairs({name, name .. '\\0s'}) do
+      if am > 0 then redis.call('PEXPIRE', channel_key, text(am + idle)) else redis.call('PERSIST', channel_key) end
     end
-    answers[place] = {known.l, epoch, 0}
-    local record = struct.pack('>dddHHH', known.l, now, ends, #realm, #channel, #epoch)
+    answers[index] = {state.l, epoch, 0}
+    local record = struct.pack('>dddHHH', state.l, now, expires, #realm, #channel, #epoch)
       .. realm .. channel .. epoch .. frame
-    told[#told + 1] = struct.pack('>I4', #record) .. record
+    broadcast[#broadcast + 1] = struct.pack('>I4', #record) .. record
   end
 end
-if #told > 0 then redis.call(ARGV[3] == '' and 'SPUBLISH' or 'PUBLISH', ARGV[5], table.concat(told)) end
+if #broadcast > 0 then redis.call(ARGV[3] == '' and 'SPUBLISH' or 'PUBLISH', ARGV[5], table.concat(broadcast)) end
 return answers
 """
 )
@@ -159,34 +161,34 @@ READ: Final = (
     COMMON
     + """
 local name, now, idle, run = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), lineage(ARGV[4])
-local low, high, since, limit, room = ARGV[5], ARGV[6], tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
+local low, high, since, limit, bytes_left = ARGV[5], ARGV[6], tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
 local backwards = ARGV[10] == '1'
 local slot = ARGV[11]
-local known = find(name, now, idle, slot)
-local forgotten = number(redis.call('HGET', slots, slot))
-if not known then return {'', 1, 0, {}, {}, forgotten} end
-local found = {}
-while #found < limit and room > 0 do
-  local some
-  if backwards then some = redis.call('XREVRANGE', name .. '\\0s', high, low, 'COUNT', 16)
-  else some = redis.call('XRANGE', name .. '\\0s', low, high, 'COUNT', 16) end
-  if #some == 0 then break end
-  for _, each in ipairs(some) do
-    local values = each[2]
-    local at, ends = number(values[4]), number(values[6])
-    if #found >= limit or room <= 0 then break end
-    if at >= since and not (ends > 0 and ends <= now) then
-      found[#found + 1] = {number(string.match(each[1], '^%d+')), at, ends, values[2]}
-      room = room - #values[2]
+local state = find(name, now, idle, slot)
+local forgotten = number(redis.call('HGET', deletions, slot))
+if not state then return {'', 1, 0, {}, {}, forgotten} end
+local rows = {}
+while #rows < limit and bytes_left > 0 do
+  local entries
+  if backwards then entries = redis.call('XREVRANGE', name .. '\\0s', high, low, 'COUNT', 16)
+  else entries = redis.call('XRANGE', name .. '\\0s', low, high, 'COUNT', 16) end
+  if #entries == 0 then break end
+  for _, entry in ipairs(entries) do
+    local values = entry[2]
+    local at, expires = number(values[4]), number(values[6])
+    if #rows >= limit or bytes_left <= 0 then break end
+    if at >= since and not (expires > 0 and expires <= now) then
+      rows[#rows + 1] = {number(string.match(entry[1], '^%d+')), at, expires, values[2]}
+      bytes_left = bytes_left - #values[2]
     end
   end
-  local last = '(' .. some[#some][1]
+  local last = '(' .. entries[#entries][1]
   if backwards then high = last else low = last end
 end
 local retained = redis.call('HMGET', name, 'ro', 'rt', 'rx', 'rf')
 if retained[1] then retained = {number(retained[1]), number(retained[2]), number(retained[3]), retained[4]}
 else retained = {} end
-return {known.e .. '.' .. run, known.first, known.l, found, retained, forgotten}
+return {state.e .. '.' .. run, state.first, state.l, rows, retained, forgotten}
 """
 )
 """The script that reads one page of a channel's history.
@@ -196,5 +198,5 @@ IDs, the earliest publication time, the maximum count, the maximum size, 1 to re
 ``forgotten``.
 """
 
-PURGE: Final = COMMON + "forget(ARGV[1], ARGV[2])"
+PURGE: Final = COMMON + "delete_channel(ARGV[1], ARGV[2])"
 """The script that deletes a channel's history. Its arguments are the channel's key and its field in ``forgotten``."""

@@ -50,31 +50,31 @@ class SentinelEndpoint:
         """Look up the primary and connect to it."""
         queries: list[Deferred[Any]] = []
         errors: list[str] = []
-        settled = False
+        is_finished = False
 
-        def settle(_: object = None) -> None:
-            nonlocal settled
-            settled = True
-            for each in queries:
-                each.cancel()
+        def cancel_queries(_: object = None) -> None:
+            nonlocal is_finished
+            is_finished = True
+            for query in queries:
+                query.cancel()
 
         def answered(address: tuple[str, int]) -> None:
-            if not settled:
-                settle()
-                found.callback(address)
+            if not is_finished:
+                cancel_queries()
+                lookup.callback(address)
 
         def failed(failure: Failure, sentinel: str) -> None:
             reason = describe(failure, self._login)
             hint = "; check redis.sentinel_password" if reason.startswith(("NOAUTH", "WRONGPASS")) else ""
             errors.append(f"Sentinel {sentinel}: {reason}{hint}")
-            if not settled and len(errors) == len(self._sentinels):
-                found.errback(MasterNotFoundError("; ".join(sorted(errors))))
+            if not is_finished and len(errors) == len(self._sentinels):
+                lookup.errback(MasterNotFoundError("; ".join(sorted(errors))))
 
-        found: Deferred[Any] = Deferred(settle)
+        lookup: Deferred[Any] = Deferred(cancel_queries)
         for address, sentinel in self._sentinels.items():
             query = Deferred.fromCoroutine(self._query(sentinel)).addTimeout(self._login.timeout_s, self._clock)
             queries.append(query.addCallbacks(answered, failed, errbackArgs=(address,)))
-        return found.addCallback(lambda address: self._endpoint(*address).connect(protocolFactory))
+        return lookup.addCallback(lambda address: self._endpoint(*address).connect(protocolFactory))
 
     async def _query(self, sentinel: IStreamClientEndpoint) -> tuple[str, int]:
         protocol = await connectProtocol(sentinel, _SentinelProtocol(convertNumbers=False))

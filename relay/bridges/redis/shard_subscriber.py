@@ -82,7 +82,8 @@ class ShardSubscriber:
     def error(self) -> str:
         """Why the messages of some shard cannot be received, or "" if no such problem is known."""
         for address, shard in self._shards.items():
-            if reason := shard.connection.error or shard.rejection:
+            reason = shard.connection.error or shard.rejection
+            if reason:
                 return f"cluster primary {written(*address)}: {reason}"
         return ""
 
@@ -109,7 +110,8 @@ class ShardSubscriber:
 
     def _check(self) -> None:
         """Bring the connections and subscriptions in line with the slot map."""
-        cluster, self._timer = self._client.cluster, None
+        self._timer = None
+        cluster = self._client.cluster
         desired: dict[Address, set[int]] = {}
         if cluster is not None:
             self._timer = self._clock.callLater(CHECK_INTERVAL_S, self._check)
@@ -117,13 +119,16 @@ class ShardSubscriber:
                 self._channels = [(name, slot_of(name)) for name in self._list_channels()]
                 self._indexes = {name: index for index, (name, _) in enumerate(self._channels)}
             for index, (_, slot) in enumerate(self._channels):
-                if (owner := cluster.owner(slot)) is not None:
+                owner = cluster.owner(slot)
+                if owner is not None:
                     desired.setdefault(owner, set()).add(index)
+
         for address, shard in list(self._shards.items()):
             if address in desired:
                 self._remove_channels(shard, shard.requested - desired[address])
             else:
                 self._close(address)
+
         for address, indexes in desired.items():
             shard = self._shards.get(address) or self._open(address)
             if shard.connection.protocol is not None:
@@ -161,20 +166,20 @@ class ShardSubscriber:
             failure.trap(RedisError)
             text = failure.getErrorMessage()
             shard.rejection = "" if text.startswith("MOVED") else text
-            self._lose(shard, index)
+            self._subscription_ended(shard, index)
 
         if not indexes:
             shard.rejection = ""
-        else:
-            shard.requested |= indexes
-            gatherResults(
-                [
-                    shard.connection.execute("SSUBSCRIBE", self._channels[index][0]).addCallbacks(
-                        confirmed, rejected, callbackArgs=(index,), errbackArgs=(index,)
-                    )
-                    for index in indexes
-                ]
-            ).addCallback(self._report)
+            return
+
+        shard.requested |= indexes
+        requests = []
+        for index in indexes:
+            name, _ = self._channels[index]
+            request = shard.connection.execute("SSUBSCRIBE", name)
+            request.addCallbacks(confirmed, rejected, callbackArgs=(index,), errbackArgs=(index,))
+            requests.append(request)
+        gatherResults(requests).addCallback(self._report_subscribed)
 
     def _ping(self, shard: _Shard) -> None:
         """Send a PING, to distinguish a dead connection from one that merely has no messages."""
@@ -182,7 +187,8 @@ class ShardSubscriber:
         def answered(reply: Any) -> None:
             shard.pinged_at = None  # an error is an answer too, and a lost connection is reported separately
 
-        now, timeout_s = self._clock.seconds(), self._client.timeout_s
+        now = self._clock.seconds()
+        timeout_s = self._client.timeout_s
         if shard.pinged_at is None:
             shard.pinged_at = now
             shard.connection.execute("PING").addBoth(answered)
@@ -193,20 +199,21 @@ class ShardSubscriber:
         index = self._indexes.get(channel)
         if index in shard.subscribed:
             if index in self._unreported:
-                self._report()
+                self._report_subscribed()
             self._message(content)
 
-    def _report(self, _: object = None) -> None:
-        indexes, self._unreported = self._unreported, set()
+    def _report_subscribed(self, _: object = None) -> None:
+        indexes = self._unreported
+        self._unreported = set()
         if indexes:
             self._on_subscribed(True, indexes)
 
     def _unsubscribed(self, shard: _Shard, channel: bytes) -> None:
         index = self._indexes.get(channel)
         if index in shard.subscribed:
-            self._lose(shard, index)
+            self._subscription_ended(shard, index)
 
-    def _lose(self, shard: _Shard, index: int) -> None:
+    def _subscription_ended(self, shard: _Shard, index: int) -> None:
         """Handle a subscription that the server has rejected or ended, usually because the slot has moved."""
         self._remove_channels(shard, shard.requested & {index})
         if self._client.cluster is not None:

@@ -46,7 +46,7 @@ log = Logger(namespace="relay.bridges.redis_links")
 POLL_INTERVAL_S: Final = 1.0
 VERSION: Final = 1
 INBOX_NAME_BYTES: Final = 9
-_HEAD: Final = Struct(">QI")
+_HEADER: Final = Struct(">QI")
 
 
 def cluster_prefix(names: str) -> str:
@@ -95,7 +95,7 @@ class RedisSubscription:
         self._names = names
         self._random_bytes = random_bytes
         self._on_subscribed = on_subscribed
-        self._others = others
+        self._extra_channels = others
 
     def _subscribe(self, protocol: Any) -> None:
         name = self._random_bytes(INBOX_NAME_BYTES).hex()
@@ -114,7 +114,7 @@ class RedisSubscription:
             self.connection.execute("SSUBSCRIBE", f"{prefix}:to:{name}").addErrback(refused)
             self.connection.execute("SSUBSCRIBE", f"{prefix}:nodes").addCallbacks(subscribed, refused)
         else:
-            channels = [f"{self._names}:nodes", f"{self._names}:to:{name}", *self._others]
+            channels = [f"{self._names}:nodes", f"{self._names}:to:{name}", *self._extra_channels]
             protocol.subscribe(channels).addCallbacks(subscribed, refused)
 
     def _lost(self) -> None:
@@ -153,11 +153,11 @@ class RedisTransport:
         self.strays = 0  # ignored frames: malformed, or from stale links or unknown nodes
         self._publisher = connect(self._publisher_up, self._publisher_down)
         self._names = names
-        self._others = others
+        self._extra_channels = others
 
         def listening(subscribed: bool) -> None:
             if subscribed:
-                self._begin()
+                self._bring_up_links()
             on_subscribed(subscribed)
 
         self._subscription = RedisSubscription(connect, names, random_bytes, listening, self._received, others)
@@ -167,7 +167,7 @@ class RedisTransport:
         self._nodes_max = nodes_max
         self._peers: dict[int, RedisPeer] = {}
         self._publisher_generation = 0
-        self._echo_at = clock.seconds()
+        self._own_heartbeat_at = clock.seconds()
         self._stopped = False
         self._log_throttle = LogThrottle(clock, 60.0)
         self._poll_loop = LoopingCall(self._poll)
@@ -192,8 +192,10 @@ class RedisTransport:
             self._poll_loop.stop()
         self._stopped = True
         self._announce()
-        for each in (self._publisher, self._subscription.connection):
-            each.stop().addErrback(lambda failure: log.failure("closing the connection to redis", failure=failure))
+        for connection in (self._publisher, self._subscription.connection):
+            connection.stop().addErrback(
+                lambda failure: log.failure("closing the connection to redis", failure=failure)
+            )
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
@@ -202,10 +204,11 @@ class RedisTransport:
         peer = self._peers.get(node)
         if peer is None or not peer.up or self.waiting + len(frame) > self._queue_bytes_max:
             return False
+
         size = len(frame)
         self.waiting += size
-        self._publish(f"to:{peer.inbox}", _HEAD.pack(self.node, self._publisher_generation) + frame).addCallbacks(
-            partial(self._published, node, peer.inbox, size), partial(self._refused, size)
+        self._publish(f"to:{peer.inbox}", _HEADER.pack(self.node, self._publisher_generation) + frame).addCallbacks(
+            partial(self._published, node, peer.inbox, size), partial(self._publish_failed, size)
         )
         return True
 
@@ -231,7 +234,7 @@ class RedisTransport:
         if recipients == 0:
             self._unlink(node, inbox)
 
-    def _refused(self, size: int, failure: Failure) -> None:
+    def _publish_failed(self, size: int, failure: Failure) -> None:
         self.waiting -= size
         if failure.check(NotConnected):
             return
@@ -244,11 +247,11 @@ class RedisTransport:
 
     def _publisher_up(self, protocol: object) -> None:
         self._publisher_generation += 1
-        self._begin()
+        self._bring_up_links()
 
-    def _begin(self) -> None:
+    def _bring_up_links(self) -> None:
         """Announce this node and bring up the links, provided that both connections are ready."""
-        self._echo_at = self._clock.seconds()
+        self._own_heartbeat_at = self._clock.seconds()
         self._announce()
         for node in list(self._peers):
             self._link(node)
@@ -260,32 +263,33 @@ class RedisTransport:
     def _announce(self) -> None:
         """Announce this node's number and inbox."""
         if self._publisher.protocol is not None and self._subscription.name:
-            content = msgspec.msgpack.encode(
-                NodeAnnouncement(VERSION, self.node, "" if self._stopped else self._subscription.name)
-            )
-            self._publish("nodes", content).addErrback(partial(self._refused, 0))
+            inbox = "" if self._stopped else self._subscription.name
+            content = msgspec.msgpack.encode(NodeAnnouncement(VERSION, self.node, inbox))
+            self._publish("nodes", content).addErrback(partial(self._publish_failed, 0))
 
     # --- the subscriber connection ----------------------------------------------------------------------------------
 
     def _received(self, channel: bytes, content: bytes) -> None:
-        handler = self._others.get(channel)
+        handler = self._extra_channels.get(channel)
         if handler is not None:
             handler(content)
             return
         if channel.endswith(b":nodes"):
             self._on_announcement(content)
             return
-        if len(content) <= _HEAD.size:
+        if len(content) <= _HEADER.size:
             self.strays += 1
             return
-        node, generation = _HEAD.unpack_from(content)
-        peer = self._peer(node)
+
+        node, generation = _HEADER.unpack_from(content)
+        peer = self._touch_peer(node)
         if peer is None or generation < peer.publisher_generation or self._receiver is None:
             self.strays += 1
             return
+
         peer.publisher_generation = generation
         try:
-            self._receiver.received(node, content[_HEAD.size :])
+            self._receiver.received(node, content[_HEADER.size :])
         except RemoteProtocolError as error:
             if self._log_throttle.check("frame") is not None:
                 log.error("a node that shares the redis sent an unreadable message: {error}", error=error)
@@ -301,10 +305,12 @@ class RedisTransport:
                 name = f"{self._names}:nodes"
                 log.error("{name} in redis has a message not sent by a node: {error}", name=name, error=error)
             return
+
         if announcement.node == self.node:
-            self._echo_at = self._clock.seconds()
+            self._own_heartbeat_at = self._clock.seconds()
             return
-        peer = self._peer(announcement.node)
+
+        peer = self._touch_peer(announcement.node)
         if peer is None:
             return
         if peer.inbox != announcement.inbox:
@@ -316,7 +322,7 @@ class RedisTransport:
             self._announce()  # so that the peer need not wait for our next heartbeat
         self._link(announcement.node)
 
-    def _peer(self, node: int) -> RedisPeer | None:
+    def _touch_peer(self, node: int) -> RedisPeer | None:
         """Find or create a peer and mark it as alive. Return None if there are too many."""
         peer = self._peers.get(node)
         if peer is None:
@@ -350,9 +356,10 @@ class RedisTransport:
     def _poll(self) -> None:
         """Send a heartbeat and drop silent peers. Reconnect if this node has stopped receiving its own heartbeats."""
         now = self._clock.seconds()
-        if now - self._echo_at > self._silent_s:
+        if now - self._own_heartbeat_at > self._silent_s:
             for connection in (self._publisher, self._subscription.connection):
                 connection.drop(f"no answer for {self._silent_s:g} s")
+
         self._announce()
         for node, peer in list(self._peers.items()):
             if now - peer.last_seen_at > self._silent_s:

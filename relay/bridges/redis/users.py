@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -43,7 +44,7 @@ STEP: Final = 200
 READ: Final = """local found = {}
 for at, key in ipairs(KEYS) do found[at] = redis.pcall('HGETALL', key) end
 return found"""
-WRONG: Final = "wrong user or password"
+WRONG_CREDENTIALS: Final = "wrong user or password"
 
 
 class CachedUser(msgspec.Struct):
@@ -76,14 +77,14 @@ class RedisUserDirectory:
         self._online = online
         self._clock = clock
         self._log_throttle = LogThrottle(clock, 60.0)
-        self._known: dict[str, CachedUser] = {}
-        self._next: list[str] = []
+        self._cache: dict[str, CachedUser] = {}
+        self._unpolled: list[str] = []
         """The users that have not been polled yet in the current pass over all users."""
         self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._cache)
 
     def start(self) -> None:
         """Start polling for membership changes."""
@@ -116,24 +117,24 @@ class RedisUserDirectory:
             raise AuthUnavailable() from error
         password = hello.password.encode("utf-8", "surrogatepass")
         if not hmac.compare_digest(stored or b"", password) or not stored:
-            raise Unauthenticated(WRONG)
+            raise Unauthenticated(WRONG_CREDENTIALS)
         grant = Grant(hello.user, self._config.realm)
         return identity_of(grant, method=self.name, permit=self._config.permissions)
 
     # --- channels ---------------------------------------------------------------------------------------------------
 
-    async def admit(self, found: Identity | Awaitable[Identity]) -> Identity:
+    async def admit(self, authenticated: Identity | Awaitable[Identity]) -> Identity:
         """Load an authenticated user's channels, and then return the identity.
 
         If Redis is unavailable, the cached channels apply until a later poll succeeds.
         """
-        identity = found if isinstance(found, Identity) else await found
+        identity = authenticated if isinstance(authenticated, Identity) else await authenticated
         user = identity.user
         if user and identity.realm == self._config.realm and self._config.join_prefix:
             until = self._clock.seconds() + self._config.follow_s
-            self._known.setdefault(user, CachedUser({}, until)).until = until
+            self._cache.setdefault(user, CachedUser({}, until)).until = until
             try:
-                self._read([user], await self._fetch([user]))
+                self._apply_replies([user], await self._fetch([user]))
             except RedisError as error:
                 self._log_unavailable(Failure(error))
         return identity
@@ -154,12 +155,12 @@ class RedisUserDirectory:
     async def stored(self, user: str) -> dict[str, str]:
         """Return the channels and roles in the user's hash. Raises ``Unavailable``."""
         try:
-            (hashed,) = await self._fetch([user])
+            (reply,) = await self._fetch([user])
         except RedisError as error:
             raise Unavailable(f"cannot read the user's channels from Redis: {error}") from None
-        if not isinstance(hashed, list):
-            raise Unavailable(f"cannot read the user's channels from Redis: {hashed}")
-        return _roles(hashed)
+        if not isinstance(reply, list):
+            raise Unavailable(f"cannot read the user's channels from Redis: {reply}")
+        return _parse_roles(reply)
 
     async def _command(self, name: str, user: str, *words: str) -> None:
         key = f"{self._config.join_prefix}:{user}"
@@ -175,40 +176,45 @@ class RedisUserDirectory:
     def _poll(self) -> None:
         """Poll the next batch of users. The batch is large enough that every user is polled once per ``follow_s``."""
         now = self._clock.seconds()
-        part = len(self._known) * POLL_INTERVAL_S / self._config.follow_s + 1
-        if not self._next:
-            self._next = list(self._known)
+        batch_size = len(self._cache) * POLL_INTERVAL_S / self._config.follow_s + 1
+        if not self._unpolled:
+            self._unpolled = list(self._cache)
+
         batch = []
-        for _ in range(min(int(part), len(self._next))):
-            user = self._next.pop()
-            known = self._known.get(user)
-            if known is None:
+        for _ in range(min(int(batch_size), len(self._unpolled))):
+            user = self._unpolled.pop()
+            cached = self._cache.get(user)
+            if cached is None:
                 continue
-            if self._online(user) or known.until > now:
+            if self._online(user) or cached.until > now:
                 batch.append(user)
             else:
                 self._update_memberships(user, {})
-                del self._known[user]
-        step = STEP if self._client.cluster is None else 1  # in a cluster, a command cannot read keys of several slots
-        for at in range(0, len(batch), step):
-            users = batch[at : at + step]
-            self._fetch(users).addCallback(lambda found, users=users: self._read(users, found)).addErrback(
-                self._log_unavailable
-            )
+                del self._cache[user]
 
-    def _read(self, users: Sequence[str], found: Sequence[Any]) -> None:
-        for user, hashed in zip(users, found, strict=True):
-            if not isinstance(hashed, list):
-                self._log_invalid(user, hashed)
+        # In a cluster, a command cannot read keys of several slots.
+        step = STEP if self._client.cluster is None else 1
+        for start in range(0, len(batch), step):
+            users = batch[start : start + step]
+            fetching = self._fetch(users)
+            fetching.addCallback(partial(self._apply_replies, users))
+            fetching.addErrback(self._log_unavailable)
+
+    def _apply_replies(self, users: Sequence[str], replies: Sequence[Any]) -> None:
+        for user, reply in zip(users, replies, strict=True):
+            if not isinstance(reply, list):
+                self._log_invalid(user, reply)
                 continue
-            self._update_memberships(user, _roles(hashed))
+            self._update_memberships(user, _parse_roles(reply))
 
     def _update_memberships(self, user: str, channels: dict[str, str]) -> None:
         """Update the user's memberships to match ``channels``. Memberships that did not come from Redis are kept."""
-        known = self._known.get(user)
-        if known is None or known.channels == channels:
+        cached = self._cache.get(user)
+        if cached is None or cached.channels == channels:
             return
-        before, known.channels = known.channels, channels
+
+        before = cached.channels
+        cached.channels = channels
         realm = self._config.realm
         for name in before.keys() - channels.keys():
             self._memberships.part(realm, user, name)
@@ -229,7 +235,7 @@ class RedisUserDirectory:
             log.warn("cannot refresh users' channels from redis: {error}", error=failure.getErrorMessage())
 
 
-def _roles(hashed: Sequence[bytes]) -> dict[str, str]:
+def _parse_roles(reply: Sequence[bytes]) -> dict[str, str]:
     """Convert the reply to HGETALL to a mapping from channel to role."""
-    texts = [each.decode("utf-8", "replace") for each in hashed]
+    texts = [word.decode("utf-8", "replace") for word in reply]
     return dict(zip(texts[::2], texts[1::2], strict=True))

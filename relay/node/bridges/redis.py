@@ -59,26 +59,30 @@ class RedisService(LeaderlessStatus, NodeService):
         self._exchange: MessageExchange | None = None
         self._connector: NodeConnector | None = None
         if node.config.cluster is None and node.config.mesh is None:
-            self._links = self._link(node)
-            self._connector = self._connect(self._links, node)
+            self._links = self._create_transport(node)
+            self._connector = self._create_connector(self._links, node)
             self._exchange = self._connector.exchange
             self.collectors = (MessageCollector(self._exchange, self._connector.migrations),)
         self.users: RedisUserDirectory | None = None
         if config.users is not None:
             memberships = self._core.sessions.memberships
-            self.users = RedisUserDirectory(config.users, self._stores.client, memberships, self._online, node.reactor)
+            self.users = RedisUserDirectory(
+                config.users, self._stores.client, memberships, self._is_online, node.reactor
+            )
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return found if self._connector is None else self._connector.extend(found)
 
-    def _link(self, node: NodeServices) -> RedisTransport:
+    def _create_transport(self, node: NodeServices) -> RedisTransport:
         """Create the transport to the other nodes.
 
         The node must also receive the publications that are stored in Redis histories. With a single Redis server, they
         arrive through this transport. With Redis Cluster, the node subscribes to them separately on each shard.
         """
-        config, stores = self._config, self._stores
-        client, history = stores.client, stores.history
+        config = self._config
+        stores = self._stores
+        client = stores.client
+        history = stores.history
         assert history is not None
         subscriber = RedisHistorySubscriber(
             history,
@@ -91,12 +95,12 @@ class RedisService(LeaderlessStatus, NodeService):
         )
 
         def received(content: bytes) -> None:
-            for each in decode_broadcast(content):
-                subscriber.publication_received(*each)
+            for realm, channel, epoch, publication in decode_broadcast(content):
+                subscriber.publication_received(realm, channel, epoch, publication)
 
-        def hears(enabled: bool) -> None:
+        def subscription_changed(is_subscribed: bool) -> None:
             if client.cluster is None:
-                subscriber.set_subscribed(enabled)
+                subscriber.set_subscribed(is_subscribed)
 
         self._shards = ShardSubscriber(
             client, history.partition_channels, received, subscriber.set_subscribed, node.reactor
@@ -111,27 +115,27 @@ class RedisService(LeaderlessStatus, NodeService):
             stores.names,
             node.reactor,
             os.urandom,
-            options.send_buffer_bytes,
-            config.silent_s,
-            config.nodes_max,
-            {history.broadcast_channel.encode(): received},
-            hears,
+            queue_bytes_max=options.send_buffer_bytes,
+            silent_s=config.silent_s,
+            nodes_max=config.nodes_max,
+            others={history.broadcast_channel.encode(): received},
+            on_subscribed=subscription_changed,
         )
 
-    def _followed_channels(self, known: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
+    def _followed_channels(self, published: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
         """Yield the realm and name of each channel that has a Redis history and local subscribers."""
         hub = self._core.hub
-        for name, realm in hub.realms.items():
+        for realm_name, realm in hub.realms.items():
             for channel in realm.channels:
                 if not is_pattern(channel) and not channel.startswith("$"):
                     history = hub.rule(channel).history
                     if history is not None and history.kind == "redis":
-                        yield name, channel
-        for name, channel in known:
-            if name in hub.realms and receivers(hub.realms[name], channel):
-                yield name, channel
+                        yield realm_name, channel
+        for realm_name, channel in published:
+            if realm_name in hub.realms and receivers(hub.realms[realm_name], channel):
+                yield realm_name, channel
 
-    def _connect(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
+    def _create_connector(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
         """Create the message exchange on top of ``links``."""
         options = options_for(self._config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         connector = NodeConnector(node, links.node, links.node, links, options, features=(FEATURE,))
@@ -147,10 +151,13 @@ class RedisService(LeaderlessStatus, NodeService):
 
     def problems(self) -> Iterator[Problem]:
         """Report a problem if Redis answers commands but the node cannot subscribe, for example because of an ACL."""
-        if self._shards is not None and self._stores.client.up and (error := self._shards.error):
+        if self._shards is None or not self._stores.client.up:
+            return
+        error = self._shards.error
+        if error:
             yield Problem("redis", f"cannot receive publications from Redis: {error}; check the server and its ACL")
 
-    def _online(self, user: str) -> bool:
+    def _is_online(self, user: str) -> bool:
         assert self._config.users is not None
         realm = self._core.hub.realms.get(self._config.users.realm)
         return realm is not None and user in realm.users

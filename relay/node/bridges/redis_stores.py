@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.endpoints import clientFromString
 from twisted.internet.interfaces import IStreamClientEndpoint
@@ -23,6 +23,7 @@ from relay.interfaces.problems import Problem
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener import endpoint_words
+from relay.util.reactor_interface import IReactor
 
 TLS_KINDS: Final = ("tls", "ssl")
 
@@ -39,7 +40,8 @@ class RedisStorageService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        config, local_presence = node.config, node[StorageService].presence
+        config = node.config
+        local_presence = node[StorageService].presence
         assert config.redis is not None
         shared = config.cluster is None and config.mesh is None
         self.client = client_for(config.redis, node.reactor, writes=shared)
@@ -59,11 +61,13 @@ class RedisStorageService(NodeService):
         each node can still serve its own clients.
         """
         unready = self.history is not None and not self.client.has_connected
-        if error := self.client.error:
+        error = self.client.error
+        if error:
             yield Problem("redis", f"cannot use Redis: {error}; check the server and the redis settings", unready)
         elif unready:
             yield Problem("redis", "connecting to Redis", unready)
-        elif self.history is not None and (error := self.history.rejection):
+        elif self.history is not None and self.history.rejection:
+            error = self.history.rejection
             yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")
 
     def startService(self) -> None:
@@ -77,17 +81,17 @@ class RedisStorageService(NodeService):
         self.client.stop()
 
 
-def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
+def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisClient:
     """Create the client for the ``redis`` section. If ``writes`` is false, the server may be a read-only replica."""
     kind, *arguments = endpoint_words(config.address)
     if kind == "unix":
         kind, arguments = "tcp", []
-    options = [each for each in arguments if "=" in each and not each.startswith(("host=", "port="))]
+    options = [argument for argument in arguments if "=" in argument and not argument.startswith(("host=", "port="))]
 
     def endpoint(kind: str, options: list[str], host: str, port: int) -> IStreamClientEndpoint:
         description = ":".join([kind, host.replace(":", "\\:"), str(port), *options])
-        found: IStreamClientEndpoint = clientFromString(reactor, description)
-        return found
+        client_endpoint: IStreamClientEndpoint = clientFromString(reactor, description)
+        return client_endpoint
 
     server = partial(endpoint, kind, options)
     entries: list[IStreamClientEndpoint]
@@ -95,13 +99,17 @@ def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
         sentinel = server
         if config.sentinel_tls != (kind in TLS_KINDS):
             sentinel = partial(endpoint, "tls" if config.sentinel_tls else "tcp", [])
-        sentinels = {each: sentinel(*host_and_port(each)) for each in config.sentinels}
+        sentinels = {address: sentinel(*host_and_port(address)) for address in config.sentinels}
         sentinel_login = RedisCredentials(
             username=config.sentinel_username, password=str(config.sentinel_password), timeout_s=config.silent_s
         )
         entries = [SentinelEndpoint(sentinels, config.service, server, sentinel_login, reactor)]
     else:
-        entries = [clientFromString(reactor, config.address), *(server(*host_and_port(each)) for each in config.seeds)]
+        entries = [
+            clientFromString(reactor, config.address),
+            *(server(*host_and_port(address)) for address in config.seeds),
+        ]
+
     login = RedisCredentials(
         username=config.username,
         password=str(config.password),

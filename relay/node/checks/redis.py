@@ -15,13 +15,15 @@ from relay.util.extras import install_hint
 
 def check_redis(config: Config) -> Iterator[str]:
     """Check the Redis connection settings, and that they are compatible with ``cluster``, ``mesh`` and ``channels``."""
-    redis, linked = config.redis, config.cluster or config.mesh
+    redis = config.redis
+    linked = config.cluster or config.mesh
     if redis is None or linked is not None:
         for index, rule in enumerate(config.channels):
             if rule.history is not None and rule.history.kind == "redis":
                 yield f"channels[{index}].history.kind: redis needs the section redis, and neither cluster nor mesh"
     if redis is None:
         return
+
     if linked is not None and redis.users is None:
         yield (
             "redis: in a cluster or mesh, nodes exchange messages over their own links; "
@@ -29,12 +31,14 @@ def check_redis(config: Config) -> Iterator[str]:
         )
     if find_spec("txredisapi") is None or find_spec("hiredis") is None:
         yield f"redis: txredisapi and hiredis are not installed; {install_hint('redis')}"
+
     if redis.username and not redis.password:
         yield "redis.password: redis.username needs a password"
     try:
         clientFromString(cast(Any, None), redis.address)  # only parses it, so no reactor is needed
     except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
         yield f"redis.address: expected a client endpoint such as tcp:10.0.0.5:6379: {error}"
+
     if redis.sentinel_username and not redis.sentinel_password:
         yield "redis.sentinel_password: redis.sentinel_username needs a password"
     if redis.seeds and redis.sentinels:
