@@ -63,54 +63,72 @@ class CoreService(NodeService):
     name = "routing"
 
     def __init__(self, node: NodeServices) -> None:
-        config, reactor, storage = node.config, node.reactor, node[StorageService]
+        config = node.config
+        reactor = node.reactor
         self._reactor = reactor
-        self._storage = storage
+        self._storage = node[StorageService]
         self._agent: IAgent | None = None
-        self._due: float | None = None
+        self._next_tick_at: float | None = None
         self._heap = HeapTrimmer(trimmer())
         self._owns_data = node.owns_data
         self._shared_bytes_max = 0 if node.worker is None else WHOLE_MAX
+
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
         self.flusher = Flusher(at_turn_end(reactor), reactor.seconds)
+
         section = config.cluster if node.owns_data else None
         self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, monotonic_with_suspend)
         self._has_peers = config.cluster is not None and not config.cluster.alone
         wall = time.time if self.cluster_clock is None else self.cluster_clock.now
         hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
+
         worker = 0 if node.worker is None else node.worker.number
         owner = bytes.fromhex(self.node_id) + worker.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
         prefix = self.prefix = base64.urlsafe_b64encode(owner).decode()
         start = prefix
         if node.worker is not None:
-            start = node.worker.start = node.worker.start or prefix
+            if not node.worker.start:
+                node.worker.start = prefix
+            start = node.worker.start
         epoch_source = start if config.store.kind == "memory" else self.node_id
         has_workers = node.worker is not None
         if is_replicated(config):
-            epoch_source, start, has_workers = "", "", True  # the same on all nodes
-        shared, seen = _shared_stores(node)
+            # Epochs must be the same on all nodes.
+            epoch_source = ""
+            start = ""
+            has_workers = True
+        redis_history, last_seen_store = _shared_stores(node)
 
         def histories(sequencer: FrameSequencer) -> HistoryManager:
             return HistoryManager(
-                hub, sequencer, _memory(node), _durable(node), epoch_source, start, lambda: shared, has_workers
+                hub,
+                sequencer,
+                _memory_history_getter(node),
+                _durable_history_getter(node),
+                epoch_source,
+                start,
+                lambda: redis_history,
+                has_workers,
             )
 
-        self._queues = _queues(node)
-        self.router = Router(hub, random.random, histories, seen)
+        self._queue_store_getter = _queue_store_getter(node)
+        self.router = Router(hub, random.random, histories, last_seen_store)
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
         self.dispatcher = AdminDispatcher(reactor)
+
         self.access = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name)
         self.application = Application(self.access, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
         hub.provide(self.application.providers(), self.application.unknown())
         meta_api.add_procedures(hub, self.router)
+
         statistics = {
             "retained messages/count": lambda: self.router.last_values.count,
             "shared_subscriptions/count": lambda: len(self.router.channels.groups),
             "heap/current": _memory_bytes,
-            "heap/maximum": _memory_bytes_most,
+            "heap/maximum": _peak_memory_bytes,
         }
         hub.topics[SYSTEM] = SystemTopics(hub, release, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
@@ -145,7 +163,7 @@ class CoreService(NodeService):
         self.hub.start()
         self.hub.clock_watch.start()
         if self._owns_data:
-            self.router.queues.open(self._queues(), self.router.queues.schedules.start)
+            self.router.queues.open(self._queue_store_getter(), self.router.queues.schedules.start)
         if self._storage.last_values is not None and self.router.last_values.store is None:
             self.router.last_values.load(self._storage.last_values, self._shared_bytes_max)
         if self._storage.sessions is not None and self.sessions.stored.replicated is None:
@@ -171,9 +189,10 @@ class CoreService(NodeService):
     def tick(self, now_s: float) -> None:
         """Measure event loop lag, check for slow clients, trim the heap and call the plugins' tick hook."""
         metrics = self.hub.metrics
-        metrics.lag_s = 0.0 if self._due is None else max(0.0, now_s - self._due)
+        metrics.lag_s = 0.0 if self._next_tick_at is None else max(0.0, now_s - self._next_tick_at)
         metrics.lag_s_max = max(metrics.lag_s_max, metrics.lag_s)
-        self._due = now_s + TICK_S
+        self._next_tick_at = now_s + TICK_S
+
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
         self._heap.poll(now_s)
@@ -181,18 +200,18 @@ class CoreService(NodeService):
             self.hooks.tick(now_s)
 
 
-def _is_member(node: NodeServices) -> bool:
+def _runs_raft(node: NodeServices) -> bool:
     """Return whether this process runs the Raft groups that replicate the cluster's shards (slots)."""
     return node.owns_data and is_replicated(node.config)
 
 
-def _memory(node: NodeServices) -> Callable[[], IHistory]:
+def _memory_history_getter(node: NodeServices) -> Callable[[], IHistory]:
     """Return a function that returns the in-memory history store.
 
     Depending on the configuration, that store belongs to this process, to all workers of the node, or to the whole
     cluster.
     """
-    if _is_member(node):
+    if _runs_raft(node):
         from relay.node.cluster.service import ClusterNodeService
 
         return lambda: node[ClusterNodeService].memory()
@@ -203,25 +222,25 @@ def _memory(node: NodeServices) -> Callable[[], IHistory]:
     return lambda: node[SharedStateService].history("memory")
 
 
-def _durable(node: NodeServices) -> Callable[[], IHistory]:
+def _durable_history_getter(node: NodeServices) -> Callable[[], IHistory]:
     """Return a function that returns the durable history store.
 
     The lookup is deferred because the cluster service is created after this one.
     """
-    if node.worker is not None and not _is_member(node):
+    if node.worker is not None and not _runs_raft(node):
         from relay.node.workers.shared_state import SharedStateService
 
         return lambda: node[SharedStateService].history("durable")
-    if not _is_member(node):
+    if not _runs_raft(node):
         return lambda: node[StorageService].stores.history_durable
     from relay.node.cluster.service import ClusterNodeService
 
     return lambda: node[ClusterNodeService].history()
 
 
-def _queues(node: NodeServices) -> Callable[[], IQueueStore]:
+def _queue_store_getter(node: NodeServices) -> Callable[[], IQueueStore]:
     """Return a getter for the queue store: this node's or the cluster's."""
-    if not _is_member(node):
+    if not _runs_raft(node):
         return lambda: node[StorageService].queues
     from relay.node.cluster.service import ClusterNodeService
 
@@ -235,7 +254,7 @@ def _memory_bytes() -> int:
     return resident_bytes()
 
 
-def _memory_bytes_most() -> int:
+def _peak_memory_bytes() -> int:
     """Return the process's peak resident memory size."""
     from relay.admin.metrics import peak_resident_bytes
 

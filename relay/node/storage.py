@@ -34,12 +34,14 @@ class StorageService(NodeService):
         if not node.owns_data:
             store = msgspec.structs.replace(store, kind="memory")  # a placeholder: secondary workers do not use it
         self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=monotonic_with_suspend)
-        if any(each.history is not None and each.history.kind == "durable" for each in config.channels):
+        if any(rule.history is not None and rule.history.kind == "durable" for rule in config.channels):
             _ = self.stores.history_durable
+
         self._data = config.data
         self._in_cluster = node.owns_data and config.cluster is not None
         self._store_full = False
         self._disk_space = 0, 0
+
         self.queues = self.stores.queue_store
         self.presence = self.stores.presence
         self.sessions = self.stores.sessions

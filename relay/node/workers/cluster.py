@@ -67,72 +67,82 @@ class ClusterServer:
     def __init__(
         self,
         member: ClusterNodeService,
-        work: InternalRpc,
+        rpc: InternalRpc,
         count: int,
         fanout: HistoryFanout,
         call_soon: Callable[..., object],
     ) -> None:
         self._member = member
-        self._work = work
-        self._count = count
+        self._rpc = rpc
+        self._worker_count = count
         self._state = ClusterSnapshot()
         member.exchange.follow(lambda node: call_soon(self.poll), lambda node: call_soon(self.poll))
         stores = member.stores
         if stores is None:
             return
+
         stores.slots.on_leader.append(lambda group: call_soon(self.poll))
-        stores.notify_workers(fanout.forward, partial(work.notify_all, count, "missed", None), self._values)
+        stores.notify_workers(
+            fanout.forward, partial(rpc.notify_all, count, "missed", None), self._broadcast_last_values
+        )
         sessions = stores.sessions
-        sessions.on_lost.append(partial(work.notify_all, count, "lost"))
+        sessions.on_lost.append(partial(rpc.notify_all, count, "lost"))
 
         def change(worker: int, request: tuple[str, list[SessionChange]], answer: Answer) -> None:
-            sessions.change(request[1], partial(answer, None), request[0])
+            holder, changes = request
+            sessions.change(changes, partial(answer, None), holder)
 
         def claim(worker: int, request: tuple[Device, int], answer: Answer) -> None:
-            def found(owned: OwnedSession | RelayError | None) -> None:
-                answer((None, error_row(owned)) if isinstance(owned, RelayError) else (owned, None), None)
+            def claimed(result: OwnedSession | RelayError | None) -> None:
+                if isinstance(result, RelayError):
+                    answer((None, error_row(result)), None)
+                else:
+                    answer((result, None), None)
 
-            sessions.claim(request[0], found, request[1])
+            device, abandoned = request
+            sessions.claim(device, claimed, abandoned)
 
-        work.register("sessions", tuple[str, list[SessionChange]], change)
-        work.register("claim", tuple[Device, int], claim)
+        rpc.register("sessions", tuple[str, list[SessionChange]], change)
+        rpc.register("claim", tuple[Device, int], claim)
 
-    def _values(self, method: str, values: Sequence[LastValue]) -> None:
+    def _broadcast_last_values(self, method: str, values: Sequence[LastValue]) -> None:
         piece: list[LastValue] = []
         size = 0
-        for each in values:
-            piece.append(each)
-            size += len(each.frame)
+        for value in values:
+            piece.append(value)
+            size += len(value.frame)
             if len(piece) >= STEP or size >= PIECE_BYTES:
-                self._work.notify_all(self._count, method, piece)
-                piece, size = [], 0
+                self._rpc.notify_all(self._worker_count, method, piece)
+                piece = []
+                size = 0
         if piece:
-            self._work.notify_all(self._count, method, piece)
+            self._rpc.notify_all(self._worker_count, method, piece)
 
     def send_state(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""
         self.poll()
-        self._work.notify(worker, "state", self._state)
+        self._rpc.notify(worker, "state", self._state)
 
     def poll(self) -> None:
         """Send the state to all workers if it has changed."""
-        member, stores = self._member, self._member.stores
+        member = self._member
+        stores = member.stores
         state = ClusterSnapshot(leader=member.leader(), members=tuple(member.members()))
         if stores is not None:
-            leaders = {each.number: (each.group.leader, each.group.term) for each in stores.slots}
+            leaders = {shard.number: (shard.group.leader, shard.group.term) for shard in stores.slots}
             state = ClusterSnapshot(stores.slots.table, leaders, state.leader, state.members, stores.sessions.troubled)
         if state != self._state:
             self._state = state
-            self._work.notify_all(self._count, "state", state)
+            self._rpc.notify_all(self._worker_count, "state", state)
 
 
 class ClusterView:
     """A secondary worker's copy of the cluster state. Implements ``Leaders``, and calls ``changed`` on updates."""
 
-    def __init__(self, work: InternalRpc, changed: Callable[[], object]) -> None:
+    def __init__(self, rpc: InternalRpc, changed: Callable[[], object]) -> None:
         self.state = ClusterSnapshot()
         self._on_change = changed
-        work.register("state", ClusterSnapshot, self._state_received)
+        rpc.register("state", ClusterSnapshot, self._state_received)
 
     def _state_received(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
         self.state = state
@@ -203,15 +213,15 @@ class RemoteSessions:
     another worker.
     """
 
-    def __init__(self, work: InternalRpc, view: ClusterView, holder: str, first: int) -> None:
+    def __init__(self, rpc: InternalRpc, view: ClusterView, holder: str, first: int) -> None:
         self.first = first
-        self._work = work
+        self._rpc = rpc
         self._view = view
         self._holder = holder
 
     def serve(self, core: ISessionHolder) -> None:
         """Notify ``core`` whenever it loses ownership of a session."""
-        self._work.register("lost", int, lambda worker, number, answer: core.lost(number))
+        self._rpc.register("lost", int, lambda worker, number, answer: core.lost(number))
 
     @property
     def troubled(self) -> bool:
@@ -223,10 +233,14 @@ class RemoteSessions:
     ) -> None:
         """Claim a device's stored session through worker 0."""
 
-        def found(owned: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
-            done(error if owned is None else owned[0] or error_of(owned[1]))
+        def claimed(reply: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
+            if reply is None:
+                done(error)
+                return
+            session, claim_error = reply
+            done(session or error_of(claim_error))
 
-        self._work.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, Error | None], found)
+        self._rpc.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, Error | None], claimed)
 
     def take(self) -> Sequence[StoredSession]:
         """Return no sessions, because a secondary worker has no local store."""
@@ -237,8 +251,8 @@ class RemoteSessions:
         *pieces, last = _split_batch(batch)
         failed: list[RelayError | None] = []
         for piece in pieces:
-            self._work.request(0, "sessions", (self._holder, piece), None, lambda _, error: failed.append(error))
-        self._work.request(
+            self._rpc.request(0, "sessions", (self._holder, piece), None, lambda _, error: failed.append(error))
+        self._rpc.request(
             0, "sessions", (self._holder, last), None, lambda _, error: done(next(filter(None, failed), error))
         )
 
@@ -250,16 +264,19 @@ def _split_batch(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]
     """
     piece: list[SessionChange] = []
     size = 0
-    for each in batch:
+    for change in batch:
         if size > PIECE_BYTES:
             yield piece
-            piece, size = [], 0
-        piece.append(msgspec.structs.replace(each, messages=[]))
-        size += CHANGE_BYTES + sum(map(len, each.parts.values()))
-        for position, frame in each.messages:
+            piece = []
+            size = 0
+        piece.append(msgspec.structs.replace(change, messages=[]))
+        size += CHANGE_BYTES + sum(map(len, change.parts.values()))
+
+        for position, frame in change.messages:
             if size > PIECE_BYTES:
                 yield piece
-                piece, size = [SessionChange(each.number, messages=[], ends_ms=each.ends_ms)], 0
+                piece = [SessionChange(change.number, messages=[], ends_ms=change.ends_ms)]
+                size = 0
             piece[-1].messages.append((position, frame))
             size += len(frame)
     yield piece

@@ -30,18 +30,18 @@ class ConnectionCountService(NodeService):
         assert node.worker is not None
         links = node[WorkerLinkService]
         self._reactor = node.reactor
-        self._workers = [each for each in range(node.worker.count) if each != node.worker.number]
+        self._workers = [number for number in range(node.worker.count) if number != node.worker.number]
         self._addresses = node[AdmissionService].gate.addresses
-        self._work = links.work
+        self._rpc = links.work
         self._changed: set[str] = set()
         self._send_scheduled = False
         self._worker_counts: dict[int, dict[str, int]] = {}
         self._totals: dict[int, int] = {}
-        self._work.register("connections", tuple[int, dict[str, int]], self._counts_received)
+        self._rpc.register("connections", tuple[int, dict[str, int]], self._counts_received)
         links.follow(self._worker_lost, self._worker_ready)
-        self._addresses.follow(self._change)
+        self._addresses.follow(self._count_changed)
 
-    def _change(self, address: str) -> None:
+    def _count_changed(self, address: str) -> None:
         self._changed.add(address)
         if not self._send_scheduled:
             self._send_scheduled = True
@@ -49,34 +49,35 @@ class ConnectionCountService(NodeService):
 
     def _flush(self) -> None:
         self._send_scheduled = False
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         counts = self._addresses.counts
         self._send_counts(self._workers, {address: counts.get(address, 0) for address in changed})
 
     def _send_counts(self, workers: list[int], counts: dict[str, int]) -> None:
         rows = list(counts.items())
-        for at in range(0, max(len(rows), 1), ROWS_MAX):
+        for start in range(0, max(len(rows), 1), ROWS_MAX):
             for worker in workers:
-                self._work.notify(worker, "connections", (self._addresses.total, dict(rows[at : at + ROWS_MAX])))
+                self._rpc.notify(worker, "connections", (self._addresses.total, dict(rows[start : start + ROWS_MAX])))
 
     def _counts_received(self, worker: int, content: tuple[int, dict[str, int]], answer: Answer) -> None:
         self._totals[worker], counts = content
-        known = self._worker_counts.setdefault(worker, {})
+        worker_counts = self._worker_counts.setdefault(worker, {})
         for address, count in counts.items():
             if count:
-                known[address] = count
+                worker_counts[address] = count
             else:
-                known.pop(address, None)
-        self._add_up()
+                worker_counts.pop(address, None)
+        self._update_totals()
 
     def _worker_lost(self, worker: int) -> None:
         self._worker_counts.pop(worker, None)
         self._totals.pop(worker, None)
-        self._add_up()
+        self._update_totals()
 
     def _worker_ready(self, worker: int) -> None:
         self._send_counts([worker], self._addresses.counts)
 
-    def _add_up(self) -> None:
+    def _update_totals(self) -> None:
         self._addresses.in_other_workers = sum(self._totals.values())
         self._addresses.others = tuple(self._worker_counts.values())

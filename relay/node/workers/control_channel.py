@@ -16,14 +16,14 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.interfaces import IReadDescriptor
+from twisted.internet.interfaces import IReactorFDSet, IReadDescriptor
 from zope.interface import implementer
 
 from relay.config import Config
 from relay.config.loader.load import follow_secrets
 from relay.errors import ConfigError
 
-NOTE_BYTES_MAX: Final = 65_536
+MESSAGE_BYTES_MAX: Final = 65_536
 FILES_MAX: Final = 250
 """The kernel passes at most 253 descriptors in one message."""
 
@@ -53,16 +53,16 @@ def pair() -> tuple[socket.socket, socket.socket]:
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
-def send(line: socket.socket, message: ControlMessage, files: Sequence[int] = ()) -> None:
+def send(end: socket.socket, message: ControlMessage, files: Sequence[int] = ()) -> None:
     """Send a message with file descriptors. Raise ``OSError`` if the peer has exited or is not reading."""
     if len(files) > FILES_MAX:
         raise ConfigError(f"workers: at most {FILES_MAX - 1} listeners")
-    socket.send_fds(line, [_encode(message)], files)
+    socket.send_fds(end, [_encode(message)], files)
 
 
-def receive(line: socket.socket) -> tuple[ControlMessage, list[int]] | None:
+def receive(end: socket.socket) -> tuple[ControlMessage, list[int]] | None:
     """Return the next message and its descriptors, or None if the peer has exited. May raise ``BlockingIOError``."""
-    data, files, _, _ = socket.recv_fds(line, NOTE_BYTES_MAX, FILES_MAX)
+    data, files, _, _ = socket.recv_fds(end, MESSAGE_BYTES_MAX, FILES_MAX)
     return (_decode(data), files) if data else None
 
 
@@ -92,7 +92,7 @@ class ControlChannel:
     def __init__(
         self,
         end: socket.socket,
-        reactor: Any,
+        reactor: IReactorFDSet,
         on_message: Callable[[ControlMessage, list[int]], object],
         on_lost: Callable[[], object],
     ) -> None:
@@ -126,15 +126,15 @@ class ControlChannel:
     def doRead(self) -> None:  # noqa: N802 - Twisted's name
         """Read one message."""
         try:
-            found = receive(self._end)
+            received = receive(self._end)
         except BlockingIOError:
             return
         except OSError:
-            found = None
-        if found is None:
+            received = None
+        if received is None:
             self.close()
         else:
-            self._on_message(*found)
+            self._on_message(*received)
 
     def connectionLost(self, reason: Any) -> None:
         """Close the socket when the reactor stops."""

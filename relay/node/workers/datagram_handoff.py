@@ -25,19 +25,20 @@ class DatagramHandoff:
         self.number = node.worker.number
         self.count = node.worker.count
         self._method = f"datagrams {listener}"
-        self._work = node[WorkerLinkService].work
+        self._rpc = node[WorkerLinkService].work
 
     def open(self, deliver: Callable[[Batch], object]) -> None:
         """Register ``deliver`` to receive the datagrams that other workers forward."""
 
         def received(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
-            deliver([(content[0], tuple(content[1]))])
+            datagram, address = content
+            deliver([(datagram, tuple(address))])
 
-        self._work.register(self._method, tuple[bytes, list[Any]], received)
+        self._rpc.register(self._method, tuple[bytes, list[Any]], received)
 
     def pass_on(self, worker: int, datagram: bytes, address: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""
-        self._work.notify(worker, self._method, (datagram, address))
+        self._rpc.notify(worker, self._method, (datagram, address))
 
 
 def install_handoff(listener_context: ListenerContext, node: NodeServices) -> None:
@@ -50,5 +51,7 @@ def install_handoff(listener_context: ListenerContext, node: NodeServices) -> No
         listener_context.workers = DatagramHandoff(listener_context.name, node)
     elif worker.number:
         handoff = listener_context.handoff = HttpHandoff(listener_context, node.reactor, worker.socket_directory)
-        listener_context.http = listener_context.http and handoff
-        listener_context.grpc = listener_context.grpc and handoff
+        if listener_context.http is not None:
+            listener_context.http = handoff
+        if listener_context.grpc is not None:
+            listener_context.grpc = handoff

@@ -38,10 +38,10 @@ class WorkerHealthService(NodeService):
         links = node[WorkerLinkService]
         self.reports: dict[int, WorkerReport] = {}
         self._node = node
-        self._work = links.work
+        self._rpc = links.work
         self._received: list[Problem] = []
         self._in_flight = False
-        self._work.register("health", WorkerReport, self._report_received)
+        self._rpc.register("health", WorkerReport, self._report_received)
         links.follow(lambda worker: self.reports.pop(worker, None), lambda worker: None)
 
     def other_workers_problems(self) -> Iterator[Problem]:
@@ -53,18 +53,18 @@ class WorkerHealthService(NodeService):
     def startService(self) -> None:
         """Send the first report, so that a restarted worker knows the node's problems before it serves clients."""
         super().startService()
-        self._report()
+        self._send_report()
 
     def tick(self, now_s: float) -> None:
         """Send a report to worker 0."""
-        self._report()
+        self._send_report()
 
-    def _report(self) -> None:
+    def _send_report(self) -> None:
         if self._node.owns_data or self._in_flight:
             return
         self._in_flight = True
         report = WorkerReport(self._node.problems(), len(self._node[CoreService].hub.sessions), resident_bytes())
-        self._work.request(0, "health", report, list[Problem], self._response_received)
+        self._rpc.request(0, "health", report, list[Problem], self._response_received)
 
     def _response_received(self, problems: list[Problem] | None, error: RelayError | None) -> None:
         self._in_flight = False

@@ -32,6 +32,7 @@ from relay.protocols.detection import ProtocolDetector
 from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
 from relay.protocols.sniff import HTTP
 from relay.util.log_throttle import LogThrottle, and_others
+from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
@@ -70,7 +71,7 @@ _decode: Final = msgspec.msgpack.Decoder(HandoffHeader).decode
 class HttpHandoff:
     """Replaces ``relay.protocols.http.server.HttpServer`` in secondary workers, forwarding connections to worker 0."""
 
-    def __init__(self, listener_context: ListenerContext, reactor: Any, directory: str) -> None:
+    def __init__(self, listener_context: ListenerContext, reactor: IReactor, directory: str) -> None:
         self._listener_context = listener_context
         self._reactor = reactor
         self._directory = directory
@@ -105,7 +106,7 @@ class HttpHandoff:
         """Connect to worker 0 and return the protocol for the client's side."""
         remote = arrival.remote
         port = remote.port if isinstance(remote, IPv4Address | IPv6Address) else 0
-        head = HandoffHeader(
+        header = HandoffHeader(
             self._listener_context.name,
             arrival.host,
             port,
@@ -116,7 +117,8 @@ class HttpHandoff:
             arrival.channel,
             arrival.key,
         )
-        client = ClientEnd(_encode(head), self._listener_context)
+        client = ClientEnd(_encode(header), self._listener_context)
+
         # Worker 0 counts it from now on.
         self._listener_context.leave(arrival.host)
         factory = Factory.forProtocol(lambda: client.primary_end)
@@ -164,10 +166,11 @@ class SpliceEnd(Protocol):
 
     def end(self) -> None:
         """Close both ends."""
-        for each in (self, self.other):
-            transport, each.transport = each.transport, None
+        for end in (self, self.other):
+            transport = end.transport
+            end.transport = None
             if transport is not None:
-                each.close(transport)
+                end.close(transport)
 
     def close(self, transport: Any) -> None:
         """Close one transport after flushing it."""
@@ -178,10 +181,10 @@ class SpliceEnd(Protocol):
 class PrimaryEnd(SpliceEnd):
     """The connection to worker 0."""
 
-    def __init__(self, client_end: ClientEnd, head: bytes) -> None:
+    def __init__(self, client_end: ClientEnd, header: bytes) -> None:
         self.other = client_end
         self._client_end = client_end
-        self._head = head
+        self._header = header
 
     def connectionMade(self) -> None:
         """Send the header and any data that the client has already sent."""
@@ -189,16 +192,16 @@ class PrimaryEnd(SpliceEnd):
         if self.other.transport is None:
             self.transport.loseConnection()
             return
-        self.transport.write(LENGTH.pack(len(self._head)) + self._head + self._client_end.early)
+        self.transport.write(LENGTH.pack(len(self._header)) + self._header + self._client_end.early_data)
         super().connectionMade()
 
 
 class ClientEnd(SpliceEnd):
     """The client's connection."""
 
-    def __init__(self, head: bytes, listener_context: ListenerContext) -> None:
-        self.early = b""
-        self.primary_end = self.other = PrimaryEnd(self, head)
+    def __init__(self, header: bytes, listener_context: ListenerContext) -> None:
+        self.early_data = b""
+        self.primary_end = self.other = PrimaryEnd(self, header)
         self._listener_context = listener_context
         self._deadline: TimerCall | None = None
 
@@ -219,7 +222,7 @@ class ClientEnd(SpliceEnd):
     def dataReceived(self, data: bytes) -> None:
         """Forward the data, or buffer it until worker 0 is connected."""
         if self.primary_end.transport is None:
-            self.early += data
+            self.early_data += data
         else:
             super().dataReceived(data)
 
@@ -247,28 +250,32 @@ class HandoffReceiver(Protocol):
             return
         if len(self._data) < end:
             return
-        head = _decode(self._data[LENGTH.size : end])
-        listener_context = self._listener_contexts.get(head.listener)
+
+        header = _decode(self._data[LENGTH.size : end])
+        listener_context = self._listener_contexts.get(header.listener)
         if listener_context is None:
             self.transport.loseConnection()  # the listener is gone
             return
-        remote = (IPv6Address if ":" in head.host else IPv4Address)("TCP", head.host, head.port)
+
+        address_type = IPv6Address if ":" in header.host else IPv4Address
+        remote = address_type("TCP", header.host, header.port)
         arrival = PendingConnection(
             listener_context,
-            remote if head.host else None,
-            head.host,
+            remote if header.host else None,
+            header.host,
             unix=True,
-            secure=head.secure,
-            certificate=head.certificate,
-            channel=head.channel,
-            key=head.key,
+            secure=header.secure,
+            certificate=header.certificate,
+            channel=header.channel,
+            key=header.key,
         )
-        arrival.local = head.local
+        arrival.local = header.local
+
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
-        listener_context.arrive("" if listener_context.locality.trusts(head.host) else head.host)
+        listener_context.arrive("" if listener_context.locality.trusts(header.host) else header.host)
         detector = ProtocolDetector(arrival)
         pass_on(self.transport, detector)
-        arrival.unix = head.unix  # it was True so that no TCP options were set on the handoff socket
+        arrival.unix = header.unix  # it was True so that no TCP options were set on the handoff socket
         detector.dataReceived(self._data[end:])
 
 

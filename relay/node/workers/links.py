@@ -31,7 +31,7 @@ from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.status import MeshStatus
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.node.workers.http_handoff import ADDRESS as PAGES
+from relay.node.workers.http_handoff import ADDRESS as HANDOFF_ADDRESS
 from relay.node.workers.http_handoff import HandoffFactory
 from relay.node.workers.shared_tables import WorkerTables
 from relay.wire.internode import node_of, process_of, worker_of
@@ -55,14 +55,15 @@ class WorkerLinkService(NodeService):
         self._listener_contexts = node[CoreService].listener_contexts
         self._node = node.worker.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
+
         section = node.config.cluster
         messages = ClusterMessages() if section is None else section.messages
         options = options_for(messages, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
         links = self._links = _Transport(
             node.reactor,
             b"",
-            self._hello,
-            self._check,
+            self._build_hello,
+            self._check_hello,
             _noop,
             _noop,
             random.random,
@@ -75,9 +76,10 @@ class WorkerLinkService(NodeService):
             ),
             MESSAGES,
         )
-        sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
-        self.tables = WorkerTables(node.worker.number, node.worker.count, sharing.tables, lambda: self.work)
-        self._owns = section is None or not node.owns_data
+
+        table_sync = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
+        self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.work)
+        self._owns_exchange = section is None or not node.owns_data
         """Whether this service created the message exchange.
 
         It is False for worker 0 of a cluster node, which uses the cluster service's exchange instead.
@@ -91,13 +93,14 @@ class WorkerLinkService(NodeService):
             links.set_receiver(self.exchange.peers)
         else:
             self._join_cluster(node)
+
         self._on_lost: list[Callable[[int], object]] = [self.work.process_lost]
         self._on_ready: list[Callable[[int], object]] = [self.work.process_ready, self.tables.send_all_rows]
         self.exchange.follow(
             partial(_notify_listeners, self.work, self._on_lost), partial(_notify_listeners, self.work, self._on_ready)
         )
         self.member = MeshStatus("workers", "", self.exchange)
-        if self._owns:
+        if self._owns_exchange:
             self.collectors = (MessageCollector(self.exchange, self.connector.migrations),)
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
@@ -108,9 +111,10 @@ class WorkerLinkService(NodeService):
         from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
         from relay.node.cluster.service import ClusterNodeService, message_options
 
-        worker, section = self._worker, node.config.cluster
+        worker = self._worker
+        section = node.config.cluster
         assert section is not None
-        if self._owns:
+        if self._owns_exchange:
             processes = SecondaryWorkerTransport(worker.node, self._links)
             number = process_of(worker.node, worker.number)
             options = message_options(node.config)
@@ -126,12 +130,13 @@ class WorkerLinkService(NodeService):
             self.exchange = self.connector.exchange
             worker.node = self.exchange.delivery.node
             self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
+
         self.work = InternalRpc(
             self.exchange,
             partial(process_of, worker.node),
             lambda process: worker_of(process) if node_of(process) == worker.node else -1,
         )
-        if self._owns:
+        if self._owns_exchange:
             self.tables.serve(self.work)
         else:
             self.tables.serve_cluster(self.work, node[ClusterNodeService].shared)
@@ -150,15 +155,18 @@ class WorkerLinkService(NodeService):
         if not self._worker.socket_directory:
             # The path must be short enough for Unix sockets, and private to this user.
             self._worker.socket_directory = tempfile.mkdtemp(prefix="relay-")
-        own_number, directory = self._worker.number, self._worker.socket_directory
+
+        own_number = self._worker.number
+        directory = self._worker.socket_directory
         Path(directory, str(own_number)).unlink(missing_ok=True)  # left behind if the previous worker was killed
         self._listen(ADDRESS.format(directory, own_number), AcceptFactory(self._links))
         if not own_number:
-            self._listen(PAGES.format(directory), HandoffFactory(self._listener_contexts))
+            self._listen(HANDOFF_ADDRESS.format(directory), HandoffFactory(self._listener_contexts))
+
         for number in range(self._worker.count):
             if number != own_number:
                 self._links.add(number + 1, ADDRESS.format(directory, number))
-        if self._owns:
+        if self._owns_exchange:
             self.exchange.start()
         self._links.start()
         self._begin_sync()
@@ -170,24 +178,24 @@ class WorkerLinkService(NodeService):
     def stopService(self) -> Deferred[Any] | None:
         """Close the links. Worker 0 also removes the socket directory."""
         super().stopService()
-        if self._owns:
+        if self._owns_exchange:
             self.exchange.stop()
         self._links.stop()
-        stopped = DeferredList([maybeDeferred(each.stopListening) for each in self._ports])
-        return stopped if self._worker.number else stopped.addBoth(self._remove)
+        stopped = DeferredList([maybeDeferred(port.stopListening) for port in self._ports])
+        return stopped if self._worker.number else stopped.addBoth(self._remove_socket_directory)
 
     @staticmethod
     def forward_event(node: NodeServices, lifecycle_event: LifecycleEvent) -> None:
         """Forward a lifecycle event to worker 0, which sends the webhooks."""
         node[WorkerLinkService].work.notify(0, "occurred", in_trace(lifecycle_event))
 
-    def _remove(self, _: object) -> None:
+    def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)
 
-    def _hello(self, to: int) -> Hello:
+    def _build_hello(self, to: int) -> Hello:
         return Hello(VERSION, NAME, self._node, b"", self._boot, to, "", (), os.urandom(NONCE_BYTES))
 
-    def _check(self, hello: Hello) -> tuple[int, str] | None:
+    def _check_hello(self, hello: Hello) -> tuple[int, str] | None:
         return None if hello.to == self._node else (REFUSED_NODE, f"this is worker {self._worker.number}")
 
 
@@ -211,8 +219,9 @@ class _WorkerLinkLog(LinkLog):
 
 def _notify_listeners(work: InternalRpc, functions: list[Callable[[int], object]], node: int) -> None:
     worker = work.process_id(node)
-    for each in functions if worker >= 0 else ():
-        each(worker)
+    if worker >= 0:
+        for function in functions:
+            function(worker)
 
 
 def _noop(*args: object) -> None:

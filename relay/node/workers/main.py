@@ -74,10 +74,12 @@ class WorkerProcess:
 
     def start(self) -> None:
         """Start the services. May raise ``ConfigError``."""
-        parts, reactor = self.parts, self._reactor
+        parts = self.parts
+        reactor = self._reactor
         globalLogPublisher.addObserver(parts[AdminService].log_buffer)
         parts.privilegedStartService()  # type: ignore[no-untyped-call]  # twisted's is untyped
         parts.startService()  # type: ignore[no-untyped-call]  # as above
+
         ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
         ticker.clock = reactor
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
@@ -142,7 +144,9 @@ def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSock
         config,
         log=msgspec.structs.replace(config.log, levels=levels, file=message.logfile),
         # Listeners without a socket here are served by worker 0 only.
-        listeners=tuple(each for each in config.listeners if (each.label, each.address) in message.listeners),
+        listeners=tuple(
+            listener for listener in config.listeners if (listener.label, listener.address) in message.listeners
+        ),
     )
 
 
@@ -151,10 +155,11 @@ def main() -> None:
     end = socket.socket(fileno=int(sys.argv[1]))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-    found = receive(end)
-    if found is None:
+    received = receive(end)
+    if received is None:
         return
-    message, files = found
+
+    message, files = received
     sockets = SharedSockets()
     config = unpack_config(message, files, sockets)
     choose_reactor(config.reactor)
@@ -168,6 +173,7 @@ def main() -> None:
     tune_malloc()
     shorten_switch_interval()
     add_config_directory_to_path(message.path)
+
     worker = WorkerIdentity(
         message.number,
         message.count,

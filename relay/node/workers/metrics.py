@@ -51,26 +51,29 @@ class MetricsAggregator:
     def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         rows = [
             (
-                each.name,
-                each.documentation,
-                each.type,
-                [(sample.name, sample.labels, sample.value) for sample in each.samples],
+                family.name,
+                family.documentation,
+                family.type,
+                [(sample.name, sample.labels, sample.value) for sample in family.samples],
             )
-            for each in self._families()
+            for family in self._families()
         ]
         answer(rows, None)
 
     async def collect_all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
         pending = [self._request_from(worker) for worker in range(1, self._count)]
-        found = [rows for _, rows in await DeferredList(pending) if rows is not None]
-        families = {each.name: each for each in self._families()}
-        for name, text, kind, samples in (row for rows in found for row in rows):
-            if name not in FIRST:
-                _add(families.setdefault(name, Metric(name, text, kind)), samples)
-        for name, counts in (("relay_users", self._users()), ("relay_channels", self._channels())):
+        replies = [rows for _, rows in await DeferredList(pending) if rows is not None]
+
+        families = {family.name: family for family in self._families()}
+        for rows in replies:
+            for name, help_text, kind, samples in rows:
+                if name not in FIRST:
+                    _merge_samples(families.setdefault(name, Metric(name, help_text, kind)), samples)
+
+        for name, counts in (("relay_users", self._count_users()), ("relay_channels", self._count_channels())):
             families[name].samples = [Sample(name, {"realm": realm}, count) for realm, count in sorted(counts)]
-        workers = GaugeMetricFamily("relay_workers", "Processes that serve clients.", value=1 + len(found))
+        workers = GaugeMetricFamily("relay_workers", "Processes that serve clients.", value=1 + len(replies))
         return [*families.values(), workers]
 
     def _request_from(self, worker: int) -> Deferred[list[Row] | None]:
@@ -85,26 +88,32 @@ class MetricsAggregator:
 
     # Users and channels that exist in several workers are counted once.
 
-    def _users(self) -> Iterator[tuple[str, int]]:
-        realms, workers = self._links.exchange.directory.realms, self._workers()
+    def _count_users(self) -> Iterator[tuple[str, int]]:
+        realms = self._links.exchange.directory.realms
+        workers_mask = self._workers_mask()
         for name in {*self._hub.realms, *realms}:
-            local, others = _realm_table(self._hub, name, "users"), realms[name].users.items() if name in realms else ()
-            yield name, len(local) + sum(each not in local for each, bits in others if bits & workers)
+            local = _realm_table(self._hub, name, "users")
+            count = len(local)
+            if name in realms:
+                count += sum(user not in local for user, mask in realms[name].users.items() if mask & workers_mask)
+            yield name, count
 
-    def _channels(self) -> Iterator[tuple[str, int]]:
-        realms, workers = self._links.exchange.directory.realms, self._workers()
+    def _count_channels(self) -> Iterator[tuple[str, int]]:
+        realms = self._links.exchange.directory.realms
+        workers_mask = self._workers_mask()
         for name in {*self._hub.realms, *realms}:
-            local, others = _realm_table(self._hub, name, "channels"), realms[name].members if name in realms else None
-            more = 0
-            if others is not None:
-                more = sum(each not in local for each, bits in others.names.items() if bits & workers)
-                more += len(others.patterns)
-            yield name, len(local) + more
+            local = _realm_table(self._hub, name, "channels")
+            count = len(local)
+            if name in realms:
+                remote = realms[name].members
+                count += sum(channel not in local for channel, mask in remote.names.items() if mask & workers_mask)
+                count += len(remote.patterns)
+            yield name, count
 
-    def _workers(self) -> int:
+    def _workers_mask(self) -> int:
         """Return a bitmask that selects this node's workers from among all connected peers."""
         work = self._links.work
-        return sum(each.interest.bit for each in self._links.exchange.peers.all if work.process_id(each.node) >= 0)
+        return sum(peer.interest.bit for peer in self._links.exchange.peers.all if work.process_id(peer.node) >= 0)
 
 
 def _realm_table(hub: Hub, realm: str, attribute: str) -> Any:
@@ -112,16 +121,18 @@ def _realm_table(hub: Hub, realm: str, attribute: str) -> Any:
     return {} if realm_state is None else getattr(realm_state, attribute)
 
 
-def _add(family: Metric, samples: list[tuple[str, dict[str, str], float]]) -> None:
-    known = {(each.name, tuple(sorted(each.labels.items()))): at for at, each in enumerate(family.samples)}
+def _merge_samples(family: Metric, samples: list[tuple[str, dict[str, str], float]]) -> None:
+    indexes = {
+        (sample.name, tuple(sorted(sample.labels.items()))): index for index, sample in enumerate(family.samples)
+    }
     for name, labels, value in samples:
-        at = known.get((name, tuple(sorted(labels.items()))))
-        if at is None:
+        index = indexes.get((name, tuple(sorted(labels.items()))))
+        if index is None:
             family.add_sample(name, labels, value)
             continue
-        before = family.samples[at]
+        before = family.samples[index]
         total = max(before.value, value) if family.name in HIGHEST else before.value + value
-        family.samples[at] = before._replace(value=total)
+        family.samples[index] = before._replace(value=total)
 
 
 def _ignore_timeout(failure: Failure) -> None:

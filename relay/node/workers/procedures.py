@@ -42,35 +42,37 @@ class ProcedureProxy:
     If ``local`` is true, clients on this host may call these procedures.
     """
 
-    def __init__(self, hub: Hub, work: InternalRpc, local: bool) -> None:
-        self._work = work
-        self._open: dict[int, IResponder] = {}
-        self._count = 0
-        hub.guards |= {each: SystemProcedureGuard(each, local) for each in (PREFIX, CONFIG_PREFIX, BACKUP_PREFIX)}
+    def __init__(self, hub: Hub, rpc: InternalRpc, local: bool) -> None:
+        self._rpc = rpc
+        self._pending_calls: dict[int, IResponder] = {}
+        self._last_call_id = 0
+        hub.guards |= {prefix: SystemProcedureGuard(prefix, local) for prefix in (PREFIX, CONFIG_PREFIX, BACKUP_PREFIX)}
         for kind in (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures):
-            found = routes_of(object.__new__(kind), "", True)  # for the names only
-            hub.provide({name: self for each in found for name in each.names})
-        work.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
+            routes = routes_of(object.__new__(kind), "", True)  # for the names only
+            hub.provide({name: self for route in routes for name in route.names})
+        rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to worker 0 and pass its replies to ``answer``."""
-        self._count = number = self._count + 1
-        self._open[number] = answer
-        answer.on_cancel = partial(self._work.notify, 0, "raft no more", number)
+        self._last_call_id += 1
+        number = self._last_call_id
+        self._pending_calls[number] = answer
+        answer.on_cancel = partial(self._rpc.notify, 0, "raft no more", number)
 
         def done(body: ReplyBody | None, error: errors.RelayError | None) -> None:
-            self._reply(self._open.pop(number), error or body, False)
+            self._reply(self._pending_calls.pop(number), error or body, False)
 
         caller = session.realm.name, session.user, session.identity.permissions.permit
-        self._work.request(0, "raft", (number, message.name, message.body, message.codec, *caller), ReplyBody, done)
+        self._rpc.request(0, "raft", (number, message.name, message.body, message.codec, *caller), ReplyBody, done)
 
     def push(self, session: Session, message: Message) -> None:
         """Raise ``NoProvider``, because these procedures accept calls only."""
         raise errors.NoProvider(f"{message.name} accepts no pushes", temporary=False)
 
     def _partial_reply(self, worker: int, content: tuple[int, ReplyBody], answer: Answer) -> None:
-        if content[0] in self._open:
-            self._reply(self._open[content[0]], content[1], True)
+        number, body = content
+        if number in self._pending_calls:
+            self._reply(self._pending_calls[number], body, more=True)
 
     @staticmethod
     def _reply(answer: IResponder, body: ReplyBody | errors.RelayError | None, more: bool) -> None:
@@ -114,21 +116,21 @@ class _RemoteResponder:
 class ProcedureServer:
     """Runs forwarded calls in worker 0."""
 
-    def __init__(self, hub: Hub, work: InternalRpc) -> None:
+    def __init__(self, hub: Hub, rpc: InternalRpc) -> None:
         self._hub = hub
-        self._work = work
-        self._open: dict[tuple[int, int], _RemoteResponder] = {}
-        work.register("raft", ForwardedCall, self._handle_call)
-        work.register("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
+        self._rpc = rpc
+        self._pending_calls: dict[tuple[int, int], _RemoteResponder] = {}
+        rpc.register("raft", ForwardedCall, self._handle_call)
+        rpc.register("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
     def worker_lost(self, worker: int) -> None:
         """Cancel the calls of a worker that has gone away."""
-        for key in [key for key in self._open if key[0] == worker]:
+        for key in [key for key in self._pending_calls if key[0] == worker]:
             self._cancel(key)
 
     def _cancel(self, key: tuple[int, int]) -> None:
-        if key in self._open:
-            self._open[key].cancel()
+        if key in self._pending_calls:
+            self._pending_calls[key].cancel()
 
     def _handle_call(self, worker: int, request: ForwardedCall, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = request
@@ -138,11 +140,11 @@ class ProcedureServer:
             raise errors.Unavailable(guard.closed)
 
         def end(body: ReplyBody | None, error: errors.RelayError | None) -> None:
-            del self._open[worker, number]
+            del self._pending_calls[worker, number]
             answer(body, error)
 
-        responder = _RemoteResponder(lambda body: self._work.notify(worker, "raft goes on", (number, body)), end)
-        self._open[worker, number] = responder
+        responder = _RemoteResponder(lambda body: self._rpc.notify(worker, "raft goes on", (number, body)), end)
+        self._pending_calls[worker, number] = responder
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
         caller = Session(self._hub, "worker", identity, Realm(realm, LocalDirectory()), "", 0.0, lambda *_: None)
         self._hub.local[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)

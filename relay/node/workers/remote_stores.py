@@ -19,28 +19,28 @@ from relay.interfaces.records import LastValue
 class RemotePresenceStore:
     """Reads and writes users' last-seen times through worker 0."""
 
-    def __init__(self, work: Callable[[], InternalRpc]) -> None:
-        self._work = work
+    def __init__(self, rpc: Callable[[], InternalRpc]) -> None:
+        self._rpc = rpc
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
         """Record the times at which users' last sessions ended."""
-        self._work().notify(0, "seen", batch)
+        self._rpc().notify(0, "seen", batch)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in Unix milliseconds, or with an error."""
-        self._work().request(0, "last seen", (realm, user), int, lambda result, error: done(error or result))
+        self._rpc().request(0, "last seen", (realm, user), int, lambda result, error: done(error or result))
 
 
 @implementer(ILastValues)
 class RemoteLastValues:
     """Persists last values (retained messages) through worker 0."""
 
-    def __init__(self, work: Callable[[], InternalRpc]) -> None:
-        self._work = work
+    def __init__(self, rpc: Callable[[], InternalRpc]) -> None:
+        self._rpc = rpc
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Store ``batch``, then call ``done`` with an error or None."""
-        self._work().request(0, "keep values", batch, None, lambda _, error: done(error))
+        self._rpc().request(0, "keep values", batch, None, lambda _, error: done(error))
 
     def take(self) -> Sequence[LastValue]:
         """Return nothing. Worker 0 sends the stored values once the link is up."""

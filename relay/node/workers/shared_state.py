@@ -85,7 +85,7 @@ class SharedStateService(NodeService):
         self._exchange = links.exchange
         self._links = links
         self._histories: dict[str, ISharedHistory] = {}
-        work = self._work = links.work
+        work = self._rpc = links.work
         self._replicated_values = ReplicatedLastValues(core.hub, core.router.last_values)
         self._fanout = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.deliver_locally)
         section = node.config.cluster
@@ -93,17 +93,25 @@ class SharedStateService(NodeService):
         """Whether histories and queues are replicated across a cluster."""
         self._poll: Callable[[], object] = _noop
         self._on_started: Callable[[], object] = _noop
-        self._settled: Callable[[], Deferred[None]] | None = None
-        self._settle: Callable[[Callable[[], object]], object] = _call_now
-        (self._follow if self._number else self._serve)(work)
-        links.follow(self._fanout.worker_lost, _noop if self._number else self._fanout.worker_ready)
-        if section is not None:
-            (self._follow_cluster if self._number else self._serve_cluster)(work)
+        self._flush_sessions: Callable[[], Deferred[None]] | None = None
+        self._flush_histories: Callable[[Callable[[], object]], object] = _call_now
+
+        if self._number:
+            self._follow_primary(work)
+            links.follow(self._fanout.worker_lost, _noop)
+            if section is not None:
+                self._follow_cluster(work)
+        else:
+            self._serve_workers(work)
+            links.follow(self._fanout.worker_lost, self._fanout.worker_ready)
+            if section is not None:
+                self._serve_cluster(work)
+
         if not self._replicated:
             registry = core.router.queues.registry
             self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: registry.is_open))
         if self._number or not self._replicated:
-            links.connector.migrations.share(lambda callback: self._settle(partial(self._catch_up, callback)))
+            links.connector.migrations.share(lambda callback: self._flush_histories(partial(self._catch_up, callback)))
 
     def tick(self, now_s: float) -> None:
         """Send any change in the cluster's state to the other workers."""
@@ -119,19 +127,20 @@ class SharedStateService(NodeService):
         One round trip to worker 0 is enough, because the link delivers those publications before the reply.
         """
         if self._number:
-            self._work.request(0, "told", None, None, lambda result, error: callback(error is None))
+            self._rpc.request(0, "told", None, None, lambda result, error: callback(error is None))
         else:
             callback(True)
 
     # --- queues -------------------------------------------------------------------------------------------------------
 
-    def _share_queues(self, nodes: PrimaryQueueRouting | RemoteQueues) -> QueueProxy:
-        hub, router = self._core.hub, self._core.router
+    def _share_queues(self, routing: PrimaryQueueRouting | RemoteQueues) -> QueueProxy:
+        hub = self._core.hub
+        router = self._core.router
         queues = router.queues
-        clients = QueueProxy(hub, nodes, queues.hosted, router.behind, self._core.prefix)
-        nodes.attach(QueueLeader(hub, nodes, queues), clients, hub.wheel)
-        queues.join(clients)
-        return clients
+        proxy = QueueProxy(hub, routing, queues.hosted, router.behind, self._core.prefix)
+        routing.attach(QueueLeader(hub, routing, queues), proxy, hub.wheel)
+        queues.join(proxy)
+        return proxy
 
     # --- in a cluster -------------------------------------------------------------------------------------------------
 
@@ -141,7 +150,8 @@ class SharedStateService(NodeService):
         from relay.node.workers.procedures import ProcedureServer
 
         assert self._node.worker is not None
-        member, hub = self._node[ClusterNodeService], self._core.hub
+        member = self._node[ClusterNodeService]
+        hub = self._core.hub
         workers = ClusterServer(member, work, self._node.worker.count, self._fanout, partial(hub.clock.callLater, 0))
         self._poll = workers.poll
         self._links.follow(ProcedureServer(hub, work).worker_lost, workers.send_state)
@@ -164,31 +174,38 @@ class SharedStateService(NodeService):
         from relay.node.workers.cluster import ClusterView, RemoteClusterBackend, RemoteQueues, RemoteSessions
         from relay.node.workers.procedures import ProcedureProxy
 
-        core, hub, section = self._core, self._core.hub, self._node.config.cluster
+        core = self._core
+        hub = core.hub
+        section = self._node.config.cluster
         assert section is not None
-        known = ClusterView(work, lambda: None if clients is None else clients.schedule_check())
-        clients: QueueProxy | None = None
-        self.member = RemoteClusterBackend(known)
+        view = ClusterView(work, lambda: None if queue_proxy is None else queue_proxy.schedule_check())
+        queue_proxy: QueueProxy | None = None
+        self.member = RemoteClusterBackend(view)
         ProcedureProxy(hub, work, section.api == "local")
         if not self._replicated:
             return
-        clients = self._share_queues(RemoteQueues(self._exchange, known))
-        memory = MemoryNode(known, self._exchange, core.router.histories, hub.wheel, hub.clock)
-        self._histories["memory"], self._settle = memory.history, memory.settle
+
+        queue_proxy = self._share_queues(RemoteQueues(self._exchange, view))
+        memory = MemoryNode(view, self._exchange, core.router.histories, hub.wheel, hub.clock)
+        self._histories["memory"] = memory.history
+        self._flush_histories = memory.settle
         work.register("learn", list[LastValue], lambda worker, values, answer: self._replicated_values.learn(values))
-        sessions = RemoteSessions(work, known, core.prefix, secrets.randbits(NUMBER_BITS))
+
+        sessions = RemoteSessions(work, view, core.prefix, secrets.randbits(NUMBER_BITS))
         replicated = ReplicatedSessions(hub, core.sessions, sessions)
         sessions.serve(replicated)
-        self._on_started, self._settled = replicated.start, replicated.settled
+        self._on_started = replicated.start
+        self._flush_sessions = replicated.settled
 
     def drain(self) -> Deferred[None] | None:
         """Wait until this worker's session changes have reached the cluster."""
-        return None if self._settled is None else self._settled().addTimeout(SETTLE_S, self._node.reactor)
+        return None if self._flush_sessions is None else self._flush_sessions().addTimeout(SETTLE_S, self._node.reactor)
 
     # --- worker 0 -----------------------------------------------------------------------------------------------------
 
-    def _serve(self, work: InternalRpc) -> None:
-        storage, hub = self._node[StorageService], self._core.hub
+    def _serve_workers(self, work: InternalRpc) -> None:
+        storage = self._node[StorageService]
+        hub = self._core.hub
         stores = storage.stores
         own_stores = () if self._replicated else (stores.history_memory, stores.history_durable)
         for kind, store in zip(HISTORIES, own_stores, strict=False):
@@ -199,10 +216,13 @@ class SharedStateService(NodeService):
             storage.presence.seen(batch)
 
         def last_seen(worker: int, user_key: tuple[str, str], answer: Answer) -> None:
-            def found(at: int | RelayError) -> None:
-                answer(*((None, at) if isinstance(at, RelayError) else (at, None)))
+            def reply(result: int | RelayError) -> None:
+                if isinstance(result, RelayError):
+                    answer(None, result)
+                else:
+                    answer(result, None)
 
-            storage.presence.last_seen(*user_key, found)
+            storage.presence.last_seen(*user_key, reply)
 
         def store_values(worker: int, batch: list[LastValue], answer: Answer) -> None:
             store = self._core.router.last_values.store
@@ -233,19 +253,19 @@ class SharedStateService(NodeService):
         else:
             startup_sync.after(partial(self._send_values, worker, None, answer))
 
-    def _send_values(self, worker: int, left: list[LastValue] | None, answer: Answer) -> None:
+    def _send_values(self, worker: int, unsent: list[LastValue] | None, answer: Answer) -> None:
         """Send all last values to ``worker``, one batch per reactor iteration."""
-        if left is None:
-            left = list(self._core.router.last_values.records())
-        self._work.notify(worker, "values", left[:STEP])
-        if len(left) > STEP:
-            self._core.hub.clock.callLater(0, self._send_values, worker, left[STEP:], answer)
+        if unsent is None:
+            unsent = list(self._core.router.last_values.records())
+        self._rpc.notify(worker, "values", unsent[:STEP])
+        if len(unsent) > STEP:
+            self._core.hub.clock.callLater(0, self._send_values, worker, unsent[STEP:], answer)
         else:
             answer(None, None)
 
     # --- the others ---------------------------------------------------------------------------------------------------
 
-    def _follow(self, work: InternalRpc) -> None:
+    def _follow_primary(self, work: InternalRpc) -> None:
         for kind in HISTORIES:
             self._histories[kind] = RemoteHistory(kind, work, lambda: self._exchange.interest.version)
         deliver = self._core.router.histories.deliver_locally
@@ -254,8 +274,8 @@ class SharedStateService(NodeService):
             for row in rows:
                 deliver(*row)
 
-        def values(worker: int, found: list[LastValue], answer: Answer) -> None:
-            self._replicated_values.found(found, _noop)
+        def values(worker: int, batch: list[LastValue], answer: Answer) -> None:
+            self._replicated_values.found(batch, _noop)
 
         def missed(worker: int, content: None, answer: Answer) -> None:
             """Handle a notice that this worker has missed some publications.
@@ -263,10 +283,15 @@ class SharedStateService(NodeService):
             The subscribers of channels that have a history are disconnected. They recover the missed publications when
             they reconnect.
             """
-            histories, hub = self._core.router.histories, self._core.hub
+            histories = self._core.router.histories
+            hub = self._core.hub
             for realm in list(hub.realms.values()):
-                channels = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]
-                for session in dict.fromkeys(session for each in channels for session in each.members):
+                channels = [
+                    channel
+                    for channel in realm.channels.values()
+                    if not channel.pattern and histories.plan(channel.name)
+                ]
+                for session in dict.fromkeys(session for channel in channels for session in channel.members):
                     session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
 
         work.register("stored", list[StoredPublication], stored)
@@ -278,16 +303,18 @@ class SharedStateService(NodeService):
         super().startService()
         self._on_started()
         if self._number:
-            self._begin()
+            self._request_initial_state()
 
-    def _begin(self) -> None:
+    def _request_initial_state(self) -> None:
         def state_received(result: object, error: RelayError | None) -> None:
             if error is None:
                 self.ready.callback(None)
             else:
-                self._core.hub.wheel.after(RETRY_S, self._begin)  # the link was lost before all values arrived
+                self._core.hub.wheel.after(
+                    RETRY_S, self._request_initial_state
+                )  # the link was lost before all values arrived
 
-        self._work.request(0, "values", None, None, state_received)
+        self._rpc.request(0, "values", None, None, state_received)
 
 
 def _call_now(callback: Callable[[], object]) -> None:

@@ -37,22 +37,22 @@ class WorkerTables:
     ``number`` is the worker's number, and ``tables`` maps each table to its change handler.
     """
 
-    def __init__(self, number: int, count: int, tables: Mapping[str, Changed], work: Callable[[], InternalRpc]) -> None:
+    def __init__(self, number: int, count: int, tables: Mapping[str, Changed], rpc: Callable[[], InternalRpc]) -> None:
         self._number = number
         self._count = count
         self._tables = tables
-        self._work = work
+        self._rpc = rpc
         self._rows: dict[tuple[str, str], bytes] = {}
 
-    def serve(self, work: InternalRpc) -> None:
+    def serve(self, rpc: InternalRpc) -> None:
         """Register the RPC handlers for changes from other workers."""
         if self._number:
-            work.register("changed", list[Row], lambda worker, rows, answer: self._changed(rows))
+            rpc.register("changed", list[Row], lambda worker, rows, answer: self._apply_rows(rows))
         else:
-            work.register("put", Row, self._put)
-            work.register("want", Row, self._put)
+            rpc.register("put", Row, self._put)
+            rpc.register("want", Row, self._put)
 
-    def serve_cluster(self, work: InternalRpc, shared: ReplicatedTables) -> None:
+    def serve_cluster(self, rpc: InternalRpc, shared: ReplicatedTables) -> None:
         """Register worker 0's RPC handlers for a node that is part of a cluster.
 
         In a cluster, Raft orders the changes instead of worker 0. Changes are written to ``shared``, the replicated
@@ -75,18 +75,18 @@ class WorkerTables:
         def changed(table: str, key: str, value: bytes | None) -> None:
             if table in self._tables:
                 self._update_row(table, key, value)
-                work.notify_all(self._count, "changed", [(table, key, value)])
+                rpc.notify_all(self._count, "changed", [(table, key, value)])
 
-        work.register("put", tuple[str, str, bytes], put)
-        work.register("want", Row, want)
+        rpc.register("put", tuple[str, str, bytes], put)
+        rpc.register("want", Row, want)
         shared.on_changed.append(changed)
 
     def send_all_rows(self, worker: int) -> None:
         """In worker 0, send all rows to a worker that has just connected."""
         if not self._number:
             rows = [(table, name, value) for (table, name), value in self._rows.items()]
-            for at in range(0, len(rows), ROWS_MAX):
-                self._work().notify(worker, "changed", rows[at : at + ROWS_MAX])
+            for start in range(0, len(rows), ROWS_MAX):
+                self._rpc().notify(worker, "changed", rows[start : start + ROWS_MAX])
 
     # --- IShared --------------------------------------------------------------------------------------------------
 
@@ -100,21 +100,21 @@ class WorkerTables:
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Set a row without waiting, or delete it if ``value`` is None."""
-        self._submit("want", (table, name, value), _done)
+        self._submit("want", (table, name, value), _log_failure)
 
     def _submit(self, method: str, row: Row, done: Answer) -> None:
         if self._number:
-            self._work().request(0, method, row, None, done)
+            self._rpc().request(0, method, row, None, done)
         else:
             self._put(0, row, done)
 
     def _put(self, worker: int, row: Row, answer: Answer) -> None:
-        self._changed([row])
-        for each in range(1, self._count):
-            self._work().notify(each, "changed", [row])
+        self._apply_rows([row])
+        for secondary in range(1, self._count):
+            self._rpc().notify(secondary, "changed", [row])
         answer(None, None)
 
-    def _changed(self, rows: list[Row]) -> None:
+    def _apply_rows(self, rows: list[Row]) -> None:
         for table, name, value in rows:
             before = self._update_row(table, name, value)
             if value != before:
@@ -128,6 +128,6 @@ class WorkerTables:
         return before
 
 
-def _done(result: object, error: RelayError | None) -> None:
+def _log_failure(result: object, error: RelayError | None) -> None:
     if error is not None:
         log.warn("updating a table on all workers failed: {error}", error=str(error))

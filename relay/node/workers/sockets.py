@@ -56,12 +56,12 @@ class SharedSockets:
     def for_worker(self, number: int, listeners: Iterable[Listener]) -> dict[Key, socket.socket]:
         """Return the sockets for worker ``number``, recreating any that were closed. May raise ``OSError``."""
         result = {}
-        for each in listeners:
-            if can_share(each):
-                created = self._sockets_for(each)
+        for listener in listeners:
+            if can_share(listener):
+                created = self._sockets_for(listener)
                 if created[number].fileno() < 0:
-                    created[number] = _bind(_with_port(each, created[0].getsockname()[1]))
-                result[_key(each)] = created[number]
+                    created[number] = _bind(_with_port(listener, created[0].getsockname()[1]))
+                result[_key(listener)] = created[number]
         return result
 
     def close_for_worker(self, number: int) -> None:
@@ -71,38 +71,39 @@ class SharedSockets:
         that each client's datagrams continue to reach the same worker.
         """
         for created in self._created.values():
-            each = created[number]
-            if each.fileno() < 0:
+            sock = created[number]
+            if sock.fileno() < 0:
                 continue
-            if each.family in (socket.AF_INET, socket.AF_INET6) and each.type == socket.SOCK_STREAM:
-                if each.getsockname()[1] >= FREE_PORT or os.geteuid() == 0:
-                    each.close()
+            if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
+                if sock.getsockname()[1] >= FREE_PORT or os.geteuid() == 0:
+                    sock.close()
 
     def replace(self, inherited: dict[Key, socket.socket]) -> None:
         """Replace this worker's sockets, closing the previous ones."""
-        before, self._inherited = self._inherited, inherited
-        for each in before.values():
-            each.close()
+        before = self._inherited
+        self._inherited = inherited
+        for sock in before.values():
+            sock.close()
 
     def retain(self, listeners: Iterable[Listener]) -> None:
         """Close the sockets of every listener that is not in ``listeners``."""
-        keys = {_key(each) for each in listeners}
+        keys = {_key(listener) for listener in listeners}
         for key in self._created.keys() - keys:
             created = self._created.pop(key)
             if created[0].family == socket.AF_UNIX and key[1].startswith("unix:"):
                 Path(created[0].getsockname()).unlink(missing_ok=True)
-            for each in created:
-                each.close()
+            for sock in created:
+                sock.close()
 
     def _sockets_for(self, listener: Listener) -> list[socket.socket]:
         key = _key(listener)
-        found = self._created.get(key)
-        if found is None:
-            found = self._created[key] = list(_sockets(listener, self._count))
-        return found
+        sockets = self._created.get(key)
+        if sockets is None:
+            sockets = self._created[key] = list(_create_sockets(listener, self._count))
+        return sockets
 
 
-def _sockets(listener: Listener, count: int) -> Iterator[socket.socket]:
+def _create_sockets(listener: Listener, count: int) -> Iterator[socket.socket]:
     """Yield ``count`` sockets for one listener. May raise ``OSError`` or ``ConfigError``."""
     kind = endpoint_words(listener.address)[0]
     if kind in ("unix", "systemd"):
@@ -123,9 +124,9 @@ def _bind(listener: Listener) -> socket.socket:
 
 def _systemd_socket(listener: Listener) -> socket.socket:
     """Return the socket that systemd passed for the listener."""
-    found = serverFromString(cast(Any, None), listener.address)  # no reactor is needed to read it
-    assert isinstance(found, AdoptedStreamServerEndpoint)
-    return socket.fromfd(found.fileno, found.addressFamily, socket.SOCK_STREAM)
+    endpoint = serverFromString(cast(Any, None), listener.address)  # no reactor is needed to read it
+    assert isinstance(endpoint, AdoptedStreamServerEndpoint)
+    return socket.fromfd(endpoint.fileno, endpoint.addressFamily, socket.SOCK_STREAM)
 
 
 def can_share(listener: Listener) -> bool:
@@ -142,6 +143,6 @@ def _with_port(listener: Listener, port: int) -> Listener:
     words = endpoint_words(listener.address)
     if words[0] == "udp":
         return msgspec.structs.replace(listener, address=":".join([*words[:-1], str(port)]))
-    at = next((at for at, word in enumerate(words) if word.startswith("port=")), 1)
-    words[at] = f"port={port}"
+    index = next((index for index, word in enumerate(words) if word.startswith("port=")), 1)
+    words[index] = f"port={port}"
     return msgspec.structs.replace(listener, address=":".join(words))

@@ -49,13 +49,13 @@ class Worker:
         self._channel: ControlChannel | None = None
         self._started_at_s = 0.0
         self._backoff = Backoff(RESTART_S, RESTART_S_MAX)
-        self._call: IDelayedCall | None = None
+        self._restart_timer: IDelayedCall | None = None
 
     def start(self) -> None:
         """Spawn the process, retrying with backoff if that fails."""
-        self._call = None
+        self._restart_timer = None
         try:
-            self._run()
+            self._spawn()
         except OSError as error:
             wait_s = self._backoff.next_s()
             log.error(
@@ -64,13 +64,13 @@ class Worker:
                 wait_s=wait_s,
                 error=str(error),
             )
-            self._call = self._supervisor.reactor.callLater(wait_s, self.start)
+            self._restart_timer = self._supervisor.reactor.callLater(wait_s, self.start)
 
-    def _run(self) -> None:
+    def _spawn(self) -> None:
         supervisor = self._supervisor
         self._started_at_s = supervisor.reactor.seconds()
         parent_end, child_end = pair()
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(each or os.getcwd() for each in sys.path)}
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
         try:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "relay.node.workers.main", str(child_end.fileno())],
@@ -83,6 +83,7 @@ class Worker:
             raise
         finally:
             child_end.close()
+
         self._channel = ControlChannel(parent_end, supervisor.reactor, self._message_received, self._channel_lost)
         self.configure(supervisor.config)
 
@@ -98,20 +99,21 @@ class Worker:
             log.error("worker {number} cannot listen: {error}", number=self.number, error=str(error))
             self._channel.close()  # it is started again later
             return
+
         identity = supervisor.identity
         message = ControlMessage(
             "configure",
-            self.number,
-            identity.count,
-            identity.socket_directory,
-            identity.start,
-            identity.path,
-            identity.logfile,
-            tuple(sockets),
+            number=self.number,
+            count=identity.count,
+            folder=identity.socket_directory,
+            start=identity.start,
+            path=identity.path,
+            logfile=identity.logfile,
+            listeners=tuple(sockets),
             node=identity.node,
         )
         try:
-            self._channel.send(message, [file, *(each.fileno() for each in sockets.values())])
+            self._channel.send(message, [file, *(sock.fileno() for sock in sockets.values())])
         finally:
             os.close(file)
 
@@ -122,9 +124,9 @@ class Worker:
 
     def cancel_restart(self) -> None:
         """Cancel a scheduled restart."""
-        if self._call is not None:
-            self._call.cancel()
-            self._call = None
+        if self._restart_timer is not None:
+            self._restart_timer.cancel()
+            self._restart_timer = None
 
     def _message_received(self, message: ControlMessage, files: list[int]) -> None:
         if message.what == "up":
@@ -137,12 +139,15 @@ class Worker:
         """Kill and restart the worker after its control channel has closed."""
         self._channel = None
         self.up = False
-        process, supervisor = self.process, self._supervisor
+        process = self.process
+        supervisor = self._supervisor
         if process is None or supervisor.stopping:
             return
+
         process.kill()
         status = process.wait()
         self.process = None
+
         if supervisor.reactor.seconds() - self._started_at_s >= STABLE_S:
             self._backoff.reset()
             wait_s = 0.0
@@ -155,7 +160,7 @@ class Worker:
             how=f"signal {-status}" if status < 0 else f"status {status}",
             later=f" in {wait_s:g} s" if wait_s else "",
         )
-        self._call = supervisor.reactor.callLater(wait_s, self.start)
+        self._restart_timer = supervisor.reactor.callLater(wait_s, self.start)
 
 
 class WorkerSupervisor(NodeService):
@@ -173,12 +178,12 @@ class WorkerSupervisor(NodeService):
     def startService(self) -> None:
         """Start the workers."""
         super().startService()
-        for each in self.workers:
-            each.start()
+        for worker in self.workers:
+            worker.start()
 
     def worker_started(self) -> None:
         """Record that a worker has started. Once all workers are up, set ``WorkerIdentity.complete``."""
-        if not self.identity.complete and all(each.up for each in self.workers):
+        if not self.identity.complete and all(worker.up for worker in self.workers):
             self.identity.complete = True
             log.info("{count} workers serve the clients", count=self.identity.count)
 
@@ -186,13 +191,13 @@ class WorkerSupervisor(NodeService):
         """Send the workers the new configuration, which this process has already applied."""
         self.config = config
         self.identity.sockets.retain(config.listeners)
-        for each in self.workers:
-            each.configure(config)
+        for worker in self.workers:
+            worker.configure(config)
 
     def reopen(self) -> None:
         """Have the workers reopen the log file."""
-        for each in self.workers:
-            each.send_control("reopen")
+        for worker in self.workers:
+            worker.send_control("reopen")
 
     def drain(self) -> None:
         """Have the workers drain their clients while this process drains its own."""
@@ -200,9 +205,9 @@ class WorkerSupervisor(NodeService):
         self._handing_over_until_s = self.reactor.seconds() + self.config.timing.handover_max_s
         # Close the socket copies too, or the kernel would queue connections that no worker accepts.
         self.reactor.callLater(self.config.timing.unready_s, self.identity.sockets.retain, ())
-        for each in self.workers:
-            each.cancel_restart()
-            each.send_control("drain")
+        for worker in self.workers:
+            worker.cancel_restart()
+            worker.send_control("drain")
 
     def stopService(self) -> Deferred[None]:
         """Wait for the workers to exit, because they depend on this process's services until then."""
@@ -210,19 +215,20 @@ class WorkerSupervisor(NodeService):
         if not self.stopping:
             self.drain()
         self.identity.sockets.retain(())
+
         ended: Deferred[None] = Deferred()
         until = max(self.reactor.seconds() + STOP_S, self._handing_over_until_s + HANDED_OVER_S)
-        running = [each.process for each in self.workers if each.process is not None]
+        running = [worker.process for worker in self.workers if worker.process is not None]
 
-        def look() -> None:
-            left = [each for each in running if each.poll() is None]
-            if left and self.reactor.seconds() < until:
-                self.reactor.callLater(POLL_S, look)
+        def poll() -> None:
+            alive = [process for process in running if process.poll() is None]
+            if alive and self.reactor.seconds() < until:
+                self.reactor.callLater(POLL_S, poll)
                 return
-            for each in left:
-                each.kill()
-                each.wait()
+            for process in alive:
+                process.kill()
+                process.wait()
             ended.callback(None)
 
-        look()
+        poll()
         return ended
