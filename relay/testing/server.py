@@ -9,17 +9,14 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Mapping
-from contextlib import closing, suppress
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Final, Self
 
 from relay.backend import Backend
 from relay.bench.ports import free_port
 from relay.config.loader.parsers import read_file
-from relay.testing import watchdog
+from relay.testing import _process, watchdog
 from relay.testing.settings import environment, for_test
 
 STOP_TIMEOUT_S: Final = 10.0
@@ -134,12 +131,7 @@ class RelayServer:
         """Stop the node gracefully but keep its data, for example to test how an application handles an outage."""
         self.backend.close()
         if self._node is not None:
-            self._node.terminate()
-            try:
-                self._node.wait(STOP_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                self._node.kill()
-                self._node.wait()
+            _process.terminate(self._node, STOP_TIMEOUT_S)
 
     def close(self) -> None:
         """Stop the node and all processes that it started, and delete its files."""
@@ -172,29 +164,13 @@ class RelayServer:
                 stdout=subprocess.DEVNULL,
                 process_group=0,
             )
+
+        command = [sys.executable, "-P", "-m", "relay", "run", "--no-banner", "--config", self._config]
         with (self.directory / "log").open("ab") as log:
-            self._node = subprocess.Popen(
-                [sys.executable, "-P", "-m", "relay", "run", "--no-banner", "--config", self._config],
-                env=self._environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                process_group=self._watchdog.pid,
-            )
+            self._node = _process.spawn(command, log, env=self._environment, process_group=self._watchdog.pid)
 
     def _wait_until_ready(self) -> None:
         assert self._node is not None
-        deadline = time.monotonic() + self._start_timeout_s
-        while not self._is_ready():
-            if self._node.poll() is not None:
-                raise StartupError(f"relay exited with status {self._node.returncode}:\n{self.log_tail}")
-            if time.monotonic() > deadline:
-                raise StartupError(f"relay was not ready within {self._start_timeout_s:g} s:\n{self.log_tail}")
-            time.sleep(0.02)
-
-    def _is_ready(self) -> bool:
-        # Unlike urllib, http.client ignores the proxy variables that CI systems often set.
-        with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", self._port, 2)) as connection:
-            connection.request("GET", "/readyz")
-            return connection.getresponse().status == 200
-        return False
+        failure = _process.wait_for_startup(self._node, lambda: _process.responds_ok(self._port), self._start_timeout_s)
+        if failure is not None:
+            raise StartupError(f"relay {failure}:\n{self.log_tail}")

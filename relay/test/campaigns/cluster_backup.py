@@ -25,7 +25,6 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -36,6 +35,7 @@ from relay.client.aio import Client, connect
 from relay.errors import Unauthenticated
 from relay.test.support.fixtures.mqtt import publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, SUBACK, MqttSocket
+from relay.test.support.polling import until, wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, report
 
@@ -105,25 +105,17 @@ def unready(node: NodeProcess) -> str:
 
 def wait_until_ready(*nodes: NodeProcess) -> None:
     """Wait until all of these nodes are ready."""
-    deadline = time.monotonic() + WAIT_S
-    for node in nodes:
-        while why := unready(node):
-            assert time.monotonic() < deadline, (why, node.log)
-            time.sleep(0.05)
+
+    def problems() -> list[object]:
+        return [(reason, node.log) for node in nodes if (reason := unready(node))]
+
+    wait_until(lambda: not any(map(unready, nodes)), problems, timeout_s=WAIT_S, interval_s=0.05)
 
 
 def peak_megabytes(*nodes: NodeProcess) -> int:
     """Return the highest resident memory that any of the nodes has had."""
     statuses = (Path(f"/proc/{each.pid}/status").read_text() for each in nodes)
     return max(int(re.search(r"VmHWM:\s*(\d+)", each)[1]) for each in statuses) // 1024
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until ``condition`` holds."""
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.05)
 
 
 async def write(client: Client, name: str, ledger: Ledger, load: Load, ending: asyncio.Event) -> None:
@@ -160,7 +152,7 @@ async def back_up(cluster: ClusterProcesses, target: Path, load: Load) -> tuple[
         async with asyncio.TaskGroup() as writers:
             for at, name in enumerate(ledger):
                 writers.create_task(write(clients[at % len(clients)], name, ledger, load, ending))
-            await until(lambda: sum(map(len, ledger.values())) >= load.messages)
+            await until(lambda: sum(map(len, ledger.values())) >= load.messages, timeout_s=WAIT_S)
             before, began = {name: dict(rows) for name, rows in ledger.items()}, time.monotonic()
             await asyncio.to_thread(relay, "cluster", "backup", target, "--url", cluster.url(len(cluster.nodes)))
             took_s = time.monotonic() - began

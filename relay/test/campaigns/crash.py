@@ -36,6 +36,7 @@ from typing import Any, Final
 from relay.test.campaigns.crash_clients import Bare, Consumer, Publisher, Putter, Reader, Source, Subscriber
 from relay.test.campaigns.crash_record import ChannelRecord, QueueRecord
 from relay.test.support.faults import power_cut
+from relay.test.support.polling import holds_within
 from relay.test.support.requirements import missing
 from relay.test.support.servers.node_process import NodeProcess, report
 
@@ -232,11 +233,11 @@ class Campaign:
                 file.write(bytes(1 << 16))
                 file.flush()
         before = self._refusals()
-        await self._until(lambda: self._refusals() > before, "no publication was refused though the disk is full")
+        await self._expect(lambda: self._refusals() > before, "no publication was refused though the disk is full")
         self.counts["full"] += self._refusals() > before
         ballast.unlink()
         stored = sum(channel.outcomes.acknowledged for channel in self.channels)
-        await self._until(
+        await self._expect(
             lambda: sum(channel.outcomes.acknowledged for channel in self.channels) > stored,
             "nothing was stored again though the disk has room",
         )
@@ -261,7 +262,7 @@ class Campaign:
         )
         process = self.node.process
         assert process is not None
-        await self._until(lambda: process.poll() is not None, "the node went on though its syncs failed")
+        await self._expect(lambda: process.poll() is not None, "the node went on though its syncs failed")
         if process.poll() is None:
             self.node.signal(signal.SIGKILL)
         status = process.wait()
@@ -277,13 +278,9 @@ class Campaign:
         if status <= 0:
             self.problems.append(f"the node ended with status {status} after a failed sync")
 
-    async def _until(self, condition: Any, problem: str) -> None:
-        deadline = time.monotonic() + END_S
-        while not condition():
-            if time.monotonic() > deadline:
-                self.problems.append(problem)
-                return
-            await asyncio.sleep(0.02)
+    async def _expect(self, condition: Any, problem: str) -> None:
+        if not await holds_within(END_S, condition):
+            self.problems.append(problem)
 
     def _refusals(self) -> int:
         return sum(channel.outcomes.refused for channel in self.channels)

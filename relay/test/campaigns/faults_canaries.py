@@ -14,7 +14,8 @@ from typing import Any, Final
 from relay.cli.raft_run import call_raft
 from relay.client.aio import Client, connect
 from relay.errors import NotFound
-from relay.test.campaigns.faults_cluster import CLIENT, FaultNode, patiently, read_history, until
+from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, FaultNode, patiently, read_history
+from relay.test.support.polling import holds_within
 
 CHANNELS: Final = ("still.1", "still.2", "still.3")
 QUEUES: Final = ("parked.0", "parked.1", "parked.2")
@@ -86,7 +87,9 @@ class Canaries:
         async with await connect(node.url, options=CLIENT) as client:
             for name in QUEUES:
                 await patiently(partial(client.consume, name, partial(work, name), credits=MESSAGES))
-            await until(lambda: all(len(found[name]) >= len(stored) for name, stored in self._queues.items()))
+            await holds_within(
+                WAIT_S, lambda: all(len(found[name]) >= len(stored) for name, stored in self._queues.items())
+            )
         return differences(f"node {node.node}", self._queues, {name: sorted(found[name].items()) for name in QUEUES})
 
     async def _fill(self, send: Any, name: str, stored: list[tuple[int, bytes]]) -> None:

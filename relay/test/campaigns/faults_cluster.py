@@ -27,7 +27,9 @@ from relay.client.events import History
 from relay.client.options import ClientOptions
 from relay.errors import RelayError
 from relay.test.campaigns.faults_network import Network
-from relay.test.support.servers.node_process import inherited, merged
+from relay.test.support.polling import holds_within
+from relay.test.support.servers.node_process import inherited, merged, twistd_command
+from relay.test.support.servers.server_process import ServerProcess
 
 PORT: Final = 7400
 WAIT_S: Final = 90.0
@@ -91,16 +93,6 @@ async def patiently(asking: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(LOOK_S)
 
 
-async def until(condition: Callable[[], bool], *, look_s: float = 0.01, limit_s: float = WAIT_S) -> bool:
-    """Wait until ``condition`` holds, and return False if it does not within ``limit_s``."""
-    until_s = time.monotonic() + limit_s
-    while not condition():
-        if time.monotonic() > until_s:
-            return False
-        await asyncio.sleep(look_s)
-    return True
-
-
 async def cancel(tasks: Iterable[asyncio.Task[None]]) -> None:
     """Cancel the tasks and wait for them. If one had failed, raise its exception."""
     tasks = list(tasks)
@@ -129,7 +121,7 @@ def rebuilds(log: str) -> list[str]:
     return [line for line in log.splitlines() if "; rebuilding it" in line]
 
 
-class FaultNode:
+class FaultNode(ServerProcess):
     """One node's process and files.
 
     Attributes:
@@ -140,12 +132,10 @@ class FaultNode:
     def __init__(self, cluster: FaultCluster, node: int) -> None:
         self.node = node
         self.cluster = cluster
-        self.folder = cluster.folder / f"n{node}"
+        super().__init__("node", cluster.folder / f"n{node}")
         self.folder.mkdir()
         self.data = self.folder / "data"
         self.data.mkdir()
-        self.log_file = self.folder / "log"
-        self.process: subprocess.Popen[bytes] | None = None
         self.port = PORT if cluster.network is not None else free_port()
         self.change: dict[str, Any] = {}
         self.environment: dict[str, str] = {}
@@ -165,16 +155,6 @@ class FaultNode:
         """The endpoint string that other nodes connect to."""
         network = self.cluster.network
         return f"tcp:{network.address(self.node) if network is not None else '127.0.0.1'}:{self.port}"
-
-    @property
-    def running(self) -> bool:
-        """Whether the process is running."""
-        return self.process is not None and self.process.poll() is None
-
-    @property
-    def log(self) -> str:
-        """The node's log so far."""
-        return self.log_file.read_text("utf-8", "replace") if self.log_file.exists() else ""
 
     def mistakes(self) -> list[str]:
         """Return the first unhandled exception in its log, and the first rebuild that no injected damage explains.
@@ -240,40 +220,25 @@ class FaultNode:
         """Start the process, without waiting until it is ready."""
         file = self.folder / "relay.json"
         file.write_text(json.dumps(self.config()))
-        script = shutil.which("twistd", path=os.path.dirname(self.python)) or "twistd"
         self.outdated = self.python != sys.executable
-        argv = [self.python, script, "--nodaemon", "--pidfile=", "relay", f"--config={file}"]
+        argv = twistd_command(file, self.python)
         if self.cluster.network is not None:
             argv = self.cluster.network.inside(self.node, argv)
         environment = inherited() | self.environment
         if self.outdated:  # neither import this version's code, nor write to the other installation
             environment |= {"PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": "1"}
-        with self.log_file.open("ab") as log:
-            self.process = subprocess.Popen(
-                argv, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
-            )
+        self.spawn(argv, environment)
 
     def signal(self, number: int) -> None:
         """Send a signal to the process if it is running."""
-        if self.process is not None and self.process.poll() is None:
-            self.process.send_signal(number)
-
-    def kill(self) -> None:
-        """Kill the process with SIGKILL, and wait until it has exited."""
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
+        if self.running:
+            self.send(number)
 
     async def ended(self, seconds: float = WAIT_S) -> int | None:
         """Wait for the process to exit, and return its status, or None if it is still running after ``seconds``."""
         assert self.process is not None
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
-            status = self.process.poll()
-            if status is not None:
-                return status
-            await asyncio.sleep(LOOK_S)
-        return None
+        await holds_within(seconds, lambda: not self.running, interval_s=LOOK_S)
+        return self.process.poll()
 
 
 class FaultCluster:

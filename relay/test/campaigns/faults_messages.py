@@ -33,10 +33,10 @@ from relay.test.campaigns.faults_cluster import (
     cancel,
     patiently,
     read_history,
-    until,
 )
 from relay.test.campaigns.faults_ledger import FENCE, Ledger, Stored
 from relay.test.campaigns.faults_order import Position
+from relay.test.support.polling import holds_within
 
 PACE_S: Final = 0.005
 PUTS: Final = 0.2
@@ -218,7 +218,7 @@ class Messages:
         await self._connect()  # first, because closing a replaced node's clients ends their pending requests
         await asyncio.gather(*(task for tasks in self._in_flight.values() for task in tasks))
         ledger, ends = self.ledger, await self._fence()
-        await until(lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
+        await holds_within(WAIT_S, lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
         await asyncio.gather(
             *(self._compare(*each) for each in ends.items()), *map(self._compare_in_memory, MEMORY_CHANNELS)
         )
@@ -235,7 +235,7 @@ class Messages:
 
     async def _start_following(self, followers: list[Follower]) -> None:
         first = await self._fence()
-        await until(lambda: all(each.has(first) for each in followers))
+        await holds_within(WAIT_S, lambda: all(each.has(first) for each in followers))
         for follower in followers:
             follower.first = first
 
@@ -257,7 +257,7 @@ class Messages:
         client, until_s = self._dice.choice(list(self._clients.values())), time.monotonic() + WAIT_S
         while True:
             end = _position(await patiently(partial(client.publish, channel, FENCE)))
-            await until(partial(self._all_have, channel, end), limit_s=FENCE_S)
+            await holds_within(FENCE_S, partial(self._all_have, channel, end))
             epoch, offset = self._compared_in_memory[channel]
             page = await read_history(client, channel, after=offset if epoch == end[0] else 0)
             deaf = [each.name for each in self.followers if not each.has_in_memory(channel, end)]

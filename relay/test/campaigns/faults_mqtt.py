@@ -15,8 +15,9 @@ from functools import partial
 from typing import Final
 
 from relay.client.aio import connect
-from relay.test.campaigns.faults_cluster import CLIENT, FaultCluster, cancel, read_history, until
+from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, FaultCluster, cancel, read_history
 from relay.test.campaigns.mqtt_device import Device
+from relay.test.support.polling import holds_within
 
 TOPIC: Final = "devices/numbers"
 FILTERS: Final = (TOPIC, TOPIC, "devices/+")
@@ -93,7 +94,7 @@ class MqttDevices:
             for at, device in enumerate(devices):
                 self._next_node[device.name] = at
                 self._connections[device] = asyncio.create_task(device.run())
-        if not await until(lambda: all(each.ready for each in self._connections)):
+        if not await holds_within(WAIT_S, lambda: all(each.ready for each in self._connections)):
             raise TimeoutError(f"cannot connect: {[each.name for each in self._connections if not each.ready]}")
         await cancel([self._connections[self._offline]])
         self._sending = [asyncio.create_task(self._send(each)) for each in self._publishers]
@@ -102,7 +103,7 @@ class MqttDevices:
         """Stop publishing, wait for the deliveries, and return the round's problems."""
         await cancel(self._sending)
         self._connections[self._offline] = asyncio.create_task(self._offline.run())
-        await until(lambda: not any(each.out for each in self._publishers))
+        await holds_within(WAIT_S, lambda: not any(each.out for each in self._publishers))
         found = [f"{each.name} gets no acknowledgement" for each in self._publishers if each.out]
         async with await connect(next(iter(self._cluster.nodes.values())).url, options=CLIENT) as client:
             page = await read_history(client, CHANNEL, after=self._compared)
@@ -110,7 +111,9 @@ class MqttDevices:
         history = [int(each.body) for each in page.events]
         subscribers = [*self._subscribers, self._offline]
         wanted = set(history)
-        await until(lambda: all(each.sessions_lost or wanted <= dict(each.got).keys() for each in subscribers))
+        await holds_within(
+            WAIT_S, lambda: all(each.sessions_lost or wanted <= dict(each.got).keys() for each in subscribers)
+        )
         acknowledged = [number for each in self._publishers for number in each.acknowledged]
         got = {each.name: [number for number, _ in each.got] for each in subscribers}
         found += self.ledger.check(acknowledged, history, got)

@@ -18,6 +18,7 @@ from relay.test.campaigns.faults_clients import Traffic
 from relay.test.campaigns.faults_cluster import GROUPS, LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
 from relay.test.campaigns.faults_messages import Messages
 from relay.test.campaigns.faults_network import Network
+from relay.test.support.polling import holds_within
 
 BEFORE_S: Final = (0.2, 0.5)
 """The minimum and maximum duration of the traffic before the fault."""
@@ -145,13 +146,10 @@ class Scene:
 
     async def wait(self, condition: Callable[[], bool], problem: str, *, look_s: float = LOOK_S) -> bool:
         """Poll ``condition`` every ``look_s`` seconds. On a timeout, record ``problem`` and return False."""
-        until = time.monotonic() + WAIT_S
-        while not condition():
-            if time.monotonic() > until:
-                self.problems.append(problem)
-                return False
-            await asyncio.sleep(look_s)
-        return True
+        if await holds_within(WAIT_S, condition, interval_s=look_s):
+            return True
+        self.problems.append(problem)
+        return False
 
     async def stop(self, node: FaultNode) -> None:
         """Stop a node with SIGTERM."""

@@ -29,6 +29,7 @@ from relay.client.direct.conversation import Direct
 from relay.client.direct.nat_report import NatReport
 from relay.client.events import Event
 from relay.test.support.faults.nat_lab import CUT, KINDS, Host, Lab
+from relay.test.support.polling import holds_within
 
 WAIT_S: Final = 90.0
 ONE_PACKET_S_MAX: Final = 1.0
@@ -86,11 +87,8 @@ class Outcome:
 
 async def until(condition: Callable[[], object], what: str) -> None:
     """Wait until ``condition`` holds. Raises ``TimeoutError``."""
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        await asyncio.sleep(0.02)
+    if not await holds_within(WAIT_S, condition):
+        raise TimeoutError(what)
 
 
 def take(direct: Direct) -> None:

@@ -30,12 +30,7 @@ ANSWER_S = 60.0
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
-def free_ports(count: int) -> list[int]:
-    """Return ``count`` free ports."""
-    return [free_port() for _ in range(count)]
-
-
-class NodeProcess:
+class RaftNodeProcess:
     """A Raft node in a child process, controlled by commands on its standard input."""
 
     def __init__(self, directory: Path, node: int, config: dict[str, Any]) -> None:
@@ -48,7 +43,7 @@ class NodeProcess:
         self.process: subprocess.Popen[bytes] | None = None
         self._buffer = b""
 
-    def start(self) -> NodeProcess:
+    def start(self) -> RaftNodeProcess:
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "relay.test.support.servers.raft_node", str(self.config)],
@@ -119,8 +114,8 @@ class Processes:
 
     def __init__(self, count: int = 3, groups: int = 1, **cluster: Any) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="relay-raft-"))
-        self.ports = free_ports(count + 1)
-        self.nodes: dict[int, NodeProcess] = {}
+        self.ports = [free_port() for _ in range(count + 1)]
+        self.nodes: dict[int, RaftNodeProcess] = {}
         self._groups = groups
         self._cluster = cluster
         self.count = count
@@ -136,7 +131,7 @@ class Processes:
 
     def make(
         self, node: int, *, joining: bool = False, directory: str = "", change: dict[str, Any] | None = None
-    ) -> NodeProcess:
+    ) -> RaftNodeProcess:
         """Create a node without starting it. A ``joining`` node is not a founder; ``change`` overrides settings."""
         config = {
             "name": "test",
@@ -148,7 +143,7 @@ class Processes:
             **(change or {}),
         }
         place = self.directory / (directory or f"node{node}")
-        return NodeProcess(place, node, {"groups": self._groups, "cluster": config})
+        return RaftNodeProcess(place, node, {"groups": self._groups, "cluster": config})
 
     def start(self) -> Processes:
         for node in self.nodes.values():
@@ -157,7 +152,7 @@ class Processes:
             node.read()  # wait until it has started
         return self
 
-    def leader(self, seconds: float = ANSWER_S) -> NodeProcess:
+    def leader(self, seconds: float = ANSWER_S) -> RaftNodeProcess:
         """Wait until a node leads in the highest term of any running node, and return it."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:

@@ -33,6 +33,7 @@ from relay.bridges.redis.history import PARTITIONS
 from relay.bridges.redis.transport import cluster_prefix
 from relay.client.aio import connect
 from relay.errors import RelayError
+from relay.test.support.polling import until
 from relay.test.support.servers.node_process import NodeProcess, report
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import WAIT_S, linked
@@ -54,13 +55,6 @@ MUST_BE_ZERO = (
 
 def slot_of_channel(channel):
     return slot_of(str(crc32(f"default\0{channel}".encode()) % PARTITIONS))
-
-
-async def until(condition, what):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        await asyncio.sleep(0.02)
 
 
 class Subscribers:

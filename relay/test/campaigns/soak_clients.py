@@ -20,6 +20,7 @@ from relay.client.protocol.effects import Changed
 from relay.errors import RelayError
 from relay.test.campaigns.helper_process import Lag, on_order, run, say, task
 from relay.test.campaigns.transports import KCP
+from relay.test.support.polling import holds_within
 
 GROUP: Final = 5
 PADDING: Final = (*[0] * 18, 2_000, 20_000)
@@ -226,9 +227,7 @@ class Soak:
 
     async def _settle(self) -> None:
         """Wait up to ``SETTLE_S`` until no request is in flight and every publication has arrived."""
-        deadline = time.monotonic() + SETTLE_S
-        while time.monotonic() < deadline and (self.in_flight or self.missing()):  # noqa: ASYNC110
-            await asyncio.sleep(0.2)
+        await holds_within(SETTLE_S, lambda: not self.in_flight and not self.missing(), interval_s=0.2)
 
     # --- results --------------------------------------------------------------------------------------------------
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,6 +16,7 @@ from typing import Any, Final
 
 import attrs
 
+from relay.bench.ports import free_port
 from relay.test.interop.run import TIMEOUT_S, build, go, process
 from relay.test.support.servers.node_process import NodeProcess
 from relay.wire import handshake, kinds
@@ -103,9 +103,7 @@ def with_node(row: Row, total: int) -> tuple[str, bool]:
 
     with tempfile.TemporaryDirectory() as folder:
         certificate, key = make_certificate(folder)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
+        port = free_port()
         node = NodeProcess()
         node.config["listeners"].append(
             {"address": f"udp:127.0.0.1:{port}", "transport": "quic", "tls": {"certificate": certificate, "key": key}}

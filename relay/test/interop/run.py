@@ -36,9 +36,10 @@ from relay.bench.ports import free_port
 from relay.client.options import KcpSettings
 from relay.test.interop.peers.kcp_peer import EchoLine, echoed
 from relay.test.support import requirements
-from relay.test.support.paths import ROOT
+from relay.test.support.paths import BENCH
+from relay.test.support.servers.server_process import is_listening
+from relay.testing._process import wait_for_startup
 
-BENCH: Final = ROOT / "bench"
 BINARY: Final = BENCH / ".build" / "kcp"
 KEY: Final = bytes(range(32)).hex()
 PASSWORD: Final = "it's a secrect"  # kcptun's own default, spelled as there
@@ -267,14 +268,9 @@ def tcp_client(port: int, total: int) -> bool:
 
 
 def wait_for_tcp(port: int, served: subprocess.Popen[str]) -> None:
-    """Until somebody listens there."""
-    for _ in range(200):
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
-            return
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            served.wait(0.05)
-            break
-    raise RuntimeError("kcptun-client did not start")
+    failure = wait_for_startup(served, lambda: is_listening(port), TIMEOUT_S)
+    if failure is not None:
+        raise RuntimeError(f"kcptun-client {failure}")
 
 
 def with_kcptun(row: Row, total: int, port: int) -> bool:

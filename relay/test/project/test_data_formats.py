@@ -14,7 +14,6 @@ import shutil
 import subprocess
 import tarfile
 import tempfile
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -34,6 +33,7 @@ from relay.store.rollback_markers import MARK_SUFFIX, _inode
 from relay.test.support.fixtures.mqtt import ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
 from relay.test.support.paths import DATA
+from relay.test.support.polling import wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
@@ -119,10 +119,11 @@ class FixtureCase(SynchronousTestCase):
         waiting = {re.search(rb'"id":"[^"]+"', frame)[0] for frame in frames}
         self.assertGreater(len(waiting), 0)
         self.assertEqual(len(waiting), len(frames))
-        deadline = time.monotonic() + WAIT_S
-        while missing := {each for each in waiting if not any(each in body for body in self.receiver.bodies)}:
-            self.assertLess(time.monotonic(), deadline, missing)
-            time.sleep(0.05)
+
+        def missing() -> set[bytes]:
+            return {event for event in waiting if not any(event in body for body in self.receiver.bodies)}
+
+        wait_until(lambda: not missing(), missing)
 
     def start_nodes(self, *nodes: NodeProcess) -> None:
         """Start the nodes with their clocks set to two minutes after the crash."""

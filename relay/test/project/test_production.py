@@ -27,10 +27,10 @@ from relay.cli.main import cli
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import Expired, Unauthenticated
-from relay.test.interop.protocols.test_front_proxies import Proxy
 from relay.test.support.deployment import run_relay, status_of
 from relay.test.support.paths import DATA, DEPLOY, DOCS, EXAMPLES
 from relay.test.support.requirements import require
+from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
 
 PRODUCTION = EXAMPLES / "production"
@@ -75,7 +75,7 @@ class Production(SynchronousTestCase):
         port, plain = free_port(), free_port()
         certificate, key = make_certificate(str(self.folder))
         live = "/etc/letsencrypt/live/relay.example.org"
-        proxy = Proxy(
+        proxy = FrontProxy(
             "nginx",
             "../production/nginx.conf",
             {
@@ -87,8 +87,8 @@ class Production(SynchronousTestCase):
             },
             "-c {file}",
         )
-        self.addCleanup(proxy.stop)
-        proxy.wait(port)
+        self.addCleanup(proxy.close)
+        proxy.start(port)
         url = f"wss://127.0.0.1:{port}/ws"
         options = ClientOptions(tls=TlsFiles(ca=certificate))
 

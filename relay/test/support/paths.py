@@ -6,6 +6,7 @@ import relay
 
 PACKAGE = Path(relay.__file__).parent
 ROOT = PACKAGE.parent
+BENCH = ROOT / "bench"
 DEPLOY = ROOT / "deploy"
 DOCS = ROOT / "docs"
 EXAMPLES = DOCS / "examples"

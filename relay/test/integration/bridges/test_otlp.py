@@ -6,8 +6,6 @@ import threading
 from typing import Any
 
 from twisted.internet import reactor as running
-from twisted.internet.defer import Deferred
-from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import TestCase
 
@@ -15,6 +13,7 @@ from relay.bridges.otel import exporter
 from relay.bridges.otel.exporter import END_S, OtlpPipeline
 from relay.config.tracing import Tracing
 from relay.test.support.fixtures.otel import WAIT_S, SpanCollector
+from relay.test.support.polling import until_twisted
 
 reactor: Any = running
 
@@ -47,7 +46,7 @@ class CollectorTests(TestCase):
         (own,) = (each for each in set(threading.enumerate()) - before if "process_request" not in each.name)
         await way.close()
         self.assertEqual((len(self.server.spans), way.counts), (1000, (1000, 0)))
-        await self.until(lambda: not own.is_alive())
+        await until_twisted(reactor, lambda: not own.is_alive())
 
     async def test_spans_over_buffer_limit_are_dropped(self) -> None:
         """Spans that have no room are left out and counted; the log has one line about it."""
@@ -71,8 +70,8 @@ class CollectorTests(TestCase):
         way = self.begin(pause_s=3.0, timeout_s=30, spans_max=1)
         self.assertFalse(way.paused)
         self.make(way, 1)
-        await self.until(lambda: way.paused)
-        await self.until(lambda: not way.paused)
+        await until_twisted(reactor, lambda: way.paused)
+        await until_twisted(reactor, lambda: not way.paused)
         self.assertEqual(way.counts, (0, 1))
         self.server.silent.set()
         self.make(way, 1)
@@ -80,9 +79,3 @@ class CollectorTests(TestCase):
         began = reactor.seconds()
         await way.close()
         self.assertLess(reactor.seconds() - began, END_S + 5)
-
-    async def until(self, condition: Any) -> None:
-        """Let time pass until ``condition`` holds."""
-        while not condition():
-            waited: Deferred[None] = deferLater(reactor, 0.01)
-            await waited

@@ -11,15 +11,11 @@ import sys
 import tempfile
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from click.testing import CliRunner
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorProcess
-from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.utils import getProcessOutputAndValue
-from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from relay import errors
@@ -30,11 +26,8 @@ from relay.client import tx
 from relay.client.protocol.connection import CannotConnect
 from relay.config.queues import PushRule
 from relay.errors import ConfigError
+from relay.test.support.servers.cli_process import PROGRAM, Command
 from relay.test.support.servers.client_node import ClientNode
-from relay.test.support.servers.node_process import inherited
-
-PROGRAM = "from relay.cli.main import main; main()"
-
 
 FULL = "relay: cannot write to the standard output: No space left on device"
 
@@ -46,58 +39,6 @@ def is_running(pid: int) -> bool:
     except ProcessLookupError:
         return False
     return True
-
-
-class Command(ProcessProtocol):
-    """One run of a command."""
-
-    program = PROGRAM
-
-    def __init__(self, *words: str, stdin: bytes = b"") -> None:
-        self.out = b""
-        self.err = b""
-        self.ended: Deferred[int] = Deferred()
-        self._stdin = stdin
-        self._wanted: list[tuple[bytes, Deferred[None]]] = []
-        arguments = [sys.executable, "-c", self.program, *words]
-        self.process: Any = IReactorProcess(reactor).spawnProcess(self, sys.executable, arguments, inherited())
-
-    def said(self, text: bytes) -> Deferred[None]:
-        """Fires when the command has written ``text`` to either output."""
-        deferred: Deferred[None] = Deferred()
-        self._wanted.append((text, deferred))
-        self._look()
-        return deferred
-
-    def _look(self) -> None:
-        for wanted in self._wanted[:]:
-            if wanted[0] in self.out or wanted[0] in self.err:
-                self._wanted.remove(wanted)
-                wanted[1].callback(None)
-
-    # --- ProcessProtocol ------------------------------------------------------------------------------------------
-
-    def connectionMade(self) -> None:
-        """It runs."""
-        self.transport.write(self._stdin)  # type: ignore[union-attr]  # it is there now
-        self.transport.closeStdin()  # type: ignore[union-attr]  # as above
-
-    def outReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
-        """Its standard output."""
-        self.out += data
-        self._look()
-
-    def errReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
-        """Its standard error."""
-        self.err += data
-        self._look()
-
-    def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
-        """It is over."""
-        value: Any = reason.value
-        for _, deferred in self._wanted:
-            deferred.errback(AssertionError(f"ended with {value.exitCode}: {self.out!r} {self.err!r}"))
-        self.ended.callback(value.exitCode if value.signal is None else -value.signal)
 
 
 class CommandTests(unittest.TestCase):

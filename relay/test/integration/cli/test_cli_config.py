@@ -3,32 +3,21 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 
 import click
 import msgspec
 import yaml
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 
 from relay.cli import main
-from relay.cli.config import config
 from relay.cli.config_docs import page, sections, unit
 from relay.config import Config
 from relay.config.loader import load as config_load
 from relay.core.auth.passwords import parse
 from relay.errors import ConfigError, DeadlineExceeded, Denied, RelayError
-from relay.test.support.fixtures.config import ConfigCase
-
-
-class CommandCase(ConfigCase):
-    """Runs commands in this process."""
-
-    def run_command(self, *arguments: str, input: str | None = None, **environ: str) -> Result:
-        """The command's result, in an environment of only these variables."""
-        known = {name: None for name in os.environ if name.startswith("RELAY_")}
-        return CliRunner(env={**known, **environ}).invoke(config, arguments, input=input, standalone_mode=False)
+from relay.test.support.scenarios.config_commands import CommandCase
 
 
 class ConfigCommandTests(CommandCase):

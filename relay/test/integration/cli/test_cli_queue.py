@@ -17,7 +17,7 @@ from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import TestCase
 
 from relay.cli.main import cli
-from relay.test.integration.cli.test_cli_client import Command
+from relay.test.support.servers.cli_process import Command
 from relay.test.support.servers.client_node import ClientNode
 
 

@@ -27,6 +27,7 @@ from relay.errors import ConfigError, Denied, RelayError, Unavailable
 from relay.node.checks.config import problems
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.server_process import ServerProcess
 from relay.test.tools import handover
 
 CLUSTER_EXAMPLES = EXAMPLES / "cluster"
@@ -324,28 +325,11 @@ class ExampleTests(SynchronousTestCase):
             )
             file.write_text(text)
         script = str(Path(sys.executable).with_name("relay"))
-        with (folder / "log").open("wb") as log:
-            process = subprocess.Popen(
-                [str(folder / "start")],
-                cwd=folder,
-                stdout=log,
-                stderr=log,
-                stdin=subprocess.DEVNULL,
-                env={"RELAY": script, "PATH": "/usr/bin:/bin"},
-                start_new_session=True,
-            )
-        try:
-            urls = [word for port in ("8001", "8002", "8003") for word in ("--url", f"tcp://127.0.0.1:{ports[port]}")]
-            for _ in range(300):
-                result = run("status", *urls, "--timeout", "30")
-                if result.exit_code == 0 or process.poll() is not None:
-                    break
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(0.1)
-            self.assertEqual(result.exit_code, 0, result.output + (folder / "log").read_text())
-            process.send_signal(signal.SIGINT)
-            self.assertEqual(process.wait(60), 0)
-        finally:
-            if process.poll() is None:
-                process.send_signal(signal.SIGTERM)
-                process.wait(60)
+        example = ServerProcess("example", folder)
+        example.spawn([str(folder / "start")], {"RELAY": script, "PATH": "/usr/bin:/bin"}, start_new_session=True)
+        self.addCleanup(example.stop)
+
+        urls = [word for port in ("8001", "8002", "8003") for word in ("--url", f"tcp://127.0.0.1:{ports[port]}")]
+        example.wait_until(lambda: run("status", *urls, "--timeout", "30").exit_code == 0)
+        example.send(signal.SIGINT)
+        self.assertEqual(example.process.wait(60), 0)

@@ -3,20 +3,19 @@
 import json
 import os
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
 import sys
-import tempfile
-import time
 import urllib.request
 from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
+from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import inherited
+from relay.test.support.servers.server_process import ServerProcess
 
 SCRIPT = [str(Path(sys.executable).with_name("relay"))]
 MODULE = [sys.executable, "-m", "relay"]
@@ -25,9 +24,11 @@ WAIT_S = 60.0
 
 class RunTests(SynchronousTestCase):
     def setUp(self):
-        self.directory = Path(tempfile.mkdtemp(prefix="relay-run-"))
-        self.addCleanup(shutil.rmtree, self.directory)
-        self.web, self.stream = free_port(), free_port()
+        self.node = ServerProcess("node")
+        self.addCleanup(self.node.close)
+        self.directory = self.node.folder
+        self.web = free_port()
+        self.stream = free_port()
         self.environment = inherited() | {"PATH": str(self.directory), "RELAY_TIMING__UNREADY_S": "0"}
 
     def configure(self, name="relay.yaml", **settings):
@@ -38,37 +39,19 @@ class RunTests(SynchronousTestCase):
         (self.directory / name).write_text(json.dumps({"listeners": listeners, **settings}))  # JSON is valid YAML.
 
     def start(self, *command):
-        with (self.directory / "output").open("wb") as output:
-            self.process = subprocess.Popen(
-                command,
-                cwd=self.directory,
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-            )
-        self.addCleanup(self.process.wait)
-        self.addCleanup(self.process.kill)
+        self.node.spawn(command, self.environment)
 
-    def finished(self, *command):
+    def run_to_completion(self, *command):
         return subprocess.run(
             command, cwd=self.directory, env=self.environment, capture_output=True, text=True, timeout=WAIT_S
         )
 
-    @property
-    def output(self):
-        return (self.directory / "output").read_text()
-
     def wait_for(self, text):
-        deadline = time.monotonic() + WAIT_S
-        while text not in self.output:
-            self.assertIsNone(self.process.poll(), self.output)
-            self.assertLess(time.monotonic(), deadline, self.output)
-            time.sleep(0.02)
+        self.node.wait_until(lambda: text in self.node.log)
 
     def stop(self, number=signal.SIGTERM):
-        self.process.send_signal(number)
-        self.assertEqual(self.process.wait(WAIT_S), 0, self.output)
+        self.node.send(number)
+        self.assertEqual(self.node.process.wait(WAIT_S), 0, self.node.log)
 
     def test_run_uses_default_file(self):
         """It uses ./relay.yaml, prints the banner, reloads on SIGHUP, and leaves no pid file or log file."""
@@ -76,7 +59,7 @@ class RunTests(SynchronousTestCase):
         self.start(*SCRIPT, "run")
         self.wait_for(f"http://127.0.0.1:{self.web}/")
         self.configure(log={"level": "debug"})
-        self.process.send_signal(signal.SIGHUP)
+        self.node.send(signal.SIGHUP)
         self.wait_for("applied the changed configuration: log")
         self.assertEqual({each.name for each in self.directory.iterdir()}, {"relay.yaml", "relay-data", "output"})
         self.stop()
@@ -85,9 +68,9 @@ class RunTests(SynchronousTestCase):
         """``python -m relay start`` runs with the defaults, and the command that its banner suggests works."""
         self.start(*MODULE, "start", "--port", str(self.web), f"--port=stream={self.stream}")
         self.wait_for(" publish room.1 hello")
-        self.assertIn(f"http://127.0.0.1:{self.web}/", self.output)
-        (line,) = (line for line in self.output.splitlines() if line.endswith(" publish room.1 hello"))
-        done = self.finished(*shlex.split(line), "--url", f"tcp://127.0.0.1:{self.stream}")
+        self.assertIn(f"http://127.0.0.1:{self.web}/", self.node.log)
+        (line,) = (line for line in self.node.log.splitlines() if line.endswith(" publish room.1 hello"))
+        done = self.run_to_completion(*shlex.split(line), "--url", f"tcp://127.0.0.1:{self.stream}")
         self.assertEqual(done.returncode, 0, done.stderr)
         self.stop(signal.SIGINT)
 
@@ -97,14 +80,11 @@ class RunTests(SynchronousTestCase):
         self.configure("other.json", workers=2)
         self.start(*SCRIPT, "run", "--no-banner", "-c", "other.json")
         self.wait_for("is running")
-        deadline = time.monotonic() + WAIT_S
-        while "\nrelay_workers 2" not in (metrics := self.metrics()):
-            self.assertLess(time.monotonic(), deadline, metrics)
-            time.sleep(0.05)
-        (worker,) = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
+        wait_until(lambda: "\nrelay_workers 2" in self.metrics(), self.metrics, interval_s=0.05)
+        (worker,) = self.node.child_pids()
         self.stop()
-        self.assertRaises(ProcessLookupError, os.kill, int(worker), 0)
-        self.assertNotIn(" publish room.1 hello", self.output)
+        self.assertRaises(ProcessLookupError, os.kill, worker, 0)
+        self.assertNotIn(" publish room.1 hello", self.node.log)
 
     def metrics(self):
         with urllib.request.urlopen(f"http://127.0.0.1:{self.web}/metrics", timeout=WAIT_S) as response:
@@ -118,7 +98,7 @@ class RunTests(SynchronousTestCase):
         self.stop()
 
     def assert_fails(self, arguments, message):
-        done = self.finished(*SCRIPT, "run", *arguments)
+        done = self.run_to_completion(*SCRIPT, "run", *arguments)
         self.assertEqual((done.returncode, done.stdout, done.stderr.count("\n")), (1, "", 1), done.stderr)
         self.assertIn(message, done.stderr)
 
@@ -140,5 +120,5 @@ class RunTests(SynchronousTestCase):
 
     def test_module_has_same_errors_and_exit_status(self):
         """``python -m relay`` reports errors under the name ``relay``, with the same exit status."""
-        script, module = (self.finished(*command, "no-such-command") for command in (SCRIPT, MODULE))
+        script, module = (self.run_to_completion(*command, "no-such-command") for command in (SCRIPT, MODULE))
         self.assertEqual((module.returncode, module.stderr), (2, script.stderr))

@@ -25,7 +25,8 @@ from relay.client.direct import manager
 from relay.client.direct.conversation import Direct
 from relay.client.events import Event
 from relay.client.options import ClientOptions, DirectSettings
-from relay.test.integration.node.test_workers import apart
+from relay.test.support.polling import until
+from relay.test.support.scenarios.workers import connect_to_each_worker
 from relay.test.support.servers.node_process import NodeProcess
 
 WAIT_S = 60.0
@@ -62,12 +63,7 @@ class Scenes:
         return self.clients[-1]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Wait for it."""
-        for _ in range(int(WAIT_S * 100)):
-            if condition():
-                return
-            await self.sleep()
-        self.case.fail("not in time")
+        await until(condition, sleep=lambda seconds: self.sleep())
 
     async def pair(self, set_up: Callable[[Direct], object], options: ClientOptions | None = None) -> list[Direct]:
         """Ann's and Bob's side of one conversation; ``set_up`` gets Bob's."""
@@ -282,7 +278,7 @@ class WithWorkers(SynchronousTestCase):
 
     async def on_both(self, node: NodeProcess) -> None:
         async with AsyncExitStack() as stack:
-            await self.talk(*await apart(stack, node.tcp, node.tcp, user="ann"))
+            await self.talk(*await connect_to_each_worker(stack, node.tcp, node.tcp, user="ann"))
 
     async def talk(self, one: Client, other: Client) -> None:
         other.on_direct(lambda direct: direct.register("echo", lambda pull: pull.value))

@@ -20,6 +20,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.test.support import js
+from relay.test.support.polling import until_twisted
 from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
 
@@ -55,10 +56,6 @@ class PythonClientTests(TokenCase):
         self.addCleanup(lambda: Deferred.fromCoroutine(client.close()))
         return client
 
-    async def until(self, condition):
-        while not condition():
-            await self.node.turn()
-
     def expiry(self):
         """Return when the token of the subscription to ``chat`` expires, or 0 if there is none."""
         grants = [each.grants for each in self.node.hub.sessions.values() if each.grants]
@@ -67,7 +64,7 @@ class PythonClientTests(TokenCase):
     async def assert_renewed(self, *tokens):
         client, ended = await self.connect("none"), []
         subscription = await client.subscribe("chat", token=iter(tokens).__next__, on_end=ended.append)
-        await self.until(lambda: ended or self.expiry() > time.time() + 100)
+        await until_twisted(reactor, lambda: ended or self.expiry() > time.time() + 100)
         await (await self.connect("all")).publish("chat", "hello")
         self.assertEqual(((await anext(aiter(subscription))).value, ended), ("hello", []))
         self.assertEqual(self.presented, list(tokens))
@@ -81,7 +78,7 @@ class PythonClientTests(TokenCase):
     async def test_callback_that_returns_expired_tokens_ends_the_subscription(self):
         client, ended = await self.connect("none"), []
         await client.subscribe("chat", token=iter(["chat 0.1", "chat -1"]).__next__, on_end=ended.append)
-        await self.until(lambda: ended)
+        await until_twisted(reactor, lambda: ended)
         self.assertIsInstance(ended[0], errors.Expired)
 
     async def test_failing_callback_fails_the_subscription(self):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import time
 import urllib.error
 import urllib.request
 
@@ -16,6 +15,7 @@ from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.errors import Unavailable
+from relay.test.support.polling import until
 from relay.test.support.servers.cluster_processes import cluster
 from relay.test.support.servers.node_process import WAIT_S
 
@@ -86,10 +86,7 @@ class ReadinessTests(SynchronousTestCase):
         node.start()
 
     async def disconnected(self, client):
-        deadline = time.monotonic() + WAIT_S
-        while client.state == "ready":
-            self.assertLess(time.monotonic(), deadline)
-            await asyncio.sleep(0.01)
+        await until(lambda: client.state != "ready")
 
     async def check_removal(self, remaining, removed):
         async with await connect(removed.tcp) as client, await connect(remaining.tcp) as operator:

@@ -25,6 +25,7 @@ from relay.config.addresses import host_and_port, multicast_group, written
 from relay.interfaces import IRegistry
 from relay.test.support.fixtures import reactor
 from relay.test.support.fixtures.reactor import ReactorTestCase
+from relay.test.support.polling import until_twisted
 
 LOOK_S = 0.02
 
@@ -164,11 +165,6 @@ class Finding(ReactorTestCase):
         node.start(port.getHost().port)
         return node, told
 
-    async def until(self, true: Callable[[], bool]) -> None:
-        """Wait; the test's limit is the fixture's."""
-        while not true():
-            await self.later(0.005)
-
     def stands(self, node: Mesh, *others: int) -> bool:
         """Whether it can send to them, and to no other."""
         dialers = node.links.dialers
@@ -182,13 +178,13 @@ class Finding(ReactorTestCase):
             (first, told), (second, other) = self.node(1), self.node(2)
             here, there = (f"127.0.0.1:{each.port}" for each in (told, other))
             told.found([here, there, "127.0.0.1:1"])
-            await self.until(lambda: self.stands(first, 2) and self.stands(second, 1))
+            await until_twisted(self.reactor, lambda: self.stands(first, 2) and self.stands(second, 1))
             told.found([here, there])
             second.stop()
             await self.forgets(first)
             third, other = self.node(3)
             told.found([f"127.0.0.1:{other.port}"])
-            await self.until(lambda: self.stands(first, 3) and self.stands(third, 1))
+            await until_twisted(self.reactor, lambda: self.stands(first, 3) and self.stands(third, 1))
 
         self.drive(body)
 
@@ -198,7 +194,9 @@ class Finding(ReactorTestCase):
         async def body() -> None:
             (first, told), (second, other) = self.node(1), self.node(2)
             told.found([f"127.0.0.1:{other.port}"])
-            await self.until(lambda: first.links.connected_nodes() == {2} and second.links.connected_nodes() == {1})
+            await until_twisted(
+                self.reactor, lambda: first.links.connected_nodes() == {2} and second.links.connected_nodes() == {1}
+            )
             second.links.forget(1)
             await self.forgets(first)
 
@@ -229,10 +227,10 @@ class Finding(ReactorTestCase):
                 # It finds the one before it, hears of the hub there, and then sees all.
                 told.found(addresses[-1:])
                 addresses.append(f"127.0.0.1:{told.port}")
-                await self.until(partial(everybody, routes, range(1, number)))
+                await until_twisted(self.reactor, partial(everybody, routes, range(1, number)))
                 told.found(addresses)
-            await self.until(lambda: self.stands(nodes[1][0], *range(2, 9)))
-            await self.until(partial(everybody, nodes[8][1], range(1, 8)))
+            await until_twisted(self.reactor, lambda: self.stands(nodes[1][0], *range(2, 9)))
+            await until_twisted(self.reactor, partial(everybody, nodes[8][1], range(1, 8)))
             self.assertEqual(set(nodes[8][0].links.dialers), {1, 7})
 
         def everybody(routes: MultiHopRouter, others: range) -> bool:
@@ -247,10 +245,10 @@ class Finding(ReactorTestCase):
         async def body() -> None:
             (first, told), (_, second), (third, other) = self.node(1, nodes_max=1), self.node(2), self.node(3)
             told.found([f"127.0.0.1:{second.port}"])
-            await self.until(lambda: self.stands(first, 2))
+            await until_twisted(self.reactor, lambda: self.stands(first, 2))
             told.found([f"127.0.0.1:{other.port}"])
             other.found([f"127.0.0.1:{told.port}"])
-            await self.until(lambda: first.links.refusals > 0)
+            await until_twisted(self.reactor, lambda: first.links.refusals > 0)
             self.assertEqual((list(first.links.dialers), list(third.links.dialers)), ([2], []))
 
         self.drive(body)
@@ -263,7 +261,7 @@ class Finding(ReactorTestCase):
             names = DnsDiscovery([("localhost", 7), ("nobody.invalid", 7)], LOOK_S, self.reactor)
             self.addCleanup(names.stop)
             names.start(1, found.extend)
-            await self.until(lambda: found.count("127.0.0.1:7") > 2)
+            await until_twisted(self.reactor, lambda: found.count("127.0.0.1:7") > 2)
             self.assertLessEqual(set(found), {"127.0.0.1:7", "[::1]:7"})
 
         self.drive(body)

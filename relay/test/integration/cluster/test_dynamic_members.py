@@ -26,9 +26,9 @@ from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster, ClusterMembers, ClusterPeer
 from relay.errors import Conflict, NotFound, RelayError, Unavailable
 from relay.node.checks.cluster import check_cluster
-from relay.test.integration.cluster.test_slot_nodes import CHANNELS, QUEUES, again, until
 from relay.test.support.clusters.group_cluster import GroupCluster
-from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.polling import until, when_available
+from relay.test.support.servers.cluster_processes import CHANNELS, QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 
 SECRET = b"the secret of the tests"
@@ -284,20 +284,20 @@ class Nodes(SynchronousTestCase):
         """What members have to catch up with."""
         async with await connect(self.first.tcp, user="ann") as ann:
             for channel in CHANNELS:
-                await again(partial(ann.publish, channel, "before"))
+                await when_available(partial(ann.publish, channel, "before"))
 
     async def talk(self, one: NodeProcess, other: NodeProcess) -> None:
         """From member to member."""
         async with await connect(one.tcp, user="ann") as ann, await connect(other.tcp, user="bob") as bob:
             got: list[Any] = []
             for channel in CHANNELS:
-                await again(partial(ann.publish, channel, "after"))
-                await again(partial(bob.publish, channel, "last"))
+                await when_available(partial(ann.publish, channel, "after"))
+                await when_available(partial(bob.publish, channel, "last"))
                 found = await bob.history(channel)
                 self.assertEqual([each.value for each in found.events], ["before", "after", "last"])
             await bob.subscribe("room", lambda event: got.append(event.value))
             await until_reached(ann, got)
-            await again(partial(ann.enqueue, QUEUES[0], "job"))
+            await when_available(partial(ann.enqueue, QUEUES[0], "job"))
             async for delivery in bob.consume(QUEUES[0], ack="explicit", credits=1):
                 self.assertEqual(delivery.value, "job")
                 break

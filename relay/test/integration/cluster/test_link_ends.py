@@ -15,6 +15,7 @@ from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import LinkOptions, TcpTransport
 from relay.test.support.fixtures.links import anybody, framed, hello_of, side
 from relay.test.support.fixtures.reactor import ReactorTestCase
+from relay.test.support.polling import until_twisted
 
 LOOK_S = 0.02
 
@@ -49,11 +50,6 @@ class UvEnds(ReactorTestCase):
         super().setUp()
         self.patch(transport_module, "POLL_INTERVAL_S", LOOK_S)
 
-    async def until(self, true: Any) -> None:
-        """Wait; the test's limit is the fixture's."""
-        while not true():
-            await self.later(0.005)
-
     async def begin(self) -> tuple[TcpTransport, list[Acceptor]]:
         """A node whose only link stands, and is paused: the other side takes nothing."""
         links: list[Acceptor] = []
@@ -73,7 +69,7 @@ class UvEnds(ReactorTestCase):
         node.add(2, f"tcp:127.0.0.1:{port.getHost().port}")
         node.start()
         dialer = node.dialers[2]
-        await self.until(lambda: dialer.link is not None and dialer.link.is_up)
+        await until_twisted(self.reactor, lambda: dialer.link is not None and dialer.link.is_up)
         first = dialer.link
         assert first is not None
         while not first.paused:
@@ -91,8 +87,8 @@ class UvEnds(ReactorTestCase):
             assert first is not None
             wire: Any = links[0].transport
             wire.write(b"!")
-            await self.until(lambda: node.dialers[2].link is not first)
-            await self.until(lambda: node.send(2, URGENT, b"frame"))
+            await until_twisted(self.reactor, lambda: node.dialers[2].link is not first)
+            await until_twisted(self.reactor, lambda: node.send(2, URGENT, b"frame"))
             self.assertEqual((first.disconnected, node.dialers[2].established_count), (True, 2))
 
         self.drive(body)
@@ -106,7 +102,7 @@ class UvEnds(ReactorTestCase):
             assert first is not None and first.transport is not None
             first.ended = True
             first.transport.loseConnection()
-            await self.until(lambda: node.dialers[2].established_count == 2)
+            await until_twisted(self.reactor, lambda: node.dialers[2].established_count == 2)
             self.assertTrue(first.disconnected)
 
         self.drive(body)

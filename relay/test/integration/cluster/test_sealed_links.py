@@ -21,9 +21,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet import reactor as global_reactor
 from twisted.internet.defer import Deferred
-from twisted.internet.error import ConnectionDone
-from twisted.internet.testing import StringTransport
-from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
@@ -32,76 +29,16 @@ from relay.cluster.links.frames import BULK, URGENT, Propose, encode_propose
 from relay.cluster.links.handshake import HELLO_BYTES_MAX
 from relay.cluster.links.link import LENGTH, Deframer, IncomingLink, OutgoingLink
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
-from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver
 from relay.test.support.fixtures.links import anybody, framed, hello_of, side
+from relay.test.support.scenarios.link_pair import FRAME_BYTES_MAX, Pair
 from relay.wire.secure_records import LENGTH_BYTES, RECORD_BYTES_MAX, StreamSealer
 
-FRAME_BYTES_MAX = 4 << 20
 COMMAND = b"put accounts/alice 1000000 and tell nobody"
 PROPOSAL = encode_propose(Propose(1, 2, 3, [COMMAND]))
 SECRET = "e2baa539e5eb98b2ea39d5e20e1920d01e8987fd42a842be3ac200683b26c0fa"
 RECORD = "00197f82790871e34e316c5a28740604e6d59aeb8a24447e694832"
 """The vector's, as they were when it was made."""
-
-
-class Pair:
-    """A link from node ``a`` to node ``b`` in memory: what passed on it, and what came of it."""
-
-    def __init__(
-        self, secrets: tuple[bytes, bytes] = (b"s", b"s"), nodes: tuple[int, int] = (1, 2), shakes: bool = True
-    ) -> None:
-        a, b = nodes
-        self.got: list[bytes] = []
-        self.why: list[str] = []
-        self.outgoing = OutgoingLink(
-            side(secrets[0], hello_of(a), anybody, b), (FRAME_BYTES_MAX,) * 3, lambda *_: None, self._lost
-        )
-        self.incoming = IncomingLink(
-            side(secrets[1], hello_of(b), anybody),
-            FRAME_BYTES_MAX,
-            lambda *_: None,
-            lambda node, frame: self.got.append(frame),
-            self._lost,
-        )
-        self.wires = (StringTransport(), StringTransport())
-        self.passed = (bytearray(), bytearray())
-        self.incoming.makeConnection(self.wires[1])
-        self.outgoing.makeConnection(self.wires[0])
-        if shakes:
-            self.pump()
-
-    def _lost(self, link: object, why: RemoteProtocolError | None) -> None:
-        self.why.append(str(why) if why is not None else "")
-
-    def pump(self) -> None:
-        """Bytes pass both ways until there are none."""
-        while any(wire.value() for wire in self.wires):
-            for end, other in enumerate((self.incoming, self.outgoing)):
-                data = self.written(end)
-                self.passed[end].extend(data)
-                if data:
-                    other.dataReceived(data)
-
-    def written(self, end: int = 0) -> bytes:
-        """What an end has written and is not on its way yet; 0: the dialler's."""
-        data: bytes = self.wires[end].value()
-        self.wires[end].clear()
-        return data
-
-    def records(self, *frames: bytes) -> list[bytes]:
-        """What the dialler writes for each of ``frames``."""
-        records = []
-        for frame in frames:
-            assert self.outgoing.send(BULK, frame)
-            records.append(self.written())
-        return records
-
-    def lost(self) -> list[str]:
-        """Both connections are gone: why, the acceptor's reason first."""
-        for link in (self.incoming, self.outgoing):
-            link.connectionLost(Failure(ConnectionDone()))
-        return self.why
 
 
 class Sealing(SynchronousTestCase):

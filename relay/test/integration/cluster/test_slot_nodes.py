@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -16,47 +15,17 @@ from relay.client.aio import connect
 from relay.client.api import Client
 from relay.client.events import Event
 from relay.config.store import Store
-from relay.errors import RelayError, Unavailable
+from relay.errors import RelayError
 from relay.interfaces.records import DEAD, HistoryAppend, QueuePut, QueueSettlement, Retention
 from relay.store.sqlite.store import SqliteStore
-from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
+from relay.test.support.polling import until, until_response, when_available
+from relay.test.support.servers.cluster_processes import CHANNELS, QUEUES, ClusterProcesses, cluster
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 WAIT_S = 30.0
-CHANNELS = [f"kept.{number}" for number in range(8)]
-"""Of all groups."""
-QUEUES = [f"jobs.{number}" for number in range(5)]
-"""Likewise."""
 T = TypeVar("T")
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait for ``condition``; an ``AssertionError`` when it does not come."""
-    end = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end
-        await asyncio.sleep(0.01)
-
-
-async def until_async(ask: Callable[[], Awaitable[T]], condition: Callable[[T], Any]) -> None:
-    """The same of something that has to be asked for."""
-    end = time.monotonic() + WAIT_S
-    while not condition(await ask()):
-        assert time.monotonic() < end
-        await asyncio.sleep(0.05)
-
-
-async def again(ask: Callable[[], Awaitable[T]]) -> T:
-    """What ``ask`` gives, as soon as the cluster has begun."""
-    end = time.monotonic() + WAIT_S
-    while True:
-        try:
-            return await ask()
-        except Unavailable as error:
-            assert error.outcome == "not_done" and time.monotonic() < end, error
-            await asyncio.sleep(0.01)
 
 
 class Work:
@@ -130,7 +99,7 @@ class Nodes(SynchronousTestCase):
         await nodes.founded(*CHANNELS)  # what is proposed before there are leaders may end with an unknown outcome
         async with await connect(nodes.url(1), user="ann") as ann, await connect(nodes.url(3), user="eve") as eve:
             for channel in CHANNELS:
-                first = await again(partial(ann.publish, channel, 0))
+                first = await when_available(partial(ann.publish, channel, 0))
                 assert first is not None
                 self.assertEqual(first.offset, 1)
             await self.take_over(eve)
@@ -142,11 +111,11 @@ class Nodes(SynchronousTestCase):
 
     async def take_over(self, eve: Client) -> None:
         """What one node had before is there for the clients of another, under its old place."""
-        await until_async(lambda: eve.history("kept.old"), lambda found: found.events)
+        await until_response(lambda: eve.history("kept.old"), lambda found: found.events)
         found = await eve.history("kept.old")
         self.assertEqual([(each.offset, each.value) for each in found.events], [(1, "before")])
         self.assertEqual((1, found.epoch), self.before)
-        await until_async(lambda: eve.queue("old", "info"), lambda info: (info["waiting"], info["dead"]) == (2, 1))
+        await until_response(lambda: eve.queue("old", "info"), lambda info: (info["waiting"], info["dead"]) == (2, 1))
         consumption = eve.consume("old", ack="explicit", credits=1)
         taken = []
         async for delivery in consumption:
@@ -177,7 +146,7 @@ class Nodes(SynchronousTestCase):
     async def queues(self, ann: Client, also_ann: Client, eve: Client) -> None:
         """What is put on one node is taken on another, whichever leads the queue; what is not done comes again."""
         for queue in QUEUES:
-            put = await again(partial(ann.enqueue, queue, "first", idempotency_key="k"))
+            put = await when_available(partial(ann.enqueue, queue, "first", idempotency_key="k"))
             same = await also_ann.enqueue(queue, "first", idempotency_key="k")
             self.assertEqual((put.offset, same.offset), (1, 1))
             await eve.enqueue(queue, "second")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 from random import Random
-from time import monotonic, time
+from time import time
 from typing import Any
 
 from twisted.internet import reactor
@@ -38,7 +38,8 @@ from relay.node.core import CoreService
 from relay.node.service import NodeServices
 from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.fixtures.majula import TOKEN
-from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, saying, scene, until
+from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, saying, scene
+from relay.test.support.polling import until
 from relay.wire import websocket
 
 REACTOR: Any = reactor
@@ -79,13 +80,14 @@ class InProcess(TestCase):
         return node
 
     async def until(self, condition: Callable[[], object], *ticking: NodeServices) -> None:
-        """Wait until it holds."""
-        end = monotonic() + WAIT_S
-        while not condition():
-            self.assertLess(monotonic(), end)
-            await deferLater(REACTOR, 0.02)
-            for each in ticking:
-                each[MajulaService].tick(0)
+        """Wait until ``condition()`` is true, running the periodic work of the ``ticking`` nodes meanwhile."""
+
+        async def sleep_and_tick(seconds: float) -> None:
+            await deferLater(REACTOR, seconds)
+            for node in ticking:
+                node[MajulaService].tick(0)
+
+        await until(condition, interval_s=0.02, sleep=sleep_and_tick)
 
     async def linked(self, one: NodeServices, other: NodeServices) -> None:
         """Wait until the two nodes are neighbours."""

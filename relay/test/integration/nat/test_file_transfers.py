@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import hashlib
 import os
 import random
 import shutil
-import tempfile
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -30,47 +27,10 @@ from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.nat.files.partial_file import PartialFile, root_of
 from relay.nat.files.store import IDLE_S, FileRepository, StoredFile
-from relay.test.support.fixtures.tunnel import Line, Scene, scene, token, until
+from relay.test.support.fixtures.tunnel import Line, scene, token
+from relay.test.support.polling import until
+from relay.test.support.scenarios.file_transfers import CONTENT, Transfers, sha, temporary
 from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES, ChunkPart, Offer, check_file_name, write_piece
-
-CONTENT = random.Random(1).randbytes(3 * CHUNK_BYTES + 12_345)
-
-
-def sha(data: bytes) -> bytes:
-    """Its SHA-256."""
-    return hashlib.sha256(data).digest()
-
-
-def temporary(case: SynchronousTestCase) -> Path:
-    """A folder until the end of the test."""
-    folder = Path(tempfile.mkdtemp(prefix="relay-files-"))
-    case.addCleanup(shutil.rmtree, folder)
-    return folder
-
-
-class Transfers(Scene):
-    """Has a folder to send from, and one to receive into."""
-
-    def setUp(self) -> None:
-        """The folders."""
-        self.out, self.inbox = temporary(self), temporary(self)
-
-    def file(self, name: str = "a.bin", content: bytes = CONTENT) -> Path:
-        """One to send."""
-        (self.out / name).write_bytes(content)
-        return self.out / name
-
-    def has(self, name: str = "a.bin", content: bytes = CONTENT) -> None:
-        """It has arrived."""
-        self.assertEqual(sha((self.inbox / name).read_bytes()), sha(content))
-
-    def names(self) -> list[str]:
-        """What the receiver's folder has."""
-        return sorted(os.listdir(self.inbox))
-
-    async def receiver(self, user: str, accept: Callable[[Incoming], bool] = lambda _: True, **more: Any) -> Receiver:
-        """One that takes files."""
-        return await self.stack.enter_async_context(Receiver(await self.client(user), self.inbox, accept, **more))
 
 
 class BetweenClients(Transfers):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import random
 import signal
 import socket
 from collections import Counter
@@ -17,7 +16,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.bench.ports import free_port
-from relay.client.api import Client
 from relay.client.tunnels import service as services
 from relay.client.tunnels import udp_flows
 from relay.client.tunnels.forward import Forwards
@@ -37,11 +35,10 @@ from relay.test.support.fixtures.tunnel import (
     saying,
     scene,
     token,
-    until,
 )
+from relay.test.support.polling import until
+from relay.test.support.scenarios.tunnels import DATA, listed
 from relay.wire.tunnels import frames
-
-DATA = random.Random(0).randbytes(3_000_000)
 
 
 async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
@@ -50,11 +47,6 @@ async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
     with contextlib.suppress(OSError):  # it was reset, which reading says
         writer.write_eof()
     return await reader.read()
-
-
-async def listed(admin: Client, name: str) -> list[dict[str, Any]]:
-    """What operators see of a name."""
-    return [each for each in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if each["tunnel"] == name]
 
 
 class Tcp(Scene):

@@ -11,8 +11,8 @@ from typing import Any
 
 from relay import errors
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
-from relay.test.integration.nat.test_tunnels import DATA, listed
 from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, Writer, echo, scene
+from relay.test.support.scenarios.tunnels import DATA, listed
 
 
 def site(name: bytes, proxied: bool = False) -> Handler:

@@ -28,8 +28,10 @@ from relay.config.auth import Auth, Jwt
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.node.process.banner import banner
 from relay.test.support.fixtures.tls import Authority
+from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
+from relay.testing._process import responds_ok
 
 DOCKER_STOP_S = 10.0
 WAIT_S = 30.0
@@ -69,25 +71,16 @@ class StartCase(SynchronousTestCase):
         self.addCleanup(process.kill)
         return process
 
-    def fails(self, *words: str) -> str:
-        """The only line of a start that does not work."""
+    def startup_error(self, *words: str) -> str:
+        """Check that twistd fails with a single line of output, and return that line."""
         process = self.twistd(*words)
-        said, _ = process.communicate(timeout=WAIT_S)
-        self.assertEqual((process.returncode, said.count("\n")), (1, 1), said)
+        output, _ = process.communicate(timeout=WAIT_S)
+        self.assertEqual((process.returncode, output.count("\n")), (1, 1), output)
         self.assertFalse((self.folder / "twistd.pid").exists())
-        return said.strip()
+        return output.strip()
 
-    def runs(self, port: int) -> None:
-        """Waits until a node answers at ``port``."""
-        deadline = time.monotonic() + WAIT_S
-        while True:
-            try:
-                with urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=5) as answer:
-                    self.assertEqual(answer.status, 200)
-                    return
-            except OSError:
-                self.assertLess(time.monotonic(), deadline)
-                time.sleep(0.05)
+    def wait_until_ready(self, port: int) -> None:
+        wait_until(lambda: responds_ok(port), "the node to become ready")
 
 
 class FailingTests(StartCase):
@@ -100,29 +93,29 @@ class FailingTests(StartCase):
             for taken, port in ((one, self.web), (other, self.stream)):
                 taken.bind(("127.0.0.1", port))
                 taken.listen()
-            said = self.fails("-n", "relay", f"--config={file}")
-            self.assertEqual(self.fails("relay", f"--config={file}"), said)
-            start, _, flags = said.partition("; to use free ones, add ")
+            output = self.startup_error("-n", "relay", f"--config={file}")
+            self.assertEqual(self.startup_error("relay", f"--config={file}"), output)
+            start, _, flags = output.partition("; to use free ones, add ")
             self.assertEqual(start, f"relay: ports {self.web} and {self.stream} are in use by another program")
             process = self.twistd("-n", "relay", f"--config={file}", *flags.split())
-            self.runs(int(flags.split()[1]))
+            self.wait_until_ready(int(flags.split()[1]))
             process.terminate()
             self.assertEqual(process.wait(WAIT_S), 0)
 
     def test_usage_errors_are_not_hidden_by_help(self) -> None:
         """A mistake on the command line or in the file is not lost in twistd's help."""
-        self.assertEqual(self.fails("-n", "relay", "--prot=1"), "relay: option --prot not recognized")
-        self.assertIn("--config=relay.yaml", self.fails("-n", "relay", "relay.yaml"))
+        self.assertEqual(self.startup_error("-n", "relay", "--prot=1"), "relay: option --prot not recognized")
+        self.assertIn("--config=relay.yaml", self.startup_error("-n", "relay", "relay.yaml"))
         file = self.configure(limts={})
-        self.assertIn("did you mean limits?", self.fails("relay", f"--config={file}"))
+        self.assertIn("did you mean limits?", self.startup_error("relay", f"--config={file}"))
 
     def test_daemon_reports_late_errors_on_terminal(self) -> None:
         """Also what is found only when the daemon has left the terminal is told there, whole."""
         file = self.configure()
         (self.folder / "data").mkdir()
         (self.folder / "data" / "node.id").write_text("this is not the id of a node")
-        said = self.fails("relay", f"--config={file}")
-        self.assertEqual(said, f"relay: {self.folder}/data/node.id does not hold a node id of 16 hexadecimal digits")
+        output = self.startup_error("relay", f"--config={file}")
+        self.assertEqual(output, f"relay: {self.folder}/data/node.id does not hold a node id of 16 hexadecimal digits")
         self.assertIn("does not hold a node id", (self.folder / "twistd.log").read_text())
 
 
@@ -172,7 +165,7 @@ class FirstStartTests(StartCase):
     def output(self, *options: str) -> list[str]:
         ports = [f"--port={self.web}", f"--port=stream={self.stream}"]
         process = self.twistd("-n", "relay", "--banner", *ports, *options)
-        self.runs(self.web)
+        self.wait_until_ready(self.web)
         process.terminate()
         return process.communicate(timeout=WAIT_S)[0].splitlines()
 
@@ -195,7 +188,7 @@ class RunningTests(StartCase):
         file = self.configure()
         for words, name in ((["-n"], ""), (["-n", "--pidfile=my.pid"], "my.pid"), ([], "twistd.pid")):
             process = self.twistd(*words, "relay", f"--config={file}")
-            self.runs(self.web)
+            self.wait_until_ready(self.web)
             self.assertEqual([each.name for each in self.folder.glob("*.pid")], [name] if name else [])
             pid = int((self.folder / name).read_text()) if name else process.pid
             os.kill(pid, signal.SIGTERM)
@@ -218,10 +211,10 @@ class RunningTests(StartCase):
         config["listeners"][1]["tls"] = {"certificate": "chain.pem", "key": "key.pem"}
         (self.folder / file).write_text(json.dumps(config))
         process = self.twistd("-n", "--uid=nobody", "relay", f"--config={file}")
-        self.runs(self.web)
+        self.wait_until_ready(self.web)
         process.terminate()
-        said, _ = process.communicate(timeout=WAIT_S)
-        self.assertIn("may not read key.pem: when the certificate is renewed, the old one stays in use", said)
+        output, _ = process.communicate(timeout=WAIT_S)
+        self.assertIn("may not read key.pem: when the certificate is renewed, the old one stays in use", output)
         self.assertEqual({each.stat().st_uid for each in (self.folder / "data").iterdir()}, {nobody.pw_uid})
 
     def test_node_stops_within_docker_grace_period(self) -> None:

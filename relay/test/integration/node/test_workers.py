@@ -35,16 +35,15 @@ from relay.node.checks.config import problems
 from relay.node.workers import identity
 from relay.node.workers.connection_counts import STEP_S
 from relay.node.workers.identity import count_of
-from relay.test.integration.core.test_migration_nodes import Moving
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
+from relay.test.support.polling import until
+from relay.test.support.scenarios.migration import MigrationCase
+from relay.test.support.scenarios.workers import WORKERS, Values, connect_to_each_worker, worker_of
 from relay.test.support.servers.node_process import NodeProcess, running
 
-WORKERS = 2
 CHANNELS = 'relay_channels{realm="default"}'
 SESSIONS = 'relay_sessions{dialect="relay.binary",transport="tcp"}'
 WAIT_S = 60.0
-PREFIX_LETTERS = 12
-"""Of a session's id: the node and the number of the worker."""
 PORTS = {name: free_port() for name in ("udp", "kcp", "quic", "proxied", "hook")}
 PER_ADDRESS_MAX = 6
 VERSION2 = CallbackAPIVersion.VERSION2
@@ -81,26 +80,6 @@ def node() -> NodeProcess:
     return made.start()
 
 
-def others(of: NodeProcess) -> list[int]:
-    """The processes of the workers beside the first."""
-    return [int(each) for each in Path(f"/proc/{of.pid}/task/{of.pid}/children").read_text().split()]
-
-
-class Values(list[Any]):
-    """What a subscription got."""
-
-    def __call__(self, event: Any) -> None:
-        self.append(event.value)
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait for it; an ``AssertionError`` when it does not come."""
-    end = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end, node().log
-        await asyncio.sleep(0.01)
-
-
 def lost(clients: list[Client]) -> bool:
     """Whether none of them is connected."""
     return all(each.state != "ready" for each in clients)
@@ -116,25 +95,6 @@ def first_worker() -> str:
     """Of the sessions of worker 0, what ``worker_of`` gives: its number is 0."""
     own = (node().folder / "data" / "node.id").read_text().strip()
     return base64.urlsafe_b64encode(bytes.fromhex(own) + b"\0").decode()
-
-
-def worker_of(client: Client) -> str:
-    """What of the session's id tells its worker."""
-    return client.welcome.session[:PREFIX_LETTERS]
-
-
-async def apart(stack: AsyncExitStack, *urls: str, **options: Any) -> list[Client]:
-    """A client at each worker."""
-    found: dict[str, Client] = {}
-    end = time.monotonic() + WAIT_S
-    while len(found) < WORKERS:
-        assert time.monotonic() < end
-        client = await connect(urls[len(found) % len(urls)] if urls else node().tcp, **options)
-        if worker_of(client) in found:
-            await client.close()
-        else:
-            found[worker_of(client)] = await stack.enter_async_context(client)
-    return list(found.values())
 
 
 async def asked(ask: Callable[[], Awaitable[T]], condition: Callable[[T], Any]) -> None:
@@ -169,7 +129,7 @@ class WorkerTests(SynchronousTestCase):
         """Channels, users and procedures, over TCP and WebSocket."""
 
         async def body(stack: AsyncExitStack) -> None:
-            one, two = await apart(stack, node().tcp, node().websocket)
+            one, two = await connect_to_each_worker(stack, node().tcp, node().websocket)
             got: list[Any] = []
             await two.subscribe("room.a", lambda event: got.append(event.value))
             await settled()  # the reply waits 0.2 s at most for the other worker
@@ -240,7 +200,7 @@ class WorkerTests(SynchronousTestCase):
 
             server = await asyncio.start_server(take, "127.0.0.1", PORTS["hook"])
             stack.callback(server.close)
-            clients = await apart(stack)
+            clients = await connect_to_each_worker(stack, node().tcp)
             await until(lambda: all(each.welcome.session.encode() in told for each in clients))
 
         tried(body)
@@ -253,7 +213,7 @@ class WorkerTests(SynchronousTestCase):
             return [found.get(each) for each in (SESSIONS, CHANNELS, "relay_workers")]
 
         async def body(stack: AsyncExitStack) -> None:
-            clients = [*await apart(stack, own.tcp), *await apart(stack, own.tcp)]
+            clients = [*await connect_to_each_worker(stack, own.tcp), *await connect_to_each_worker(stack, own.tcp)]
             for each in clients:
                 await each.subscribe("counted")
                 await each.subscribe(f"counted.{worker_of(each)}")
@@ -267,8 +227,8 @@ class WorkerTests(SynchronousTestCase):
         operate = ClientOptions(operates=True)
 
         async def body(stack: AsyncExitStack) -> None:
-            clients = await apart(stack)
-            for each in await apart(stack, options=operate):
+            clients = await connect_to_each_worker(stack, node().tcp)
+            for each in await connect_to_each_worker(stack, node().tcp, options=operate):
                 sessions = (await each.pull("$admin.session.list", {})).value["sessions"]
                 found = {one["session"] for one in sessions}
                 self.assertLessEqual({one.welcome.session for one in clients}, found)
@@ -279,10 +239,12 @@ class WorkerTests(SynchronousTestCase):
                 name = f"late by {worker_of(each)}"
                 settings = {"address": f"unix:{node().folder}/{name}", "protocols": ["relay"]}
                 await each.pull("$admin.listener.start", {"listener": name, "settings": settings})
-                late = await apart(stack, f"unix:{node().folder}/{name}")
+                late = await connect_to_each_worker(stack, f"unix:{node().folder}/{name}")
                 await each.pull("$admin.listener.stop", {"listener": name, "over_s": 0})
                 await until(partial(lost, late))
-                count = len([*await apart(stack), *await apart(stack)])
+                count = len(
+                    [*await connect_to_each_worker(stack, node().tcp), *await connect_to_each_worker(stack, node().tcp)]
+                )
                 drain = (await each.pull("$admin.drain.start", {"over_s": 3600})).value
                 self.assertEqual(drain["state"], "draining")
                 self.assertGreaterEqual(drain["total"], count)
@@ -319,7 +281,7 @@ class WorkerTests(SynchronousTestCase):
         """One for all workers, on the disk and in memory: each event once and in order, and what was missed."""
 
         async def body(stack: AsyncExitStack, channel: str) -> None:
-            clients = await apart(stack)
+            clients = await connect_to_each_worker(stack, node().tcp)
             got = [Values(), Values()]
             for each, values in zip(clients, got, strict=True):
                 await each.subscribe(channel, values)
@@ -327,7 +289,7 @@ class WorkerTests(SynchronousTestCase):
             self.assertEqual([each and each.offset for each in places], list(range(1, 21)))
             await until(lambda: len(got[0]) == len(got[1]) == 20)
             self.assertEqual(got, [list(range(20))] * 2)
-            for each in await apart(stack):
+            for each in await connect_to_each_worker(stack, node().tcp):
                 found = await each.history(channel, limit=5)
                 self.assertEqual([event.value for event in found.events], [0, 1, 2, 3, 4])
                 late = Values()
@@ -342,7 +304,7 @@ class WorkerTests(SynchronousTestCase):
         """Put at any worker, taken at any other, also from an inbox."""
 
         async def body(stack: AsyncExitStack) -> None:
-            one, two = await apart(stack)
+            one, two = await connect_to_each_worker(stack, node().tcp)
             for putting, taking, queue in ((one, two, "jobs.a"), (two, one, "jobs.b")):
                 got = Values()
                 await taking.consume(queue, got)
@@ -358,7 +320,7 @@ class WorkerTests(SynchronousTestCase):
         """Each worker knows the last value of every channel."""
 
         async def body(stack: AsyncExitStack) -> None:
-            one, two = await apart(stack)
+            one, two = await connect_to_each_worker(stack, node().tcp)
             await one.publish("state.a", "on", flags=("retained",))
             got: list[Any] = []
             await two.subscribe("state.*", lambda event: got.append(event.value), retained=True)
@@ -370,18 +332,18 @@ class WorkerTests(SynchronousTestCase):
         """A worker that dies costs its clients a reconnect, the others nothing, and there is another one."""
 
         async def body(stack: AsyncExitStack) -> None:
-            clients = await apart(stack)
+            clients = await connect_to_each_worker(stack, node().tcp)
             before = [each.welcome.session for each in clients]
             got: list[Any] = []
             for each in clients:
                 await each.subscribe("room.b", lambda event: got.append(event.value))
-            (killed,) = others(node())
+            (killed,) = node().child_pids()
             os.kill(killed, signal.SIGKILL)
-            await until(lambda: others(node()) not in ([], [killed]))
+            await until(lambda: node().child_pids() not in ([], [killed]))
             await until(lambda: sum(each.welcome.session in before for each in clients) == 1)
             await asked(lambda: clients[0].publish("room.b", "here"), lambda found: found and found.reached == WORKERS)
             self.assertIn("ended (signal 9); its clients reconnect", node().log)
-            await apart(stack)
+            await connect_to_each_worker(stack, node().tcp)
 
         tried(body)
 
@@ -389,12 +351,14 @@ class WorkerTests(SynchronousTestCase):
         """Whoever follows a history misses nothing when its worker dies, whatever is published meanwhile."""
 
         async def body(stack: AsyncExitStack) -> None:
-            clients = await apart(stack)
-            (victim,) = others(node())
+            clients = await connect_to_each_worker(stack, node().tcp)
+            (victim,) = node().child_pids()
             got = [Values(), Values()]
             for each, values in zip(clients, got, strict=True):
                 await each.subscribe("kept.b", values)
-            publisher = next(each for each in await apart(stack) if worker_of(each) == first_worker())
+            publisher = next(
+                each for each in await connect_to_each_worker(stack, node().tcp) if worker_of(each) == first_worker()
+            )
             for number in range(60):
                 if number == 20:
                     os.kill(victim, signal.SIGKILL)
@@ -408,14 +372,14 @@ class WorkerTests(SynchronousTestCase):
         """SIGHUP is for all of them."""
 
         async def body(stack: AsyncExitStack) -> None:
-            clients = await apart(stack)
+            clients = await connect_to_each_worker(stack, node().tcp)
             node().config["limits"]["subscriptions_max"] = 4321
             node().write_config()
             node().signal(signal.SIGHUP)
             del clients
             end = time.monotonic() + WAIT_S
             while True:
-                found = await apart(stack)
+                found = await connect_to_each_worker(stack, node().tcp)
                 if {each.welcome.limits.subscriptions_max for each in found} == {4321}:
                     return
                 self.assertLess(time.monotonic(), end, node().log)
@@ -423,7 +387,7 @@ class WorkerTests(SynchronousTestCase):
         tried(body)
 
 
-class MovingTests(Moving):
+class MovingTests(MigrationCase):
     """Sessions whose clients come back at another worker."""
 
     def test_sessions_migrate_between_workers(self):
@@ -449,7 +413,7 @@ class MovingTests(Moving):
                         link.reset()
                 return "until one was to another worker"
 
-            await self.moves(balancer, [port] * 12, ann, bob, until_moved)  # the system draws the worker
+            await self.check_migrations(balancer, [port] * 12, ann, bob, until_moved)  # the system draws the worker
             self.assertGreater(await moved(), 0)
 
         tried(body)
@@ -542,7 +506,7 @@ class DatagramTests(SynchronousTestCase):
         """All workers serve a Unix socket."""
 
         async def body(stack: AsyncExitStack) -> None:
-            self.assertEqual(len(await apart(stack, f"unix:{node().folder}/socket")), WORKERS)
+            self.assertEqual(len(await connect_to_each_worker(stack, f"unix:{node().folder}/socket")), WORKERS)
 
         tried(body)
 
@@ -555,7 +519,7 @@ class StopTests(SynchronousTestCase):
         made = NodeProcess({"workers": WORKERS})
         self.addCleanup(made.close)
         made.start()
-        (other,) = others(made)
+        (other,) = made.child_pids()
         self.assertEqual(made.stop(), 0, made.log)
         self.assertFalse(Path(f"/proc/{other}").exists())
         self.assertNotIn("Traceback", made.log)
@@ -565,7 +529,7 @@ class StopTests(SynchronousTestCase):
         made = NodeProcess({"workers": WORKERS})
         self.addCleanup(made.close)
         made.start()
-        (other,) = others(made)
+        (other,) = made.child_pids()
         made.signal(signal.SIGKILL)
         asyncio.run(until(lambda: not Path(f"/proc/{other}").exists()))
 

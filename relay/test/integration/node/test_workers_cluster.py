@@ -16,10 +16,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.client.api import Client
-from relay.errors import Unavailable
-from relay.test.integration.cluster.test_slot_nodes import until, until_async
-from relay.test.integration.node.test_workers import Values, apart, others, worker_of
 from relay.test.support.fixtures import mqtt
+from relay.test.support.polling import until, until_response, when_available
+from relay.test.support.scenarios.workers import Values, connect_to_each_worker, worker_of
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
 
 CHANNELS = [{"pattern": "kept.**", "history": {"kind": "durable"}}, {"pattern": "lobby.**", "history": {}}]
@@ -32,19 +31,9 @@ def with_workers(nodes: ClusterProcesses) -> None:
         each.config["workers"] = 1 if number == 3 else 2
 
 
-async def surely(ask: Callable[[], Awaitable[T]]) -> T:
-    """What ``ask`` gives, whoever is elected meanwhile; it has to bear being done twice."""
-    found: list[T] = []
-
-    async def once() -> list[T]:
-        try:
-            found.append(await ask())
-        except Unavailable:
-            await asyncio.sleep(0.05)
-        return found
-
-    await until_async(once, bool)
-    return found[0]
+async def retry_during_elections(request: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of ``request``, which must be idempotent."""
+    return await when_available(request, may_repeat=True)
 
 
 class WorkerNodes(SynchronousTestCase):
@@ -57,7 +46,7 @@ class WorkerNodes(SynchronousTestCase):
 
     async def all(self) -> None:
         async with AsyncExitStack() as stack:
-            clients = [each for node in (1, 2) for each in await apart(stack, self.nodes.url(node))]
+            clients = [each for node in (1, 2) for each in await connect_to_each_worker(stack, self.nodes.url(node))]
             clients.append(await stack.enter_async_context(await connect(self.nodes.url(3))))
             await self.linked(clients)
             await self.histories(clients)
@@ -73,7 +62,7 @@ class WorkerNodes(SynchronousTestCase):
             await each.subscribe("plain", heard[number])
             await each.register(f"who.{number}", partial(lambda number, call: number, number))
         for number, each in enumerate(clients):
-            await until_async(partial(each.publish, "plain", number), lambda found: found and found.reached == 5)
+            await until_response(partial(each.publish, "plain", number), lambda found: found and found.reached == 5)
         await until(lambda: all(set(each) == set(range(len(clients))) for each in heard))
         for each in clients:
             self.assertEqual([(await each.pull(f"who.{at}")).value for at in range(5)], list(range(5)))
@@ -83,17 +72,20 @@ class WorkerNodes(SynchronousTestCase):
         for name in ("kept.a", "lobby.a"):
             heard: list[list[Any]] = [[] for _ in clients]
             for number, each in enumerate(clients):
-                await surely(partial(each.publish, f"{name}.first", 0))
-                await surely(partial(each.subscribe, name, heard[number].append))
+                await retry_during_elections(partial(each.publish, f"{name}.first", 0))
+                await retry_during_elections(partial(each.subscribe, name, heard[number].append))
             await asyncio.gather(
-                *(surely(partial(each.publish, name, at, idempotency_key=f"k{at}")) for at, each in enumerate(clients))
+                *(
+                    retry_during_elections(partial(each.publish, name, at, idempotency_key=f"k{at}"))
+                    for at, each in enumerate(clients)
+                )
             )
             await until(partial(_all_have, heard))
 
     async def queues(self, clients: list[Client]) -> None:
         """What all put is taken at a worker."""
         for number, each in enumerate(clients):
-            await surely(partial(each.enqueue, "jobs", number, idempotency_key=f"k{number}"))
+            await retry_during_elections(partial(each.enqueue, "jobs", number, idempotency_key=f"k{number}"))
         taken: set[int] = set()
         further = next(each for each in clients if not _is_first(each))
         async for job in further.consume("jobs", ack="explicit"):
@@ -105,11 +97,13 @@ class WorkerNodes(SynchronousTestCase):
     async def keys(self, clients: list[Client]) -> None:
         """They are written and read at every process."""
         for number, each in enumerate(clients):
-            await surely(partial(each.pull, "$raft.put", {"key": "k", "value": str(number)}))
-            found = await surely(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
+            await retry_during_elections(partial(each.pull, "$raft.put", {"key": "k", "value": str(number)}))
+            found = await retry_during_elections(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
             self.assertEqual(found.value["value"], str(number))
-            await surely(partial(each.pull, "$config.put", {"name": "app", "text": f"[{number}]", "format": "json"}))
-            found = await surely(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
+            await retry_during_elections(
+                partial(each.pull, "$config.put", {"name": "app", "text": f"[{number}]", "format": "json"})
+            )
+            found = await retry_during_elections(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
             self.assertEqual(found.value["value"], [number])
 
     async def operators(self, clients: list[Client]) -> None:
@@ -119,7 +113,7 @@ class WorkerNodes(SynchronousTestCase):
             self.assertEqual(sorted(node["node"] for node in shown["nodes"]), ["1", "2", "3"])
             for wanted, nodes in (({}, ["1", "1", "2", "2", "3"]), ({"node": "2"}, ["2", "2"])):
                 ask = partial(each.pull, "$admin.session.list", wanted)
-                await until_async(ask, partial(_has, nodes))
+                await until_response(ask, partial(_has, nodes))
         figures = await asyncio.to_thread(self.nodes.nodes[1].metrics)
         peers = {name: value for name, value in figures.items() if name.startswith("relay_cluster_messages_up")}
         self.assertEqual(peers, {f'relay_cluster_messages_up{{peer="{peer}"}}': 1 for peer in (2, 3)})
@@ -134,10 +128,12 @@ class WorkerNodes(SynchronousTestCase):
                 device = stack.enter_context(socket.create_connection(address))
                 device.sendall(mqtt.connect(f"d{number}", will=("status", b"%d" % number, 0, False)))
                 self.assertEqual(device.recv(4), b"\x20\x02\x00\x00")
-            further = next(each for each in await apart(stack, self.nodes.url(1)) if not _is_first(each))
+            further = next(
+                each for each in await connect_to_each_worker(stack, self.nodes.url(1)) if not _is_first(each)
+            )
             for name in range(24):  # behind the wills on their way, in all groups
-                await surely(partial(further.publish, f"kept.behind.{name}", 0))
-            os.kill(others(self.nodes.nodes[1])[0], signal.SIGKILL)
+                await retry_during_elections(partial(further.publish, f"kept.behind.{name}", 0))
+            os.kill(self.nodes.nodes[1].child_pids()[0], signal.SIGKILL)
             await until(lambda: heard)
 
 

@@ -13,8 +13,8 @@ from typing import Any
 from twisted.internet.task import deferLater
 
 from relay.reactor import iteration
-from relay.test.integration.reactor.test_reactor_flow import make_certificate
 from relay.test.support.fixtures.reactor import ReactorTestCase, Recorder, Recorders
+from relay.test.support.servers.certificates import private_certificate
 
 SENT = b"".join(number.to_bytes(4) for number in range(6_000_000))
 
@@ -135,7 +135,7 @@ class BusyPeerTests(ReactorTestCase):
 
     def test_busy_tls_peer_does_not_starve_others(self) -> None:
         """So it does over TLS."""
-        options = make_certificate().options()
+        options = private_certificate().options()
         protocol = Slow()
         self.flood(
             protocol, lambda servers: self.reactor.listenSSL(0, servers, options, interface="127.0.0.1"), _connect_tls

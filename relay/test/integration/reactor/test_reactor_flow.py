@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
 from twisted.internet.error import ConnectionDone
 from twisted.internet.interfaces import ISSLTransport
-from twisted.internet.ssl import Certificate, CertificateOptions, KeyPair, PrivateCertificate
+from twisted.internet.ssl import CertificateOptions
 from zope.interface.verify import verifyObject
 
 from relay.test.support.fixtures.reactor import Paused, ReactorTestCase, Recorder, Recorders
+from relay.test.support.servers.certificates import private_certificate
 
 
 class Producer(Recorder):
@@ -131,30 +126,12 @@ class ProducerTests(ReactorTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
 
-def make_certificate() -> PrivateCertificate:
-    """Return a key with a certificate that it has signed."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
-    now = datetime.now(UTC)
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + timedelta(days=1))
-        .sign(key, hashes.SHA256())
-    )
-    pem = serialization.Encoding.PEM
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    loaded = Certificate.loadPEM(certificate.public_bytes(pem))
-    both: PrivateCertificate = PrivateCertificate.fromCertificateAndKeyPair(loaded, KeyPair.load(private, 1))
-    return both
-
-
 class TlsTests(ReactorTestCase):
     """TLS through Twisted's protocol."""
 
     def test_ssl_carries_data_and_closes_cleanly(self) -> None:
         """listenSSL and connectSSL carry data and producers, and end in order."""
-        certificate = make_certificate()
+        certificate = private_certificate()
 
         async def body() -> None:
             servers, clients = Recorders(), Recorders(lambda: Producer(20))
@@ -173,7 +150,7 @@ class TlsTests(ReactorTestCase):
 
     def test_start_tls_encrypts_connection(self) -> None:
         """After startTLS both sides read what the other writes, the wire is encrypted, and each knows of it."""
-        certificate = make_certificate()
+        certificate = private_certificate()
 
         async def body() -> None:
             server, client = await self.pair()

@@ -6,9 +6,7 @@ import os
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 from twisted.internet import reactor
@@ -24,8 +22,7 @@ from relay.store.sqlite.file import EXIT_STATUS_FATAL
 from relay.store.sqlite.retention import SHARE_MIN
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import inconsistencies
-from relay.test.support.fixtures.stores import InFile
-from relay.test.support.models.store_contract import Contract
+from relay.test.support.faults.sqlite_faults import Faulty, FileCase, error_with, io_error
 
 CHILD = """
 import os, sqlite3, sys
@@ -33,7 +30,7 @@ from twisted.internet import reactor
 from relay.config.store import Store
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.store.sqlite.store import SqliteStore
-from relay.test.integration.store.test_store_sqlite import Faulty, io_error
+from relay.test.support.faults.sqlite_faults import Faulty, io_error
 sqlite3.connect, real = (lambda *a, **k: real(*a, factory=Faulty, **k)), sqlite3.connect
 store = SqliteStore(sys.argv[1], Store(), lambda: 1, os.urandom)
 store.open()
@@ -46,51 +43,6 @@ def go():
 reactor.callWhenRunning(go)
 reactor.run()
 """
-
-
-class Faulty(sqlite3.Connection):
-    """A connection of which ``fault`` sees every statement first, and may raise."""
-
-    fault: Callable[[str], None] | None = None
-
-    def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
-        """As sqlite3's."""
-        fault = Faulty.fault
-        if fault is not None:
-            fault(sql)
-        return super().execute(sql, *parameters)
-
-
-def error_with(code: int, message: str) -> sqlite3.OperationalError:
-    """An error as sqlite3 raises it."""
-    error = sqlite3.OperationalError(message)
-    error.sqlite_errorcode = code
-    return error
-
-
-def io_error(sql: str) -> None:
-    """A commit whose sync fails."""
-    if sql == "COMMIT":
-        raise error_with(sqlite3.SQLITE_IOERR_FSYNC, "disk I/O error")
-
-
-class FileCase(Contract, InFile):
-    """Stores in files, opened again and again."""
-
-    def restarted(self, store: SqliteStore, **settings: Any) -> SqliteStore:
-        """The same file in another store."""
-        store.stop()
-        return self.opened(**settings)
-
-    def write(self, data: bytes) -> None:
-        """Make this the file."""
-        Path(self.path).write_bytes(data)
-
-    def faulty(self) -> None:
-        """From now on connections have faults."""
-        real = sqlite3.connect
-        self.patch(sqlite3, "connect", lambda *args, **named: real(*args, factory=Faulty, **named))
-        self.addCleanup(setattr, Faulty, "fault", None)
 
 
 class RestartTests(FileCase):

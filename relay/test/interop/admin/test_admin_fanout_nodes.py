@@ -23,6 +23,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.cluster_processes import ClusterProcesses
@@ -52,8 +53,8 @@ class World:
             self.nodes.nodes[node].start()
         self.clients = {node: Talker(self.nodes.nodes[node].stream, user, "phone") for node, user in USERS.items()}
         for node in USERS:
-            until(partial(self.subscribed, node))
-            until(partial(self.complete, node))
+            wait_until(partial(self.subscribed, node))
+            wait_until(partial(self.complete, node))
 
     def subscribed(self, node: int) -> bool:
         """Whether the client there gets its channels; the last one waits for the cluster."""
@@ -67,15 +68,6 @@ class World:
     def ask(self, at: int, operation: str, /, **request: Any) -> Any:
         """The reply of a node."""
         return operate(self.nodes.nodes[at], operation, request)
-
-
-def until(wanted: Callable[[], Any]) -> Any:
-    """Wait for something true."""
-    end = time.monotonic() + 30
-    while not (found := wanted()):
-        assert time.monotonic() < end
-        time.sleep(0.05)
-    return found
 
 
 world = functools.cache(World)
@@ -117,7 +109,7 @@ class NodesTests(SynchronousTestCase):
     def test_trace_spans_all_nodes(self):
         """A publication is one trace with its steps on all nodes: also where its log brings it there."""
         with self.follow(3, channel="**") as traces:
-            until(partial(self.followed_everywhere, traces))
+            wait_until(partial(self.followed_everywhere, traces))
             for channel in ("room", "kept.1"):
                 self.world.clients[1].ask(kind="publish", name=channel, body="hi")
                 shown = traces.take(lambda each: each["kind"] == "publish" and each["name"] != "probe", 30)
@@ -147,7 +139,7 @@ class NodesTests(SynchronousTestCase):
             self.see_in_console()
         finally:
             os.kill(self.world.nodes.nodes[3].pid, signal.SIGCONT)
-        until(lambda: self.world.ask(1, "user.list")["answered"] == 3)
+        wait_until(lambda: self.world.ask(1, "user.list")["answered"] == 3)
 
     def test_console_changes_cluster_membership(self) -> None:
         """A node is added, gets a vote and is removed on the console of one that does not lead; each dialog says what
@@ -157,7 +149,7 @@ class NodesTests(SynchronousTestCase):
         self.addCleanup(world.cache_clear)
         self.addCleanup(self.world.nodes.close)
         nodes = self.world.nodes.nodes
-        leader = until(lambda: next((int(each["node"]) for each in self.members() if each["leads"]), 0))
+        leader = wait_until(lambda: next((int(each["node"]) for each in self.members() if each["leads"]), 0))
         follower = leader % 3 + 1
         for change, why in (("add", "is a member already"), ("promote", "is not a learner")):
             self.assertIn(why, self.refused(follower, f"cluster.{change}", leader))
@@ -168,14 +160,14 @@ class NodesTests(SynchronousTestCase):
         sign_in(tab, nodes[follower], "cluster")
         self.change(tab, "Add …", "non-voting member", "learner")
         self.change(tab, "Promote …", "will have 4 voters, and writes will need 3 of them.", "voter")
-        follower = until(self.leader_at_rest) % 3 + 1
+        follower = wait_until(self.leader_at_rest) % 3 + 1
         sign_in(tab, nodes[follower], "cluster")
         # A learner has that button, too, with another dialog: the page must know of the vote.
         tab.wait(lambda: "voter" in tab.texts("tbody tr:has([data-row='4']) td.node"))
         self.change(tab, "Remove …", "will have 3 voters, and writes will need 2 of them.", "")
         done = 'cluster.remove {"node":4}: done'  # written after the first node may show it
         nodes[follower].wait_until(lambda: done in nodes[follower].log)
-        until(lambda: any(f"via another node: {done}" in nodes[each].log for each in USERS))  # who leads by now
+        wait_until(lambda: any(f"via another node: {done}" in nodes[each].log for each in USERS))  # who leads by now
         nodes[4].close()
 
     def leader_at_rest(self) -> int:
@@ -218,7 +210,7 @@ class NodesTests(SynchronousTestCase):
                 time.sleep(0.2)
             return bool(next(each["member"] for each in self.members() if each["node"] == "4") == member)
 
-        until(pressed)
+        wait_until(pressed)
 
     def see_in_console(self) -> None:
         """The list says so, too, and where each row is."""

@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
 from pathlib import Path
 
@@ -17,9 +16,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.test.support.paths import DOCS, EXAMPLES
+from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
-from relay.test.support.servers.node_process import START_S, WAIT_S, NodeProcess, inherited
+from relay.test.support.servers.node_process import WAIT_S, NodeProcess, inherited
+from relay.testing._process import responds_ok
 
 
 class ExampleCase(SynchronousTestCase):
@@ -41,15 +42,7 @@ class EmbeddedTests(ExampleCase):
         self.addCleanup(self.process.wait, WAIT_S)
         self.addCleanup(self.process.terminate)
         self.key = self.process.stdout.readline().split()[-1].decode()
-        deadline = time.monotonic() + START_S
-        while True:
-            try:
-                self.get("relay/readyz")
-                break
-            except OSError:
-                if time.monotonic() > deadline or self.process.poll() is not None:
-                    raise
-                time.sleep(0.1)
+        wait_until(lambda: responds_ok(web, "/relay/readyz"), "the example to become ready")
 
     def get(self, path):
         with urllib.request.urlopen(self.url + path, timeout=WAIT_S) as response:

@@ -32,11 +32,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.auth import hash_of
 from relay.admin.grpc import schema
 from relay.bench.ports import free_port
-from relay.test.interop.protocols.test_front_proxies import Proxy
 from relay.test.support.doc_samples import samples as samples_of
 from relay.test.support.fixtures.tls import Authority
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.requirements import require
+from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.console_world import Talker
 from relay.test.tools.make_proto import PROTO
@@ -394,9 +394,9 @@ class ProxyTests(SynchronousTestCase):
         node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
         node.start()
         ports = {"listen 80 ": f"listen 127.0.0.1:{port} ", "127.0.0.1:8080": f"127.0.0.1:{node.web}"}
-        proxy = Proxy("nginx", "nginx-grpc.conf", ports, "-c {file}")
-        self.addCleanup(proxy.stop)
-        proxy.wait(port)
+        proxy = FrontProxy("nginx", "nginx-grpc.conf", ports, "-c {file}")
+        self.addCleanup(proxy.close)
+        proxy.start(port)
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
             stub = services.RelayStub(channel)
             error = self.assertRaises(grpc.RpcError, stub.Publish, messages.Publish(channel="a"), timeout=WAIT_S)

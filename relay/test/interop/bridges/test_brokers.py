@@ -11,7 +11,6 @@ import json
 import os
 import signal
 import socket
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
@@ -21,9 +20,9 @@ from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.test.campaigns.broker_faults import routes_up
 from relay.test.interop.bridges import broker_edge_cases as edge
-from relay.test.interop.bridges.test_redis_nodes import WAIT_S, until
 from relay.test.interop.peers.broker_clients import OUTSIDES, Outside, Sent
 from relay.test.interop.peers.nats_accounts import new_keys, operator_settings
+from relay.test.support.polling import until
 from relay.test.support.servers.broker_process import BROKERS, BrokerProcess, NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_process import linked
@@ -38,13 +37,14 @@ def once(texts: Iterable[Any]) -> list[Any]:
     return list(dict.fromkeys(texts))
 
 
-async def until_by(condition: Callable[[], object], step: Callable[[], Awaitable[object]]) -> None:
-    """Do ``step`` again and again until ``condition`` holds."""
-    end = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end
+async def repeat_until(condition: Callable[[], object], step: Callable[[], Awaitable[object]]) -> None:
+    """Repeat ``step`` until ``condition()`` is true."""
+
+    async def step_and_sleep(seconds: float) -> None:
         await step()
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(seconds)
+
+    await until(condition, interval_s=0.02, sleep=step_and_sleep)
 
 
 class Scene:
@@ -200,8 +200,8 @@ class Scene:
         """Until this node knows what ``other`` has subscribed to and registered: its next event comes behind that."""
         back: list[Event] = []
         await self.client.subscribe("echo", back.append)
-        await until_by(lambda: back, lambda: other.publish("echo", ""))
-        await until_by(lambda: got, lambda: self.client.publish("news", ""))
+        await repeat_until(lambda: back, lambda: other.publish("echo", ""))
+        await repeat_until(lambda: got, lambda: self.client.publish("news", ""))
 
     async def restart(self) -> None:
         """What waits for the broker at a stop is sent after the next start, and a source goes on where it was."""
@@ -354,7 +354,7 @@ class BrokerTests(SynchronousTestCase):
                 for client, events in zip(clients, got, strict=True):
                     await client.subscribe("from.**", events.append)
                 # Until the source is subscribed, and the first worker knows of everybody.
-                await until_by(lambda: all(got), lambda: clients[0].publish("news.a", ""))
+                await repeat_until(lambda: all(got), lambda: clients[0].publish("news.a", ""))
                 for number, client in enumerate(clients):
                     await client.publish("news.a", str(number))
                 await until(lambda: all(len({each.value for each in events if each.value}) == 12 for events in got))

@@ -21,9 +21,9 @@ from relay.config.due import DueLocator
 from relay.config.redis import RedisUsers
 from relay.core.auth.grant import Grant, identity_of
 from relay.errors import Unavailable
-from relay.test.interop.bridges.test_redis_links import Listening
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.paths import DOCS
+from relay.test.support.scenarios.redis_links import Listening
 from relay.test.support.servers.redis_cluster import Migration, RedisClusterProcesses
 
 

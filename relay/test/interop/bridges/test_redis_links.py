@@ -2,85 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import signal
-from functools import partial
-from typing import Any
 
-from twisted.internet import reactor
-from twisted.internet.defer import Deferred, inlineCallbacks
-from twisted.internet.endpoints import clientFromString
-from twisted.internet.task import deferLater
-from twisted.trial.unittest import TestCase
-from zope.interface import implementer
+from twisted.internet.defer import inlineCallbacks
 from zope.interface.verify import verifyObject
 
-from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
-from relay.bridges.redis.transport import RedisTransport
-from relay.interfaces import IRaftReceiver, IRaftTransport
-from relay.test.support.servers.redis_process import RedisProcess
-
-ROOM = 100_000
-
-
-@implementer(IRaftReceiver)
-class Listening:
-    """Writes down what a node is told."""
-
-    def __init__(self) -> None:
-        self.up: set[int] = set()
-        self.ups = 0
-        self.got: list[tuple[int, bytes]] = []
-
-    def linked(self, node: int) -> None:
-        self.up.add(node)
-        self.ups += 1
-
-    def unlinked(self, node: int) -> None:
-        self.up.remove(node)
-
-    def unreachable(self, node: int) -> None:
-        raise AssertionError("a link by redis does not know that")
-
-    def received(self, node: int, frame: bytes) -> None:
-        self.got.append((node, frame))
-
-
-class LinksTestCase(TestCase):
-    """Two or more nodes' links in one process."""
-
-    timeout = 60
-
-    def setUp(self) -> None:
-        self.redis = RedisProcess().start()
-        self.addCleanup(self.redis.close)
-
-    def node(
-        self,
-        number: int,
-        login: RedisCredentials | None = None,
-        silent_s: float = 5.0,
-        endpoint: Any = None,
-        nodes_max: int = 64,
-    ) -> tuple[RedisTransport, Listening]:
-        """A node's links, begun."""
-        endpoint = endpoint or clientFromString(reactor, self.redis.address)
-        connect = partial(RedisConnection, endpoint, login or RedisCredentials(), OutageLog("test"), reactor)
-        links = RedisTransport(number, connect, "test:0", reactor, os.urandom, ROOM, silent_s, nodes_max)
-        heard = Listening()
-        links.use(heard)
-        links.start()
-        self.addCleanup(links.stop)
-        return links, heard
-
-    @inlineCallbacks
-    def until(self, condition: Any) -> Any:
-        """Wait for it; trial's time-out ends what does not come."""
-        while not condition():
-            yield self.later(0.005)
-
-    def later(self, seconds: float) -> Deferred[None]:
-        return deferLater(reactor, seconds)
+from relay.bridges.redis.connection import RedisCredentials
+from relay.interfaces import IRaftTransport
+from relay.test.support.scenarios.redis_links import ROOM, LinksTestCase
 
 
 class RedisLinkTests(LinksTestCase):

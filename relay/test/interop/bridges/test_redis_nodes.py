@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,31 +16,13 @@ from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import Unavailable
 from relay.test.support.paths import DOCS
+from relay.test.support.polling import until, when_available
 from relay.test.support.servers.node_process import running
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
 WAIT_S = 60.0
 QUEUE_BYTES_MAX = 65_536
 T = TypeVar("T")
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait for ``condition``; an ``AssertionError`` when it does not come."""
-    end = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end
-        await asyncio.sleep(0.01)
-
-
-async def again(ask: Callable[[], Awaitable[T]]) -> T:
-    """What ``ask`` gives, as soon as the node has its Redis again."""
-    end = time.monotonic() + WAIT_S
-    while True:
-        try:
-            return await ask()
-        except Unavailable:
-            assert time.monotonic() < end
-            await asyncio.sleep(0.01)
 
 
 class Reader:
@@ -156,7 +136,7 @@ class SharedRedisTests(SynchronousTestCase):
 
     async def lose_history(self, ann: Client, bob: Client) -> None:
         """Nothing is taken that Redis does not take; one without its data begins anew, and says so."""
-        before = await again(lambda: ann.publish("kept.1", "before"))
+        before = await when_available(lambda: ann.publish("kept.1", "before"), may_repeat=True)
         assert before is not None
         self.redis.end(signal.SIGKILL)
         with self.assertRaises(Unavailable):
@@ -165,12 +145,12 @@ class SharedRedisTests(SynchronousTestCase):
         await until(lambda: self.nodes[0].metrics().get(problem))
         self.assertEqual(self.nodes[0].metrics()["relay_ready"], 1)  # it can still serve its own clients
         await asyncio.to_thread(self.redis.start)
-        after = await again(lambda: ann.publish("kept.1", "after"))
+        after = await when_available(lambda: ann.publish("kept.1", "after"), may_repeat=True)
         assert after is not None
         self.assertEqual(after.offset, 1)
         await until(lambda: not self.nodes[0].metrics().get(problem))
         self.assertNotEqual(after.epoch, before.epoch)
-        await again(lambda: bob.history("kept.1"))
+        await when_available(lambda: bob.history("kept.1"), may_repeat=True)
         async with await connect(self.nodes[1].tcp) as late:
             subscription = await late.subscribe("kept.1", since=(before.offset or 0, before.epoch or ""))
             self.assertIs(subscription.recovered, False)

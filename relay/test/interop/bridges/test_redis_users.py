@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import time
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
@@ -19,7 +18,8 @@ from relay.bridges.redis.sentinel import SentinelEndpoint
 from relay.client.aio import connect
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import Unauthenticated
-from relay.test.interop.bridges.test_redis_links import LinksTestCase
+from relay.test.support.polling import until_response
+from relay.test.support.scenarios.redis_links import LinksTestCase
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
@@ -71,22 +71,18 @@ class UserTests(SynchronousTestCase):
             self.assertEqual((member.user, member.role), ("ann", "owner"))
             ask("HDEL", "cable-user-join::ann", "room.1")
             ask("HSET", "cable-user-join::ann", "room.2", "guest", "$bad", "x")
-            await self.wait_for(other, "room.2", 1)
-            await self.wait_for(other, "room.1", 0)
+            await self.wait_for_members(other, "room.2", 1)
+            await self.wait_for_members(other, "room.1", 0)
             # It dies with everything: who is connected stays where he is, and nobody new gets in.
             self.redis.end(signal.SIGKILL)
-            await self.wait_for(other, "room.2", 1)
+            await self.wait_for_members(other, "room.2", 1)
             with self.assertRaisesRegex(CannotConnect, "unavailable"):
                 await connect(url, user="ann", password="secret")
             await asyncio.to_thread(self.redis.start)
-            await self.wait_for(other, "room.2", 0)  # the back end has nothing any more
+            await self.wait_for_members(other, "room.2", 0)  # the back end has nothing any more
 
-    async def wait_for(self, client: Any, channel: str, members: int) -> None:
-        """Until so many are in ``channel``."""
-        end = time.monotonic() + 30
-        while (await client.presence(channel)).count != members:
-            assert time.monotonic() < end, channel
-            await asyncio.sleep(0.02)
+    async def wait_for_members(self, client: Any, channel: str, members: int) -> None:
+        await until_response(lambda: client.presence(channel), lambda presence: presence.count == members)
 
 
 class SentinelTests(LinksTestCase):

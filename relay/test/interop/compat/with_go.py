@@ -9,7 +9,7 @@ from typing import Final
 from relay.test.interop.compat import with_due, with_fabrica
 from relay.test.interop.compat.pipes import HOST
 from relay.test.interop.compat.stage import Stage, Way, rows, same
-from relay.test.interop.run import BENCH
+from relay.test.support.paths import BENCH
 
 NOT_TRIED: Final = {
     "due": "the modules of its transports (network/tcp, ws, kcp) were not available; its packer is used",

@@ -6,7 +6,6 @@ import asyncio
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -18,6 +17,7 @@ from relay.client.options import ClientOptions
 from relay.client.rooms import JoinedRoom
 from relay.config.loader.load import load
 from relay.test.support.paths import EXAMPLES, JS
+from relay.test.support.polling import until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
@@ -30,13 +30,6 @@ from arena import Arena
 class Patient(Arena):
     hold_s = 600
 """
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for it."""
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110 - of other processes, too
-            await asyncio.sleep(0.02)
 
 
 class ArenaCase(SynchronousTestCase):

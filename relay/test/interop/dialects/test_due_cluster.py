@@ -7,42 +7,37 @@ from functools import partial
 from itertools import pairwise
 from os import urandom
 from types import SimpleNamespace
-from typing import Any, Literal
 
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.address import IPv4Address
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.endpoints import HostnameEndpoint
-from twisted.internet.error import ConnectionRefusedError as Refused
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.bench.ports import free_port
 from relay.compat.due import service
 from relay.compat.due.gate import WAITING_MAX
-from relay.compat.due.links import DueLinkFactory
 from relay.compat.due.locator import Locator
 from relay.compat.due.protocol import link
 from relay.compat.due.protocol.encryption import encryptor_of
 from relay.compat.due.protocol.instances import Instance, Route, RouteTable, instance_in
 from relay.compat.due.protocol.link import Request
 from relay.config import Config, Limits
-from relay.config.due import Due, DueCluster, DueLocator, DuePeer, DueRoute
+from relay.config.due import Due, DueCluster, DueLocator, DueRoute
 from relay.node.checks.config import problems
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.length_prefixed import FramedCase
 from relay.test.support.fixtures.registry import WithServers
 from relay.test.support.samples.due_frames import ECC, frame
+from relay.test.support.scenarios.due_links import HERE, HI, LinkedCase, member_of
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.registry_servers import ConsulServer, EtcdServer
 from relay.test.support.strategies import runs
 from relay.wire import kinds
 
-HI = bytes.fromhex("00000007 00 0001 0005 6869")
-"""A client's frame: route 1, seq 5."""
 SEVEN = "0000000000000007"
 THREE = "0000000000000003"
 BODIES = (
@@ -70,19 +65,11 @@ REGISTERED = (
     b'"routes":[{},{"i":2,"a":true}],"endpoint":"drpc://127.0.0.1:4001?is_secure=false","weight":1}'
 )
 """As a node of due v2.5.8 describes itself."""
-HERE = IPv4Address("TCP", "127.0.0.1", 40_000)
 
 
 def on_route(route: int) -> bytes:
     """As ``HI``."""
     return HI[:5] + route.to_bytes(2) + HI[7:]
-
-
-def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:
-    """On that core."""
-    parts = SimpleNamespace(hub=core.hub, access=core.node, flusher=core.flusher, gate=core.gate, node_id="relay")
-    node = type("Node", (), {"config": config, "reactor": reactor, "__getitem__": lambda *_: parts})
-    return service.DueService(node())
 
 
 class FrameTests(SynchronousTestCase):
@@ -155,76 +142,6 @@ class ChoiceTests(SynchronousTestCase):
         self.assertEqual((found.address, found.routes), (("127.0.0.1", 4001), [Route(0), Route(2, authorized=True)]))
         for broken in (b"[", REGISTERED.replace(b":4001", b""), REGISTERED.replace(b"4001", b"x")):
             self.assertIsNone(instance_in(broken))
-
-
-class LinkedCase(FramedCase):
-    """With the instance ``other``. ``theirs``: its link to relay. ``ours``: those that relay has opened."""
-
-    protocol = "due"
-    role: Literal["gate", "node"]
-    links: DueLinkFactory
-
-    def join(self, limits: Limits | None = None, **section: Any) -> None:
-        """A new node."""
-        self.use(config=Config(limits=limits or Limits()))
-        self.ours: list[WireTransport] = []
-        self.reachable = True
-        self.patch(service, "HostnameEndpoint", lambda *_: self)
-        self.core.clock.listenTCP = lambda port, links, *_: setattr(self, "links", links)  # type: ignore[attr-defined]
-        peer = DuePeer(id="other", address="127.0.0.1:4001", routes=(1,), stateful=(2,))
-        config = msgspec.structs.replace(
-            self.core.config,
-            listeners=(self.door.listener_context.listener,),
-            due_cluster=DueCluster(role=self.role, address="127.0.0.1:4000", peers=(peer,), **section),
-        )
-        self.member = member_of(self.core, config, self.core.clock)
-        self.member.startService()
-        self.theirs = self.linked()
-
-    def setUp(self) -> None:
-        super().setUp()
-        self.join()
-
-    def connect(self, factory: Any) -> Deferred[Any]:
-        """relay opens a link."""
-        if not self.reachable:
-            return fail(Refused())
-        self.ours.append(self.attached(factory))
-        return succeed(self.ours[-1].protocol)
-
-    def attached(self, factory: Any) -> WireTransport:
-        """A connection of it."""
-        transport = WireTransport(HERE)
-        transport.protocol = factory.buildProtocol(HERE)
-        transport.protocol.makeConnection(transport)
-        return transport
-
-    def linked(self) -> WireTransport:
-        """A further link of ``other``, behind its handshake."""
-        transport = self.attached(self.links)
-        kind = link.NODE if self.role == "gate" else link.GATE
-        transport.feed(link.write(Request(link.HANDSHAKE, 1, kind, text="other")))
-        self.assertEqual(transport.take(), bytes.fromhex("0000000c 00 01 0000000000000001 0000"))
-        return transport
-
-    def heard(self) -> list[Request]:
-        """What relay has asked since the last time; a handshake is answered."""
-        found: list[Request] = []
-        while self.ours and (data := self.ours[-1].take()):
-            for request in map(link.read, link.LinkFrameDecoder(1000).receive(data)):
-                if request.route == link.HANDSHAKE:
-                    self.assertEqual((request.kind, request.text), (1 if self.role == "gate" else 2, "relay"))
-                    self.ours[-1].feed(link.reply(request, link.OK))
-                else:
-                    found.append(request)
-        return found
-
-    def ask(self, route: int, *parts: Any, **more: Any) -> str:
-        """Code and result, in hexadecimal."""
-        self.theirs.feed(link.write(Request(route, 9, *parts, **more)))
-        answer = self.theirs.take()
-        self.assertEqual(link.HEAD.unpack_from(answer), (len(answer) - 4, 0, route, 9))
-        return answer[link.HEAD.size :].hex()
 
 
 class GateTests(LinkedCase):

@@ -10,10 +10,10 @@ import subprocess
 from typing import Any
 
 from relay.client.files.sending import send
-from relay.test.integration.nat.test_file_transfers import CONTENT, Transfers, sha
 from relay.test.support.fixtures.tunnel import WAIT_S, scene, token
 from relay.test.support.paths import JS
 from relay.test.support.requirements import require
+from relay.test.support.scenarios.file_transfers import CONTENT, Transfers, sha
 from relay.test.support.servers import browsers, npm
 from relay.wire.files import CHUNK_BYTES
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 from twisted.internet.error import ProcessDone
-from twisted.internet.task import Clock, deferLater
+from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
@@ -23,6 +23,7 @@ from relay.nat.proxy.connectors import SocketConnector
 from relay.nat.proxy.drivers.nginx import MAIN, Nginx
 from relay.nat.proxy.proxy import Proxy
 from relay.protocols.listener_context import pass_on
+from relay.test.support.polling import until_twisted
 from relay.test.support.requirements import require
 from relay.util.timer_wheel import TimerWheel
 
@@ -42,8 +43,8 @@ class IncludedTests(TestCase):
         file.write_text("")
         nginx = self.enterContext(subprocess.Popen([str(find_executable("nginx")), *arguments]))  # noqa: ASYNC220 - it is brief
         self.addCleanup(nginx.terminate)
-        while not (folder / "nginx.pid").exists() or not (folder / "nginx.pid").read_text():
-            await deferLater(clock, 0.02)
+        pid_file = folder / "nginx.pid"
+        await until_twisted(reactor, lambda: pid_file.exists() and pid_file.read_text())
         outside = Outside(listen=f"127.0.0.1:{port}", include=str(file), arguments=arguments)
         options = Options(driver="nginx", outside=outside)
         proxy = Proxy(options, clock, TimerWheel(clock), lambda address: SocketConnector(clock, address), pass_on)

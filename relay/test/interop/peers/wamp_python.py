@@ -21,6 +21,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 
 from relay.client.tx import connect
+from relay.test.support.polling import until_twisted
 
 SERIALIZERS = {
     "json": JsonSerializer,
@@ -79,18 +80,18 @@ async def comes_back(url: str, publisher: Any, topic: str) -> None:
     """A connection that breaks costs no event, and the handlers go on."""
     session = Returning()
     await ApplicationRunner(url, "realm1").run(lambda _: session, start_reactor=False, auto_reconnect=True)
-    await until(lambda: session.resumed)
+    await until_twisted(reactor, lambda: session.resumed)
     got: list[int] = []
     await session.subscribe(got.append, topic)
     acknowledged = PublishOptions(acknowledge=True)
     await publisher.publish(topic, 1, options=acknowledged)
-    await until(lambda: got)
+    await until_twisted(reactor, lambda: got)
     session._transport.transport.abortConnection()
     await publisher.publish(topic, 2, options=acknowledged)
-    await until(lambda: 2 in got)
+    await until_twisted(reactor, lambda: 2 in got)
     equal(session.resumed, [False, True], "resumed")
     await publisher.publish(topic, 3, options=acknowledged)
-    await until(lambda: 3 in got)
+    await until_twisted(reactor, lambda: 3 in got)
     session.leave()
 
 
@@ -131,14 +132,6 @@ async def failure(promise: Any) -> ApplicationError:
     raise AssertionError(f"no error, but {found!r}")
 
 
-async def until(is_so: Any) -> None:
-    """Wait for it."""
-    while not is_so():
-        later: Deferred[None] = Deferred()
-        reactor.callLater(0.005, later.callback, None)
-        await later
-
-
 async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     """Everything, with names of its own."""
     url, _, serializer = url.partition("#")
@@ -157,7 +150,7 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     await two.publish(f"{prefix}.py", 1, options=PublishOptions(acknowledge=True, exclude=[one._session_id]))
     await native.publish(f"{prefix}.py", {"from": "relay"})
     await native.publish(f"{prefix}.py", b"\1\xfe")
-    await until(lambda: len(got) == 4 and len(theirs) == 5)
+    await until_twisted(reactor, lambda: len(got) == 4 and len(theirs) == 5)
     equal(got[0], (("é", b"\0\xff"), {"a": 3}), "event")
     equal(got[1:], [((b"\0\xff",), {}), (({"from": "relay"},), {}), ((b"\1\xfe",), {})], "events")
     equal(theirs[1:], [b"\0\xff", 1, {"from": "relay"}, b"\1\xfe"], "events at relay's client")
@@ -192,17 +185,17 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     equal(steps, [1, 2], "progress")
     error = await failure(two.call(f"{prefix}.slow", options=CallOptions(timeout=50)))
     equal(error.error, "wamp.error.timeout", "timeout")
-    await until(lambda: not waits)
+    await until_twisted(reactor, lambda: not waits)
     call = two.call(f"{prefix}.slow")
-    await until(lambda: waits)
+    await until_twisted(reactor, lambda: waits)
     call.cancel()
-    await until(lambda: not waits)
+    await until_twisted(reactor, lambda: not waits)
     equal(await two.call(f"{prefix}.add", 1, 1), 2, "after a cancel")
 
     one.set_payload_codec(Upside())
     two.set_payload_codec(Upside())
     await two.publish(f"{prefix}.py", "sealed", b=4, options=acknowledged)
-    await until(lambda: len(got) == 5)
+    await until_twisted(reactor, lambda: len(got) == 5)
     equal(got[4], (("sealed",), {"b": 4}), "sealed event")
     equal(await two.call(f"{prefix}.add", 2, 4), 6, "sealed call")
     error = await failure(two.call(f"{prefix}.fail"))

@@ -2,74 +2,22 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import socket
-import subprocess
-import tempfile
-import time
-from pathlib import Path
 
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
 from relay.test.support.fixtures.listener import request_head
-from relay.test.support.paths import EXAMPLES
-from relay.test.support.requirements import require
+from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
 from relay.wire import kinds
 from relay.wire.websocket import TEXT, client_frame
 
-PROXY_EXAMPLES = EXAMPLES / "proxies"
 SECRET = "s" * 32
 CLIENT = "127.0.0.9"
 """Where the tests' clients come from: an address of this machine that no proxy has."""
-START_S = 30.0
-NGINX = "daemon off; pid {folder}/pid; error_log stderr; events {{}} http {{ access_log off; {paths} include {file}; }}"
-
-
-class Proxy:
-    """A program with one of the examples, on a port of its own; ``ports``: what stands there for which port."""
-
-    def __init__(self, program: str, example: str, ports: dict[str, str], command: str) -> None:
-        path = require(program)
-        self.folder = Path(tempfile.mkdtemp(prefix="relay-proxy-"))
-        text = (PROXY_EXAMPLES / example).read_text()
-        for old, new in ports.items():
-            assert text.count(old) == 1, old
-            text = text.replace(old, new)
-        file = copy = self.folder / Path(example).name
-        file.write_text(text)
-        if program == "nginx":
-            bodies = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-            paths = " ".join(f"{each}_temp_path {self.folder}/{each};" for each in bodies)
-            file = self.folder / "main.conf"
-            file.write_text(NGINX.format(folder=self.folder, file=copy, paths=paths))
-        environment = {**os.environ, "HOME": str(self.folder), "XDG_DATA_HOME": str(self.folder)}
-        self._log = (self.folder / "log").open("wb")
-        self.process = subprocess.Popen(
-            [path, *command.format(file=file).split()], env=environment, stdout=self._log, stderr=self._log
-        )
-
-    def wait(self, port: int) -> None:
-        """Until it listens."""
-        deadline = time.monotonic() + START_S
-        while time.monotonic() < deadline and self.process.poll() is None:
-            try:
-                socket.create_connection(("127.0.0.1", port), 5).close()
-                return
-            except OSError:
-                time.sleep(0.02)
-        raise AssertionError((self.folder / "log").read_text())
-
-    def stop(self) -> None:
-        """End it, by its process."""
-        self.process.terminate()
-        self.process.wait(30)
-        self._log.close()
-        shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class ProxyTests(SynchronousTestCase):
@@ -92,9 +40,9 @@ class ProxyTests(SynchronousTestCase):
 
     def proxy(self, program: str, example: str, ports: dict[str, str], command: str, port: int) -> None:
         """A proxy that listens."""
-        proxy = Proxy(program, example, ports, command)
-        self.addCleanup(proxy.stop)
-        proxy.wait(port)
+        proxy = FrontProxy(program, example, ports, command)
+        self.addCleanup(proxy.close)
+        proxy.start(port)
 
     def send(self, port: int, data: bytes) -> socket.socket:
         """A connection of a client, with its first bytes."""
@@ -108,16 +56,16 @@ class ProxyTests(SynchronousTestCase):
         site = f"chat.example.org:{port}"
         fields = {"Host": site, "Origin": f"http://{site}", **headers}
         client = self.send(port, request_head(subprotocol=kinds.SUBPROTOCOL_JSON, headers=fields))
-        heard = b""
-        while b"\r\n\r\n" not in heard:
-            heard += client.recv(4096)
-        self.assertIn(b" 101 ", heard)
+        received = b""
+        while b"\r\n\r\n" not in received:
+            received += client.recv(4096)
+        self.assertIn(b" 101 ", received)
         client.sendall(client_frame(TEXT, f'{{"kind":"hello","body":{hello}}}'.encode(), b"abcd"))
-        while not re.search(rb'"kind":"(welcome|goodbye)"', heard):
+        while not re.search(rb'"kind":"(welcome|goodbye)"', received):
             more = client.recv(4096)
-            self.assertTrue(more, heard)
-            heard += more
-        return heard
+            self.assertTrue(more, received)
+            received += more
+        return received
 
     def status(self, port: int, path: str) -> bytes:
         """The status of a page of the site."""

@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import socket
 import subprocess
 import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.options import ClientOptions, KcpSettings
 from relay.errors import RelayError
@@ -66,9 +66,7 @@ class NodeTests(SynchronousTestCase):
 
     def node(self):
         """A node with a KCP listener beside its others, and the URL of that."""
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
+        port = free_port()
         node = NodeProcess()
         self.addCleanup(node.close)
         kcp = {"key": "secret", "profile": "game"}

@@ -283,7 +283,7 @@ class KafkaProcess(BrokerProcess):
         if not (self.folder / "data").exists():
             tool = [*java, "kafka.tools.StorageTool", "format", "-t", "cmVsYXktdGVzdC1rYWZrYQ", "-c", file]
             if self._run(tool).wait(START_S):
-                raise RuntimeError(f"kafka's directory was not made:\n{(self.folder / 'output').read_text()[-4000:]}")
+                raise RuntimeError(f"Kafka's data directory could not be formatted:\n{self.log[-4000:]}")
         return [*java, "kafka.Kafka", file]
 
 

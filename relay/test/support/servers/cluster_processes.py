@@ -18,12 +18,14 @@ from relay.errors import RelayError, Unavailable
 from relay.test.support.servers.node_process import NodeProcess, merged
 
 LEADER_S = 60.0
+CHANNELS = [f"kept.{number}" for number in range(8)]
+"""Enough channel names that every Raft group has one."""
+QUEUES = [f"jobs.{number}" for number in range(5)]
+"""Enough queue names that every Raft group has one."""
 
 
 class ClusterProcesses:
-    """Node processes by ID, of which the first ``voters`` bootstrap the cluster. ``settings`` override each one's
-    configuration.
-    """
+    """Node processes by ID. The first ``voters`` bootstrap the cluster, and ``settings`` apply to all of them."""
 
     def __init__(self, voters: int = 3, learners: int = 0, **settings: Any) -> None:
         self._settings = settings
@@ -55,14 +57,15 @@ class ClusterProcesses:
     async def leader(self, *among: int) -> int:
         """Wait until the nodes in ``among`` (default: all running nodes) agree on a leader, and return it."""
         deadline = time.monotonic() + LEADER_S
-        running = among or tuple(node for node, each in self.nodes.items() if each.process is not None)
+        running = among or [node for node, server in self.nodes.items() if server.process is not None]
         while True:
-            found = [await self.status(node) for node in running]
-            leaders = {each["leader"] for each in found if each is not None and each["leader"]}
-            if None not in found and len(leaders) == 1 and leaders <= set(running):
+            statuses = [await self.status(node) for node in running]
+            leaders = {status["leader"] for status in statuses if status is not None and status["leader"]}
+            if None not in statuses and len(leaders) == 1 and leaders <= set(running):
                 return int(leaders.pop())
             if time.monotonic() > deadline:
-                raise RuntimeError(f"no leader: {found}\n" + "\n".join(each.log for each in self.nodes.values()))
+                logs = "\n".join(server.log for server in self.nodes.values())
+                raise RuntimeError(f"no leader: {statuses}\n{logs}")
 
     async def founded(self, *channels: str) -> None:
         """Wait until every node is ready to accept publications for these durable channels."""
@@ -70,17 +73,17 @@ class ClusterProcesses:
         for node in self.nodes:
             async with await connect(self.url(node)) as client:
                 for channel in channels:
-                    while not await _is_led(client, channel):
+                    while not await _has_leader(client, channel):
                         assert time.monotonic() < deadline, self.nodes[node].log
                         await asyncio.sleep(0.05)
 
     def close(self) -> None:
         """Stop all nodes and delete their files."""
-        for each in self.nodes.values():
-            each.close()
+        for node in self.nodes.values():
+            node.close()
 
 
-async def _is_led(client: Client, channel: str) -> bool:
+async def _has_leader(client: Client, channel: str) -> bool:
     """Return whether the channel has a leader. A read past the end succeeds only after consulting the leader."""
     try:
         await client.history(channel, after=1 << 40)
@@ -94,20 +97,20 @@ def cluster(
     voters: int = 3, learners: int = 0, before: Callable[[ClusterProcesses], object] | None = None, **settings: Any
 ) -> Iterator[ClusterProcesses]:
     """Run a cluster's voters during a ``with`` block. ``before`` is called before they start."""
-    found = ClusterProcesses(voters, learners, **settings)
+    processes = ClusterProcesses(voters, learners, **settings)
     try:
         if before is not None:
-            before(found)
+            before(processes)
         for node in range(1, voters + 1):
-            found.nodes[node].start()
-        yield found
+            processes.nodes[node].start()
+        yield processes
     finally:
-        found.close()
+        processes.close()
 
 
 def keep_logs(campaign: str, logs: Mapping[int, str]) -> None:
     """Save the nodes' logs from a failed campaign, and print their location."""
-    kept = Path(tempfile.mkdtemp(prefix=f"relay-{campaign}-logs-"))
+    directory = Path(tempfile.mkdtemp(prefix=f"relay-{campaign}-logs-"))
     for node, log in logs.items():
-        (kept / f"n{node}.log").write_text(log)
-    print(f"what the nodes wrote is in {kept}", file=sys.stderr)
+        (directory / f"n{node}.log").write_text(log)
+    print(f"what the nodes wrote is in {directory}", file=sys.stderr)

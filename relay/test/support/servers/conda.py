@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from relay.test.interop.run import BENCH
+from relay.test.support.paths import BENCH
 from relay.test.support.requirements import require
 
 

@@ -12,30 +12,26 @@ import pty
 import shutil
 import signal
 import socket
-import subprocess
 import sys
-import tempfile
 import threading
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from relay.bench.ports import free_port
 from relay.interfaces.problems import PROBLEM_KINDS
+from relay.test.support.servers.server_process import ServerProcess
+from relay.testing._process import responds_ok
+from relay.testing.settings import merge as merged
 
-START_S = 60.0
-STOP_S = 30.0
 WAIT_S = 60.0
 
 
-def merged(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
-    """Return ``base`` recursively merged with ``over``, whose values take precedence."""
-    out = dict(base)
-    for key, value in over.items():
-        out[key] = merged(out[key], value) if isinstance(value, dict) and isinstance(out.get(key), dict) else value
-    return out
+def twistd_command(config_file: Path, python: str = sys.executable) -> list[str]:
+    """Return the command that runs a node in the foreground, from the installation that ``python`` belongs to."""
+    script = shutil.which("twistd", path=os.path.dirname(python)) or "twistd"
+    return [python, script, "--nodaemon", "--pidfile=", "relay", f"--config={config_file}"]
 
 
 def inherited() -> dict[str, str]:
@@ -59,28 +55,29 @@ class Terminal:
         os.close(self._master)
 
 
-class NodeProcess:
+class NodeProcess(ServerProcess):
     """A node process. ``config`` is merged over defaults that provide a web listener and a stream listener."""
 
+    wait_s = WAIT_S
+
     def __init__(self, config: dict[str, Any] | None = None, reactor: str = "auto") -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="relay-node-"))
-        self.web, self.stream = free_port(), free_port()
-        local, others = "interface=127.0.0.1", ["wamp", "mqtt"]
-        web = ["http", "websocket", "centrifuge", *others]
+        super().__init__("node")
+        self.web = free_port()
+        self.stream = free_port()
+        local = "interface=127.0.0.1"
+        web = ["http", "websocket", "centrifuge", "wamp", "mqtt"]
         default = {
             "data": str(self.folder / "data"),
             "reactor": reactor,
             "listeners": [
                 {"name": "web", "address": f"tcp:{self.web}:{local}", "protocols": web},
-                {"name": "stream", "address": f"tcp:{self.stream}:{local}", "protocols": ["relay", *others]},
+                {"name": "stream", "address": f"tcp:{self.stream}:{local}", "protocols": ["relay", "wamp", "mqtt"]},
             ],
             "timing": {"drain_s": 0.2, "unready_s": 0},
         }
         self.config = merged(default, config or {})
         self.file = self.folder / "relay.json"
-        self._log = (self.folder / "log").open("wb")
         self._terminal: Terminal | None = None
-        self.process: subprocess.Popen[bytes] | None = None
         self.environment: dict[str, str] = {}
         """Extra environment variables for the node."""
         self.inside: Callable[[list[str]], list[str]] = list
@@ -108,19 +105,16 @@ class NodeProcess:
         """The node's output so far."""
         if self._terminal is not None:
             return self._terminal.text
-        return (self.folder / "log").read_text("utf-8", "replace")
+        return super().log
 
-    @property
-    def pid(self) -> int:
-        """The node's process ID."""
-        assert self.process is not None
-        return self.process.pid
+    def _open_log(self) -> IO[bytes]:
+        if self._terminal is not None:
+            return os.fdopen(self._terminal.end, "wb", closefd=False)
+        return super()._open_log()
 
     def on_terminal(self) -> NodeProcess:
         """Make the node run on a terminal and print its banner, as if started by hand. Call this before ``start``."""
-        self._log.close()
         self._terminal = Terminal()
-        self._log = os.fdopen(self._terminal.end, "wb")
         self.inside = lambda command: [*command, "--banner"]
         return self
 
@@ -131,26 +125,10 @@ class NodeProcess:
     def start(self) -> NodeProcess:
         """Start the node and wait until it is ready."""
         self.write_config()
-        script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
-        twistd = [sys.executable, script, "--nodaemon", "--pidfile=", "relay", f"--config={self.file}"]
         environment = inherited()
         environment["PYTHONPATH"] = str(self.folder)  # for plugins that a test writes there
         environment |= self.environment
-        self.process = subprocess.Popen(
-            self.inside(twistd),
-            cwd=self.folder,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=self._log,
-            stderr=self._log,
-        )
-        deadline = time.monotonic() + START_S
-        while not self.ready():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"the node did not start:\n{self.log}")
-            # Wait on the process instead of sleeping, so that an early exit is noticed immediately.
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self.process.wait(0.05)
+        self.launch(self.inside(twistd_command(self.file)), self.ready, environment)
         return self
 
     def ready(self) -> bool:
@@ -161,19 +139,7 @@ class NodeProcess:
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
-        try:
-            with urllib.request.urlopen(f"{self.page}readyz?exclude={','.join(PROBLEM_KINDS)}", timeout=2) as answer:
-                return bool(answer.status == 200)
-        except OSError:
-            return False
-
-    def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait until ``condition()`` is true. On a timeout or if the node exits, raise ``AssertionError`` with the log."""
-        assert self.process is not None
-        deadline = time.monotonic() + WAIT_S
-        while not condition():
-            assert self.process.poll() is None and time.monotonic() < deadline, self.log
-            time.sleep(0.01)
+        return responds_ok(self.web, f"/readyz?exclude={','.join(PROBLEM_KINDS)}")
 
     def metrics(self) -> dict[str, float]:
         """Return the samples from ``/metrics``, keyed by name and labels."""
@@ -182,38 +148,18 @@ class NodeProcess:
         pairs = (line.rpartition(" ") for line in lines if line and not line.startswith("#"))
         return {name: float(value) for name, _, value in pairs}
 
-    def rss(self) -> int:
-        """Return the node's resident memory in bytes."""
-        return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-    def cpu_s(self) -> float:
-        """Return the node's user and system CPU time."""
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
     def signal(self, number: int = signal.SIGTERM) -> None:
         """Send the node a signal."""
-        assert self.process is not None
-        self.process.send_signal(number)
-
-    def stop(self) -> int:
-        """Stop the node with SIGTERM, or with SIGKILL after a timeout, and return its exit status."""
-        assert self.process is not None
-        if self.process.poll() is None:
-            self.signal()
-            try:
-                self.process.wait(STOP_S)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait()
-        return self.process.returncode
+        self.send(number)
 
     def close(self) -> None:
         """Stop the node if it is running, and delete its files."""
         if self.process is not None:
             self.stop()
-        self._log.close()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        if self._terminal is not None:
+            os.close(self._terminal.end)
+            self._terminal = None
+        super().close()
 
 
 @contextlib.contextmanager

@@ -9,8 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from relay.test.interop.run import BENCH
-from relay.test.support.paths import PACKAGE
+from relay.test.support.paths import BENCH, PACKAGE
 from relay.test.support.requirements import require
 
 AUTOBAHN: Final = {"autobahn": "22.11.1", "autobahn-browser": "22.11.1"}

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from relay.test.interop.run import BENCH
+from relay.test.support.paths import BENCH
 
 SCHEMATHESIS: Final = "schemathesis==4.32.5"
 

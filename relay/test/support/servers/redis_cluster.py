@@ -10,7 +10,8 @@ from hiredis import ReplyError
 
 from relay.bench.ports import free_port
 from relay.bridges.redis.cluster import SLOTS
-from relay.test.support.servers.redis_process import WAIT_S, RedisProcess, wait_for
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.redis_process import WAIT_S, RedisProcess
 
 
 class RedisClusterProcesses:
@@ -60,7 +61,7 @@ class RedisClusterProcesses:
                 server.call("CLUSTER", "MEET", "127.0.0.1", other.port, self._bus_ports[other])
         for primary, replica in zip(self.primaries, self.replicas, strict=False):
             name = primary.call("CLUSTER", "MYID")
-            wait_for(lambda name=name, replica=replica: name in replica.call("CLUSTER", "NODES"), "servers to meet")
+            wait_until(lambda name=name, replica=replica: name in replica.call("CLUSTER", "NODES"), "servers to meet")
             replica.call("CLUSTER", "REPLICATE", name)
         self.settle()
         return self
@@ -86,7 +87,7 @@ class RedisClusterProcesses:
                 return False
 
         servers = self.servers
-        wait_for(settled, "the cluster to settle")
+        wait_until(settled, "the cluster to settle")
 
     def close(self):
         for server in self.servers:
@@ -110,13 +111,13 @@ class RedisClusterProcesses:
             old.send(signal.SIGSTOP)
         else:
             old.end(signal.SIGKILL)
-        wait_for(lambda: new.info()["role"] == "master", "the replica to take over")
+        wait_until(lambda: new.info()["role"] == "master", "the replica to take over")
         new.call("CONFIG", "SET", "masterauth", "")
         self.primaries[shard], self.replicas[shard] = new, old
         if hang:
             # Give the new primary time to accept writes, so that the old one wakes up to a diverged history.
             offset = int(new.info()["master_repl_offset"])
-            wait_for(lambda: int(new.info()["master_repl_offset"]) > offset + 20_000, "writes to the new primary")
+            wait_until(lambda: int(new.info()["master_repl_offset"]) > offset + 20_000, "writes to the new primary")
             old.send(signal.SIGCONT)
         else:
             old.start()

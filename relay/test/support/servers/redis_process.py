@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 import hiredis
 
 from relay.bench.ports import free_port
+from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.node_process import NodeProcess, merged
@@ -78,15 +78,7 @@ class RedisProcess(ServerProcess):
         """Become a replica of ``primary``, and wait until its data has been copied."""
         primary.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
         self.call("REPLICAOF", "127.0.0.1", primary.port)
-        wait_for(lambda: self.info()["master_link_status"] == "up", "the replica to synchronize")
-
-
-def wait_for(condition: Callable[[], object], what: str) -> None:
-    """Block until ``condition()`` is true, or raise ``AssertionError`` after a timeout."""
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.05)
+        wait_until(lambda: self.info()["master_link_status"] == "up", "the replica to synchronize")
 
 
 def linked(node: NodeProcess) -> int:
@@ -104,16 +96,16 @@ def sharing(
 ) -> Iterator[tuple[RedisProcess, list[NodeProcess]]]:
     """Run a Redis and nodes that share it during a ``with`` block."""
     redis = RedisProcess(*settings)
-    found: list[NodeProcess] = []
+    processes: list[NodeProcess] = []
     try:
         redis.start()
         for _ in range(nodes):
-            found.append(NodeProcess(merged({"redis": {"address": redis.address}}, config or {})))
-            found[-1].start()
-        for each in found:
-            each.wait_until(partial(_linked_to, each, nodes - 1))
-        yield redis, found
+            processes.append(NodeProcess(merged({"redis": {"address": redis.address}}, config or {})))
+            processes[-1].start()
+        for node in processes:
+            node.wait_until(partial(_linked_to, node, nodes - 1))
+        yield redis, processes
     finally:
-        for each in found:
-            each.close()
+        for node in processes:
+            node.close()
         redis.close()

@@ -7,11 +7,8 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import socket
-import subprocess
 import tempfile
-import time
 import urllib.request
 from pathlib import Path
 from typing import Any, Final
@@ -19,27 +16,26 @@ from typing import Any, Final
 from relay.bench.ports import free_port
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
+from relay.test.support.servers.server_process import ServerProcess
 
-START_S: Final = 120.0
 CONSUL: Final = "consul=1.7.3"
 
 
-class Server:
+class Server(ServerProcess):
     """A registry server. Calling ``start`` after ``kill`` reuses the port, but only ZooKeeper keeps its data."""
 
+    wait_s = 120.0
     kind = ""
     requirement = ""
     """The entry of ``REQUIREMENTS`` without which tests of this server are skipped."""
 
     def __init__(self) -> None:
         self.program = require(self.requirement)
-        ports: set[int] = set()
-        while len(ports) < 3:
-            ports.add(free_port())
-        self.port, self.second, self.third = ports
+        super().__init__(self.kind)
+        self.port = free_port()
+        self.second = free_port()
+        self.third = free_port()
         self.address = f"http://127.0.0.1:{self.port}"
-        self.folder = Path(tempfile.mkdtemp(prefix=f"relay-{self.kind}-"))
-        self.process: subprocess.Popen[bytes] | None = None
 
     def command(self, data: Path) -> list[str]:
         """Return the command that starts the server, with ``data`` as its data directory."""
@@ -52,35 +48,20 @@ class Server:
     def start(self) -> None:
         """Start the server and wait until it is ready."""
         command = self.command(Path(tempfile.mkdtemp(dir=self.folder)))
-        with (self.folder / "log").open("wb") as log:
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        until = time.monotonic() + START_S
-        while self.process.poll() is None and time.monotonic() < until:
-            try:
-                if self.answers():
-                    return
-            except OSError:
-                pass  # not listening yet
-            time.sleep(0.05)
-        raise RuntimeError(f"{self.kind} did not start:\n{(self.folder / 'log').read_text()}")
+        self.launch(command, self._is_ready)
 
-    def kill(self) -> None:
-        """Kill the server immediately."""
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
-
-    def close(self) -> None:
-        """Kill the server and delete its files."""
-        self.kill()
-        shutil.rmtree(self.folder, ignore_errors=True)
+    def _is_ready(self) -> bool:
+        try:
+            return self.answers()
+        except OSError:
+            return False  # It is not listening yet.
 
     def ask(self, method: str, path: str, body: Any = None) -> Any:
         """Send an HTTP request and return the decoded JSON. Raise ``OSError`` on failure."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         request = urllib.request.Request(self.address + path, data, method=method)
-        with urllib.request.urlopen(request, timeout=30) as got:
-            return json.loads(got.read() or "null")
+        with urllib.request.urlopen(request, timeout=30) as response:
+            return json.loads(response.read() or "null")
 
     def put(self, key: str, value: bytes) -> None:
         """Set a key, as another program would."""

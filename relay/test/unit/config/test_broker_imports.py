@@ -15,10 +15,10 @@ from relay.core.system_topics import SystemTopics
 from relay.errors import ConfigError, Denied
 from relay.http.site import Site
 from relay.node.checks.config import problems
-from relay.test.integration.cli.test_cli_config import CommandCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door, request_head
 from relay.test.support.fixtures.payloads import Socket
+from relay.test.support.scenarios.config_commands import CommandCase
 from relay.wire import kinds
 
 # Written by mosquitto_passwd 2.0.11. Both passwords are "secret".

@@ -10,7 +10,7 @@ from relay.config.auth import Permit
 from relay.config.loader import load as config_load
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
-from relay.test.integration.cli.test_cli_config import CommandCase
+from relay.test.support.scenarios.config_commands import CommandCase
 from relay.wire import kinds
 from relay.wire.message import Message
 

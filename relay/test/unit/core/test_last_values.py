@@ -17,7 +17,7 @@ from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
-from relay.test.integration.store.test_store_sqlite import FileCase
+from relay.test.support.faults.sqlite_faults import FileCase
 from relay.test.support.fixtures.history import outcome, settle, subscribe
 from relay.test.support.fixtures.last_values import Disk, asked, core_of, keep
 from relay.wire import kinds

@@ -17,8 +17,8 @@ from relay.dialects.inflight import InflightWindow
 from relay.interfaces import ISessionStore
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.store.sqlite.store import SqliteStore
-from relay.test.integration.store.test_store_sqlite import FileCase
 from relay.test.support.fakes import WireTransport
+from relay.test.support.faults.sqlite_faults import FileCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import Door
 from relay.test.support.fixtures.session_store import Disk

@@ -5,7 +5,7 @@ from __future__ import annotations
 from relay.compat.due.protocol import link
 from relay.compat.due.protocol.link import Request
 from relay.config import Limits
-from relay.test.interop.dialects.test_due_cluster import HI, LinkedCase
+from relay.test.support.scenarios.due_links import HI, LinkedCase
 
 
 class NodeTests(LinkedCase):

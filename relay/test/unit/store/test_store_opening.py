@@ -14,7 +14,7 @@ from relay.store.sqlite import store as sqlite
 from relay.store.sqlite.schema import APPLICATION_ID, VERSION
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.repair import _copy
-from relay.test.integration.store.test_store_sqlite import FileCase
+from relay.test.support.faults.sqlite_faults import FileCase
 
 SCHEMA_1 = f"""
 PRAGMA application_id = {APPLICATION_ID};

@@ -11,7 +11,7 @@ from relay.store.sqlite import store as sqlite
 from relay.store.sqlite.file import StoreFile
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
-from relay.test.integration.store.test_store_sqlite import FileCase
+from relay.test.support.faults.sqlite_faults import FileCase
 
 
 class MarkTests(FileCase):

@@ -28,8 +28,8 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import Deframer
 from relay.cluster.service import ClusterService
-from relay.test.integration.cluster.test_sealed_links import Pair
 from relay.test.support.fixtures.links import anybody, framed, hello_of, side
+from relay.test.support.scenarios.link_pair import Pair
 from relay.wire.secure import KEY_BYTES
 from relay.wire.secure_records import StreamSealer
 

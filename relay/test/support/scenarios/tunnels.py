@@ -1,0 +1,15 @@
+"""Test data and admin requests that the tunnel tests share."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from relay.client.api import Client
+
+DATA = random.Random(0).randbytes(3_000_000)
+
+
+async def listed(admin: Client, name: str) -> list[dict[str, Any]]:
+    """What operators see of a name."""
+    return [each for each in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if each["tunnel"] == name]

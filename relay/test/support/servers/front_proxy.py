@@ -1,0 +1,54 @@
+"""Runs nginx, HAProxy or Caddy with a configuration from the manual."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
+from relay.test.support.servers.server_process import ServerProcess, is_listening
+
+PROXY_EXAMPLES = EXAMPLES / "proxies"
+NGINX = "daemon off; pid {folder}/pid; error_log stderr; events {{}} http {{ access_log off; {paths} include {file}; }}"
+NGINX_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+
+
+class FrontProxy(ServerProcess):
+    """A reverse proxy in front of a node.
+
+    Args:
+        example: The configuration file, relative to ``PROXY_EXAMPLES``.
+        replacements: The text to replace in that file, such as ports. Each key must occur exactly once.
+        arguments: The program's arguments, with ``{file}`` in place of the configuration file.
+    """
+
+    def __init__(self, program: str, example: str, replacements: dict[str, str], arguments: str) -> None:
+        executable = require(program)
+        super().__init__("proxy")
+
+        text = (PROXY_EXAMPLES / example).read_text()
+        for old, new in replacements.items():
+            assert text.count(old) == 1, old
+            text = text.replace(old, new)
+        file = self.folder / Path(example).name
+        file.write_text(text)
+
+        if program == "nginx":
+            file = self._write_nginx_main_file(file)
+        self._command = [executable, *arguments.format(file=file).split()]
+
+    def _write_nginx_main_file(self, included: Path) -> Path:
+        paths = " ".join(f"{name}_temp_path {self.folder}/{name};" for name in NGINX_TEMP_PATHS)
+        file = self.folder / "main.conf"
+        file.write_text(NGINX.format(folder=self.folder, file=included, paths=paths))
+        return file
+
+    def start(self, port: int) -> None:
+        """Start the proxy, and wait until it listens on ``port``."""
+        environment = {**os.environ, "HOME": str(self.folder), "XDG_DATA_HOME": str(self.folder)}
+        self.launch(self._command, lambda: is_listening(port), environment)
+
+    def close(self) -> None:
+        self.end()  # SIGKILL would leave nginx's workers running.
+        super().close()
