@@ -8,14 +8,17 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import click
 import msgspec
 import yaml
 
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.config.loader import load as config_load
+from relay.config.loader.protocol_plugins import load_plugin
 from relay.errors import ConfigError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -64,24 +67,39 @@ def show(file: str | None, as_json: bool) -> None:
         click.echo(f"# error: {each}", err=True)
 
 
+def _import_mosquitto(path: str) -> tuple[dict[str, Any], list[str]]:
+    from relay.config.imports import mosquitto
+
+    return mosquitto.convert(path)
+
+
+_IMPORTERS: dict[str, Callable[[str], tuple[dict[str, Any], list[str]]]] = {
+    "mosquitto": _import_mosquitto,
+    **{system.importer_name: system.import_config for system in BUILTIN_INTEGRATIONS if system.importer_name},
+}
+
+
+class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only since click 8.2
+    """Accepts the name of an installed protocol plugin in addition to the listed choices."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value not in self.choices and load_plugin(value) is not None:
+            return value
+        return super().convert(value, param, ctx)
+
+
 @config.command("import")
-@click.argument("server", type=click.Choice(["cable", "centrifugo", "due", "majula", "mosquitto", "teleport"]))
+@click.argument("server", type=_ServerChoice(sorted(_IMPORTERS)))
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted."""
-    from relay.compat.cable import importer as cable
-    from relay.compat.centrifuge import importer as centrifugo
-    from relay.compat.due import importer as due
-    from relay.compat.majula import importer as majula
-    from relay.compat.teleport import importer as teleport
-    from relay.config.imports import mosquitto
-    from relay.config.imports.source_file import convert_file
-
-    if server in ("centrifugo", "mosquitto"):
-        converted, notes = {"centrifugo": centrifugo, "mosquitto": mosquitto}[server].convert(file)
+    if server in _IMPORTERS:
+        converted, notes = _IMPORTERS[server](file)
     else:
-        module = {"cable": cable, "due": due, "majula": majula, "teleport": teleport}[server]
-        converted, notes = convert_file(file, module.imported)
+        plugin = load_plugin(server)
+        assert plugin is not None
+        converted, notes = plugin.import_config(file)
+
     try:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:

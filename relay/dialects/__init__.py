@@ -9,6 +9,6 @@ Shared modules:
     challenge_auth   challenge-response authentication
     payloads         detection of JSON, text and binary payloads
 
-``relay_v1`` and ``relay_grpc`` implement relay's native protocol. Each third-party protocol has a package: ``cable``,
-``centrifuge``, ``due``, ``fabrica``, ``majula``, ``mqtt``, ``teleport`` and ``wamp``.
+``relay_v1`` and ``relay_grpc`` implement relay's native protocol. ``mqtt`` and ``wamp`` implement open standards. The
+protocols of other products are in ``relay.compat``.
 """

@@ -8,8 +8,8 @@ Each part of the server uses different fields of a spec:
     metrics, logs    ``name``
     core             ``stream`` and ``messages`` create the protocol object (``relay.wire.contracts.Dialect``)
 
-To add a protocol, add an entry to ``ROWS``. Its module is imported by the first connection that uses it. See
-``relay.dialects.base`` and ``docs/internals/dialects.md`` for the interface to implement.
+The protocols of the systems in ``relay.compat`` are declared by their integrations. A protocol's module is imported by
+the first connection that uses it. See ``relay.dialects.base`` and ``docs/internals/dialects.md`` for the interface.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
+from relay.compat.registry import BUILTIN_INTEGRATIONS
+from relay.dialects.spec import ANY as ANY
+from relay.dialects.spec import DialectSpec as DialectSpec
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -44,7 +45,6 @@ CENTRIFUGE: Final = "centrifuge"
 CABLE: Final = "cable"
 JANUS: Final = "janus"
 MAJULA: Final = "majula"
-ANY: Final = (b"",)
 SIGNALING: Final = "majula-signaling"
 OWN_UPGRADES: Final = frozenset((MAJULA, SIGNALING))
 """The protocols whose own HTTP routes handle the WebSocket upgrade, because a key must be checked first."""
@@ -53,44 +53,6 @@ HTTP_METHODS: Final = tuple(
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
 )
 """The initial bytes of HTTP and WebSocket connections (RFC 9110 section 9.1)."""
-
-
-class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes one encoding of a wire protocol: how to detect it and how to create its protocol object.
-
-    Attributes:
-        first: The prefixes that identify a stream. On one listener, no protocol's prefix may start with another's. An
-            empty prefix matches anything except HTTP. A protocol with an empty prefix can therefore share a listener
-            only with the HTTP-based transports.
-        quiet: Clients may connect without sending anything. They are served immediately if the listener has no other
-            protocol.
-        stream: Creates the protocol object for a stream, or None if streams are not supported.
-        bare: Whether a WebSocket client that offers no matching subprotocol may get this spec even on the listener's
-            own WebSocket path. Set this if the protocol's clients never offer a subprotocol.
-        any_path: Clients that offer one of the subprotocols may connect to a path that no other protocol uses.
-        star_origin: Clients send ``Origin: *``, because the protocol's reference server requires that by default.
-        library_origin: The ``Origin`` that the protocol's client library always sends. Unless the request comes from a
-            browser, this value is treated like a missing header.
-        text: WebSocket messages are text instead of binary.
-        messages: Creates the protocol object for a WebSocket, or None if WebSocket is not supported.
-    """
-
-    name: str
-    protocol: str
-    first: tuple[bytes, ...] = ()
-    quiet: bool = False
-    stream: Callable[[ListenerSettings], BoundedDialect] | None = None
-    subprotocols: tuple[str, ...] = ()
-    path: str = ""
-    bare: bool = False
-    any_path: bool = False
-    star_origin: bool = False
-    library_origin: str = ""
-    queries: tuple[str, ...] = ()
-    text: bool = False
-    messages: Callable[[ListenerSettings], BoundedDialect] | None = None
-    restored: Callable[[Mapping[str, bytes]], PersistentSessionState] | None = None
-    """Loads session state from the result of ``PersistentSessionState.dump``. None if sessions are not persistent."""
 
 
 def _binary_stream(setting: ListenerSettings) -> BoundedDialect:
@@ -160,60 +122,6 @@ def _mqtt_session(parts: Mapping[str, bytes]) -> PersistentSessionState:
     return restored(parts)
 
 
-def _centrifuge_json(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.centrifuge.protocol.dialect import CentrifugeJson
-
-    return CentrifugeJson(setting)
-
-
-def _centrifuge_protobuf(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.centrifuge.protocol.dialect import CentrifugeProtobuf
-
-    return CentrifugeProtobuf(setting)
-
-
-def _centrifuge_one_way(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.centrifuge.protocol.http_streaming import Unidirectional
-
-    return Unidirectional(setting)
-
-
-def _due(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.due.protocol.dialect import DueProtocol
-
-    return DueProtocol(setting)
-
-
-def _teleport(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.teleport.protocol.dialect import TeleportProtocol
-
-    return TeleportProtocol(setting)
-
-
-def _cable(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.cable.protocol.dialect import CableProtocol
-
-    return CableProtocol(setting)
-
-
-def _fabrica(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.fabrica.protocol.dialect import FabricaProtocol
-
-    return FabricaProtocol(setting)
-
-
-def _janus(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.fabrica.protocol.janus import JanusProtocol
-
-    return JanusProtocol(setting)
-
-
-def _majula(setting: ListenerSettings) -> BoundedDialect:
-    from relay.compat.majula.protocol.link import MajulaLinkProtocol
-
-    return MajulaLinkProtocol(setting)
-
-
 def _raw_socket(*serializers: int) -> tuple[bytes, ...]:
     return tuple(bytes((0x7F, limit << 4 | serializer)) for limit in range(16) for serializer in serializers)
 
@@ -250,53 +158,7 @@ ROWS: Final[dict[str, DialectSpec]] = {
             messages=_mqtt,
             restored=_mqtt_session,
         ),
-        DialectSpec(
-            name="centrifuge.json",
-            protocol=CENTRIFUGE,
-            path="/connection/websocket",
-            subprotocols=("centrifuge-json",),
-            messages=_centrifuge_json,
-            text=True,
-        ),
-        DialectSpec(
-            name="centrifuge.protobuf",
-            protocol=CENTRIFUGE,
-            path="/connection/websocket",
-            subprotocols=("centrifuge-protobuf",),
-            messages=_centrifuge_protobuf,
-            queries=("format=protobuf", "cf_protocol=protobuf"),
-        ),
-        DialectSpec(
-            name="centrifuge.uni_websocket",
-            protocol=CENTRIFUGE,
-            path="/connection/uni_websocket",
-            messages=_centrifuge_one_way,
-            text=True,
-        ),
-        DialectSpec(name="due", protocol="due", first=ANY, quiet=True, stream=_due, path="/", bare=True, messages=_due),
-        DialectSpec(name=SIGNALING, protocol=SIGNALING),
-        DialectSpec(name="teleport", protocol="teleport", first=ANY, quiet=True, stream=_teleport),
-        DialectSpec(
-            name=CABLE,
-            protocol=CABLE,
-            first=ANY,
-            stream=_cable,
-            path="/",
-            subprotocols=(CABLE,),
-            messages=_cable,
-            library_origin="http://localhostt",
-        ),
-        DialectSpec(
-            name="fabrica",
-            protocol="fabrica",
-            first=ANY,
-            stream=_fabrica,
-            bare=True,
-            star_origin=True,
-            messages=_fabrica,
-        ),
-        DialectSpec(name=JANUS, protocol=JANUS, first=ANY, stream=_janus, bare=True, star_origin=True, messages=_janus),
-        DialectSpec(name=MAJULA, protocol=MAJULA, first=ANY, quiet=True, stream=_majula),
+        *(spec for integration in BUILTIN_INTEGRATIONS for spec in integration.dialects),
     )
 }
 """The registered protocols by name. ``relay.config.loader.protocol_plugins`` adds those of plugins."""

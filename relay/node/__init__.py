@@ -12,7 +12,6 @@ Packages:
     bridges: Brokers, Redis, registries, webhooks and OpenTelemetry.
     checks: Configuration and preflight checks.
     cluster: Cluster and mesh membership.
-    compat: Server-side APIs of the systems that relay can replace.
     nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.
     process: The reactor, logging, signals and resource limits.
     workers: Running one node as several processes.

@@ -31,7 +31,6 @@ from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.admin.rest.api import RestApi
 from relay.admin.rpc import add_procedures
 from relay.admin.schema.catalog import PREFIX
-from relay.compat.centrifuge.api import CentrifugoApi
 from relay.config import Config
 from relay.core.auth.chain import allows_anonymous, external_credential_setting
 from relay.core.collaborators import HubCollaborators
@@ -112,7 +111,6 @@ class AdminService(NodeService):
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
-        self.centrifugo = CentrifugoApi(dispatcher, keys, config.api.request_bytes_max, hub.wall)
         worker_metrics = None
         if node.worker is not None:
             from relay.node.workers import metrics

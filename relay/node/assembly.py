@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from relay.compat.registry import integrations_for
 from relay.config import Config
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
@@ -59,18 +60,8 @@ def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Ite
     yield TunnelService
     yield FileService
     yield AdmissionService
-    if config.due_cluster is not None:
-        from relay.compat.due.service import DueService
-
-        yield DueService
-    if config.majula.token:
-        from relay.compat.majula.service import MajulaService
-
-        yield MajulaService
-    if config.teleport_servers:
-        from relay.compat.teleport.servers import TeleportServersService
-
-        yield TeleportServersService
+    for integration in integrations_for(config):
+        yield from integration.services(config)
     if config.rooms.classes:
         from relay.node.rooms import RoomService
 

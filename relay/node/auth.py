@@ -12,6 +12,7 @@ from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
 from relay.admin.key_sessions import SOURCE, ApiKeySessions, looks_like_key, rejection
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
@@ -141,6 +142,7 @@ class AuthService(NodeService):
             ProcedureCaller(core.hub, core.router),
             config.listeners,
             self._passwords,
+            factories=[integration.authenticators for integration in BUILTIN_INTEGRATIONS],
         )
 
 

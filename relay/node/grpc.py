@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.node.admin import AdminService
 from relay.node.core import CoreService
 from relay.node.health import HealthService
 from relay.node.service import NodeServices
 
 if TYPE_CHECKING:
-    from relay.compat.cable.api import CableContext
+    from relay.compat.base import GrpcHandler
     from relay.protocols.grpc import GrpcMethods
 
 T = TypeVar("T")
@@ -24,9 +25,8 @@ T = TypeVar("T")
 class LazyGrpcService:
     """A callable that returns the node's ``GrpcMethods``, building them on first use."""
 
-    def __init__(self, node: NodeServices, cable: Callable[[], CableContext]) -> None:
+    def __init__(self, node: NodeServices) -> None:
         self._node = node
-        self._cable = cable
         self._methods: Deferred[GrpcMethods] | None = None
 
     def __call__(self) -> Deferred[GrpcMethods]:
@@ -41,12 +41,13 @@ class LazyGrpcService:
 
     def _make(self) -> GrpcMethods:
         from relay.admin.grpc.service import GrpcAdminService
-        from relay.compat.cable import grpc
 
         node, core = self._node, self._node[CoreService]
         keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max
-        cable = dict.fromkeys(grpc.PATHS, partial(grpc.handle_request, self._cable()))
-        return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, cable)
+        handlers: dict[str, GrpcHandler] = {}
+        for integration in BUILTIN_INTEGRATIONS:
+            handlers.update(integration.grpc_methods(node))
+        return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, handlers)
 
 
 def _pass_result(callback: Callable[[T], None], result: T) -> T:

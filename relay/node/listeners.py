@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from socket import socket
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.interfaces import IStreamServerEndpoint
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -17,17 +18,16 @@ from twisted.python.failure import Failure
 from relay.admin.handlers.listeners import ListenerOperations
 from relay.admin.rest import problems
 from relay.admin.site import metrics_handler, pages_of, site
-from relay.compat.centrifuge import http_transports
+from relay.compat.registry import BUILTIN_INTEGRATIONS, PLUGIN_INTEGRATIONS, integrations_for, is_enabled_on
 from relay.config import Config, Listener
 from relay.config.listener import EXTERNAL
-from relay.dialects.registry import ADMIN, CABLE, GRPC, OWN_UPGRADES, PROXY
+from relay.dialects.registry import ADMIN, GRPC, PROXY
 from relay.errors import ConfigError
 from relay.http import static_directory
 from relay.http.message import Request
 from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
-from relay.node.auth import users_in_redis
 from relay.node.core import CoreService
 from relay.node.endpoints import endpoint
 from relay.node.grpc import LazyGrpcService
@@ -44,10 +44,6 @@ from relay.protocols.http.events import EventsEndpoint
 from relay.protocols.http.server import AdmittedRoutes
 from relay.protocols.listener import ListenerService
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
-
-if TYPE_CHECKING:
-    from relay.compat.cable.api import CableContext
-    from relay.compat.majula.http.routes import MajulaWeb
 
 log = Logger(namespace="relay.tap")
 
@@ -73,9 +69,8 @@ class ListenersService(NodeService, MultiService):
         self._health = node[HealthService]
         self._descriptors = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
-        self._grpc = LazyGrpcService(node, self._cable)
+        self._grpc = LazyGrpcService(node)
         self._embedded_site: Site | None = None
-        self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
         """The error for each configured listener that failed to start, by label."""
         self.run_time = ListenerControl(node, self)
@@ -144,6 +139,7 @@ class ListenersService(NodeService, MultiService):
 
     def add(self, config: Config, listener: Listener) -> None:
         """Create a listener's service, which listens immediately if the node is running. May raise ``ConfigError``."""
+        self._require_plugin_services(config, listener)
         service = self._make(config, listener)
         service.listener_context.web = _web(config, listener)
         try:
@@ -163,15 +159,9 @@ class ListenersService(NodeService, MultiService):
                 api += EventsEndpoint(
                     administration.api.keys.listener, problems.from_error, problems.from_http_error
                 ).routes()
-            if "centrifuge" in listener.protocols:
-                api += http_transports.routes(core.hub)
-                if listener.http.api:
-                    api += administration.centrifugo.routes()
-            if CABLE in listener.protocols and listener.http.api:
-                from relay.compat.cable import api as cable
-
-                api += cable.routes(self._cable(), self._health.ready)
-            api += self._majula_routes(config, listener)
+            for integration in integrations_for(config):
+                if is_enabled_on(integration, listener):
+                    api += integration.http_routes(self._node, listener)
             api += self._node[FileService].routes()
             if listener.http.files:
                 api += static_directory.routes(listener.http.files)
@@ -192,9 +182,11 @@ class ListenersService(NodeService, MultiService):
             self._grpc,
             demuxes=direct.demuxes,
             turn=lambda: direct.turn,
+            udp_endpoint=self._foreign_udp_endpoint,
         )
-        if self._majula is not None:
-            self._majula.serve_maps(service.listener_context)
+        for integration in BUILTIN_INTEGRATIONS:
+            if is_enabled_on(integration, listener):
+                integration.prepare_listener(self._node, service.listener_context)
         if ADMIN in listener.protocols:
             service.listener_context.http = self._admin_server(service.listener_context)
         if PROXY in listener.protocols:
@@ -236,20 +228,19 @@ class ListenersService(NodeService, MultiService):
         resource = AdminResource(_AdminSource(self._node.reactor, routes), listener_peer)
         return WebSiteServer(context, resource, lambda: self._node.config.api.request_bytes_max)
 
-    def _cable(self) -> CableContext:
-        from relay.compat.cable.api import CableContext
+    def _require_plugin_services(self, config: Config, listener: Listener) -> None:
+        """Raise ``ConfigError`` if a reload has added a protocol plugin whose services are not running."""
+        for protocol in listener.protocols:
+            plugin = PLUGIN_INTEGRATIONS.get(protocol)
+            if plugin is not None and not all(map(self._node.has_service, plugin.services(config))):
+                raise ConfigError(f"protocol {protocol} has services that start with the node; restart the node")
 
-        node = self._node
-        keys = node[AdminService].api.keys
-        return CableContext(self._core.dispatcher, keys, node.config, self.run_time.all_listeners, users_in_redis(node))
-
-    def _majula_routes(self, config: Config, listener: Listener) -> list[Route]:
-        if OWN_UPGRADES.isdisjoint(listener.protocols):
-            return []
-        from relay.compat.majula.http.routes import MajulaWeb
-
-        self._majula = self._majula or MajulaWeb(self._node)
-        return self._majula.routes(listener, config.api.request_bytes_max)
+    def _foreign_udp_endpoint(self, listener: Listener, inherited: socket | None) -> IStreamServerEndpoint | None:
+        for integration in BUILTIN_INTEGRATIONS:
+            udp_endpoint = integration.udp_endpoint(self._node.reactor, listener, inherited)
+            if udp_endpoint is not None:
+                return udp_endpoint
+        return None
 
     def _shared_socket(self, listener: Listener) -> socket | None:
         """Return this worker's shared socket for the listener, if there is one."""

@@ -142,6 +142,10 @@ class NodeServices(MultiService):
         assert isinstance(service, kind)
         return service
 
+    def has_service(self, kind: type[NodeService]) -> bool:
+        """Return whether a service of class ``kind`` has been created."""
+        return kind in self._by_class
+
     def collaborators(self) -> HubCollaborators:
         """Ask every service for the objects that it provides to the core's ``Hub``, and return them together."""
         found = HubCollaborators()

@@ -33,7 +33,7 @@ from twisted.python.failure import Failure
 from relay.config import Limits, Listener, Slow, Timing
 from relay.config.listener import EXTERNAL
 from relay.core.sessions.outbox import Flusher
-from relay.dialects.registry import CABLE, GRPC
+from relay.dialects.registry import GRPC
 from relay.errors import ConfigError
 from relay.http.site import RouteFinder
 from relay.interfaces import IAdmission
@@ -167,6 +167,7 @@ class ListenerService(Service):
         inherited: A function that returns an existing listening socket for the listener, or None to open a new one. The
             service does not close an existing socket.
         answers: A function that returns a Deferred for the table of gRPC methods.
+        udp_endpoint: A function that returns the endpoint of another system's UDP transport, or None to use relay's.
     """
 
     def __init__(
@@ -185,11 +186,13 @@ class ListenerService(Service):
         answers: Callable[[], Deferred[GrpcMethods]] | None = None,
         demuxes: DatagramDemuxRegistry | None = None,
         turn: Callable[[], TurnServer | None] = lambda: None,
+        udp_endpoint: Callable[[Listener, socket.socket | None], IStreamServerEndpoint | None] = lambda *_: None,
     ) -> None:
         """Load the certificates without listening yet. May raise ``ConfigError``."""
         self.setName(listener.name or listener.address)  # type: ignore[no-untyped-call]  # Service has no types
         self._reactor = reactor
         self._inherited = inherited
+        self._udp_endpoint = udp_endpoint
         self._port: IListeningPort | None = None
         self._listening: Deferred[None] | None = None
         self.listener_context = ListenerContext(
@@ -352,11 +355,10 @@ class ListenerService(Service):
                 self._reactor, listener.kcp, listener.address, listener.reuse_port, inherited and inherited.dup()
             )
             return datagrams
-        if listener.transport == "udp" and CABLE in listener.protocols:
-            from relay.compat.cable.udp import CableEndpoint
-
-            return CableEndpoint(self._reactor, listener.address, listener.reuse_port, inherited and inherited.dup())
         if listener.transport == "udp":
+            foreign_endpoint = self._udp_endpoint(listener, inherited)
+            if foreign_endpoint is not None:
+                return foreign_endpoint
             from relay.protocols.udp.endpoint import UdpEndpoint
 
             return UdpEndpoint(

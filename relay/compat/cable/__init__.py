@@ -1,1 +1,1 @@
-"""Cable's HTTP and gRPC APIs."""
+"""Compatibility with Cable: its client protocol, its HTTP and gRPC APIs, and its configuration files."""

@@ -30,6 +30,11 @@ from relay.dialects.length_prefixed import parse_integer
 from relay.dialects.registry import CABLE, GRPC
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
+from relay.node.admin import AdminService
+from relay.node.auth import users_in_redis
+from relay.node.core import CoreService
+from relay.node.listeners import ListenersService
+from relay.node.service import NodeServices
 from relay.wire import kinds, names
 
 if TYPE_CHECKING:
@@ -58,6 +63,17 @@ class CableContext:
     config: Config
     listeners: Callable[[], Mapping[str, Listener]]
     directory: RedisUserDirectory | None = None
+
+    @classmethod
+    def from_node(cls, node: NodeServices) -> CableContext:
+        """Collect the parts from a node, which may still be creating its listeners."""
+        return cls(
+            dispatcher=node[CoreService].dispatcher,
+            keys=node[AdminService].api.keys,
+            config=node.config,
+            listeners=lambda: node[ListenersService].run_time.all_listeners(),
+            directory=users_in_redis(node),
+        )
 
 
 class CableApi:

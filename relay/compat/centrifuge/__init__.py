@@ -1,1 +1,1 @@
-"""Centrifugo's server API and its HTTP transports."""
+"""Compatibility with Centrifuge's clients, and with Centrifugo's server API and configuration files."""

@@ -1,17 +1,47 @@
-"""Checks the ``due_cluster`` section, with which relay joins a cluster of the Go game server framework due."""
+"""Checks the settings for due: ``due_cluster``, a listener's ``due`` section, and ``due_mesh`` services."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 
-from relay.config import Config
+from relay.config import Config, Listener
 from relay.config.addresses import host_and_port
 from relay.config.due import Due, DueCluster
-from relay.node.checks.common import errors_from
+from relay.node.checks.common import check_section_is_used, errors_from, has_duplicates
 
 
-def problems(config: Config, section: DueCluster) -> Iterator[str]:
+def check_due(config: Config) -> Iterator[str]:
+    """Yield a message for each problem outside the listeners."""
+    if config.registry is not None and config.registry.kind == "kubernetes":
+        for index, service in enumerate(config.registry.services):
+            if service.due_mesh:
+                key = f"registry.services[{index}].due_mesh"
+                yield f"{key}: due cannot register in Kubernetes; choose another registry.kind"
+
+    if config.due_cluster is not None:
+        for problem in _check_cluster(config, config.due_cluster):
+            yield f"due_cluster{problem}"
+
+
+def check_listener(listener: Listener, path: str) -> Iterator[str]:
+    """Yield a message for each problem in the listener's ``due`` section."""
+    yield from check_section_is_used(listener, path, "due")
+    if has_duplicates([mapping.route for mapping in listener.due.routes]):
+        yield f"{path}.due.routes: a route is given twice"
+    if has_duplicates([mapping.name for mapping in listener.due.routes]):
+        yield f"{path}.due.routes: a name is given twice"
+    yield from _check_encryptor(listener.due, f"{path}.due")
+
+
+def _check_encryptor(section: Due, path: str) -> Iterator[str]:
+    if section.encryptor is not None:
+        from relay.compat.due.protocol.encryption import encryptor_of  # only needed with an encryptor
+
+        yield from errors_from(f"{path}.encryptor", encryptor_of, section.encryptor)
+
+
+def _check_cluster(config: Config, section: DueCluster) -> Iterator[str]:
     """Yield a message for each problem. The caller prefixes it with the section's name."""
     yield from _addresses(section)
     if config.workers != 1:
@@ -26,10 +56,7 @@ def problems(config: Config, section: DueCluster) -> Iterator[str]:
         if section.clients != Due():
             yield ".clients: has no effect on a gate; each listener has a section due"
     else:
-        if section.clients.encryptor is not None:
-            from relay.compat.due.protocol.encryption import encryptor_of  # only needed with an encryptor
-
-            yield from errors_from(".clients.encryptor", encryptor_of, section.clients.encryptor)
+        yield from _check_encryptor(section.clients, ".clients")
         if section.locator is not None:
             yield ".locator: has no effect on a node"
         if not (config.auth.anonymous.enabled and config.auth.allow_anonymous):

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from typing import Final
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from zope.interface import implementer
 
 from relay.compat.fabrica.protocol.keys import unsealed
 from relay.config.auth import JanusTokens
 from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, identity_of, secret_text
+from relay.core.auth.sources import ConfiguredAuthenticator, Entry, source_name
 from relay.core.identity import Identity
 from relay.errors import ConfigError, Expired, Unauthenticated
-from relay.interfaces import IAuthenticator, IPeer
+from relay.interfaces import IPeer
 from relay.wire.handshake import Hello
 from relay.wire.protobuf_fields import FlatMessage, Malformed
 
@@ -27,8 +27,7 @@ ACCOUNT: Final = 3
 TIMEOUT: Final = 5
 
 
-@implementer(IAuthenticator)
-class JanusAuthenticator:
+class JanusAuthenticator(ConfiguredAuthenticator):
     """Authenticates Janus clients by their token. Raises ``ConfigError`` if the configuration is invalid."""
 
     name = NAME
@@ -40,6 +39,8 @@ class JanusAuthenticator:
             self._cipher = AESGCM(secret_text(config.key, "auth.janus.key").encode())
         except ValueError:
             raise ConfigError("auth.janus.key: expected 16, 24 or 32 characters") from None
+        self.source = source_name(NAME, str(config.key))
+        self.entry = Entry(config.permissions, config.subscriptions)
         self._config = config
         self._unix_time = unix_time
 

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
-from relay.config import Config, addresses
+from relay.config import Config, Listener, addresses
 from relay.config.majula import Majula, MajulaSignalingClient
-from relay.dialects.registry import MAJULA
+from relay.dialects.registry import MAJULA, SIGNALING
+from relay.node.checks.common import check_section_is_used
 
 TUNNEL: Final = "tunnel:"
 
@@ -49,6 +50,16 @@ def check_majula(config: Config) -> Iterator[str]:
     for index, listener in enumerate(config.listeners):
         if MAJULA in listener.protocols and "http" not in listener.protocols:
             yield f"listeners[{index}].protocols: links of majula need majula.token"
+
+
+def check_signaling_server(listener: Listener, path: str) -> Iterator[str]:
+    """Check the settings of the signaling server for Majula networks (``relay.compat.majula.protocol.signaling``)."""
+    if SIGNALING not in listener.protocols:
+        yield from check_section_is_used(listener, path, SIGNALING)
+    elif "http" not in listener.protocols and not listener.address.startswith("udp:"):
+        yield f"{path}.protocols: {SIGNALING} needs HTTP: add http"
+    elif "websocket" in listener.protocols and listener.websocket.path == "/ws":
+        yield f"{path}.websocket.path: /ws is used by {SIGNALING}; choose another path, or remove websocket"
 
 
 def _signaling(options: MajulaSignalingClient, node: str) -> Iterator[str]:

@@ -1,13 +1,16 @@
 """Registers the wire protocols that other packages provide.
 
-A package declares an entry point in the group ``relay.protocols``. The entry point refers to a ``DialectSpec``, or to a
-sequence of them. To enable the protocol, users add the entry point's name to a listener's ``protocols``.
+A package declares an entry point in the group ``relay.protocols``. The entry point refers to an ``Integration``, a
+``DialectSpec`` or a sequence of specs. To enable the protocol, users add the entry point's name to a listener's
+``protocols``.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from relay.compat.base import Integration
+from relay.compat.registry import PLUGIN_INTEGRATIONS
 from relay.config import Config
 from relay.dialects import registry
 from relay.dialects.registry import DialectSpec
@@ -26,24 +29,47 @@ def register_protocols(config: Config) -> None:
     """
     listeners = (*config.listeners, *config.standby_listeners)
     missing = {name for listener in listeners for name in listener.protocols} - set(registry.protocols())
-    if not missing:
-        return
+    for protocol in sorted(missing):
+        integration = load_plugin(protocol)
+        if integration is not None:
+            _register(protocol, integration)
+
+
+def load_plugin(protocol: str) -> Integration | None:
+    """Import the plugin for ``protocol``, or return None if none is installed. May raise ``ConfigError``."""
     from importlib.metadata import entry_points  # imported lazily: it scans every installed package
 
-    for entry in entry_points(group=GROUP):
-        if entry.name in missing:
-            missing.remove(entry.name)
-            try:
-                found = entry.load()
-            except Exception as error:  # a plugin's module may raise anything
-                raise ConfigError(f"protocol {entry.name}: cannot load {entry.value}: {error!r}") from error
-            _register(entry.name, entry.value, list(found) if isinstance(found, list | tuple) else [found])
+    entry = next((entry for entry in entry_points(group=GROUP) if entry.name == protocol), None)
+    if entry is None:
+        return None
+    try:
+        declared = entry.load()
+    except Exception as error:  # a plugin's module may raise anything
+        raise ConfigError(f"protocol {protocol}: cannot load {entry.value}: {error!r}") from error
+
+    if isinstance(declared, Integration):
+        integration = declared
+    else:
+        integration = Integration()
+        integration.dialects = declared if isinstance(declared, list | tuple) else [declared]
+
+    if not _are_specs_for(protocol, integration.dialects):
+        raise ConfigError(
+            f"protocol {protocol}: {entry.value} must be a DialectSpec with protocol={protocol!r}, "
+            "a list of them, or an instance of Integration with such a list as its dialects"
+        )
+    return integration
 
 
-def _register(protocol: str, origin: str, specs: list[DialectSpec]) -> None:
-    for spec in specs:
-        if not isinstance(spec, DialectSpec) or spec.protocol != protocol:
-            raise ConfigError(f"protocol {protocol}: {origin} must be a DialectSpec with protocol={protocol!r}")
+def _are_specs_for(protocol: str, specs: object) -> bool:
+    if not isinstance(specs, list | tuple) or not specs:
+        return False
+    return all(isinstance(spec, DialectSpec) and spec.protocol == protocol for spec in specs)
+
+
+def _register(protocol: str, integration: Integration) -> None:
+    for spec in integration.dialects:
         if spec.name in registry.ROWS or spec.name in registry.protocols():
-            raise ConfigError(f"protocol {protocol}: the name {spec.name!r} in {origin} belongs to another protocol")
-    registry.ROWS.update({spec.name: spec for spec in specs})
+            raise ConfigError(f"protocol {protocol}: the name {spec.name!r} belongs to another protocol")
+    registry.ROWS.update({spec.name: spec for spec in integration.dialects})
+    PLUGIN_INTEGRATIONS[protocol] = integration

@@ -10,7 +10,6 @@ jwt_keys                the keys that verify them
 callout                 an HTTP webhook that authenticates clients
 wamp                    challenge-response logins for WAMP and MQTT
 dynamic                 Crossbar.io-style dynamic authenticators and authorizers
-janus                   tokens issued by the Janus account service
 grant                   validates an issuer's claims and builds an ``Identity``
 sources                 which configuration entry vouches for an identity
 revocations             the persistent list of revoked tokens

@@ -28,6 +28,7 @@ from twisted.python.threadpool import ThreadPool
 from twisted.web.iweb import IAgent
 
 from relay.config import Config, Listener
+from relay.config._credentials import CREDENTIAL_KINDS
 from relay.config.auth import Anonymous, Auth
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.anonymous import AnonymousAuthenticator
@@ -38,7 +39,7 @@ from relay.core.auth.grant import Declined
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.public_key import KeyAuthenticator
-from relay.core.auth.sources import CredentialSources
+from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
@@ -50,20 +51,6 @@ from relay.wire.handshake import Hello
 
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
 IF_ALONE: Final = "anonymous-if-alone"
-
-CREDENTIAL_KINDS: Final = {
-    "keys": "secure-channel keys (auth.keys)",
-    "static": "names with passwords (auth.static)",
-    "wamp": "WAMP logins (auth.wamp)",
-    "janus": "Janus tokens (auth.janus)",
-    "jwt": "signed tokens (auth.jwt)",
-    "http": "credentials for its auth webhook (auth.http)",
-    "procedures": "credentials for its authenticator procedure (auth.procedures)",
-}
-"""A description of the credentials that each setting accepts.
-
-The descriptions appear in the error that a client receives if it presents no credentials.
-"""
 
 log = Logger(namespace="relay.core.auth.authentication")
 
@@ -126,6 +113,7 @@ class AuthenticatorChain:
         listeners: The node's listeners, which may have their own settings for anonymous clients.
         passwords: The pool that checks passwords. Pass the previous chain's pool when the configuration is reloaded, so
             that verified passwords do not have to be hashed again.
+        factories: Create further authenticators from ``config`` and ``unix_time``. They precede ``config.order``.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -144,6 +132,7 @@ class AuthenticatorChain:
         caller: ProcedureCaller | None = None,
         listeners: Sequence[Listener] = (),
         passwords: PasswordCheckPool | None = None,
+        factories: Iterable[Callable[[Auth, Callable[[], float]], Iterable[ConfiguredAuthenticator]]] = (),
     ) -> None:
         self._pending_max = config.pending_max
         self._check = check
@@ -156,10 +145,8 @@ class AuthenticatorChain:
         wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
         if config.wamp:
             self._chain.append(wamp)
-        if config.janus is not None:
-            from relay.compat.fabrica.janus_auth import JanusAuthenticator
-
-            self._chain.append(JanusAuthenticator(config.janus, unix_time))
+        for create_authenticators in factories:
+            self._chain += create_authenticators(config, unix_time)
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
         known = _authenticators(config, reactor, agent, passwords, unix_time)
         node_wide = allows_anonymous(config, sole_source)

@@ -12,10 +12,12 @@ being revoked.
 from __future__ import annotations
 
 import sys
+from abc import ABC, abstractmethod
 from hashlib import sha256
 from typing import Final, cast
 
 import attrs
+from zope.interface import implementer
 
 from relay.config.auth import EVERYTHING, Auth, Permit
 from relay.core.auth.anonymous import AnonymousAuthenticator
@@ -59,6 +61,19 @@ class Entry:
 
     permit: Permit
     subscriptions: tuple[str, ...] | None = None
+
+
+@implementer(IAuthenticator)
+class ConfiguredAuthenticator(ABC):
+    """An authenticator from outside the core, whose identities all belong to one configuration entry."""
+
+    name: str
+    source: str
+    entry: Entry
+
+    @abstractmethod
+    def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
+        """See ``IAuthenticator.authenticate``."""
 
 
 @attrs.frozen
@@ -165,9 +180,8 @@ class CredentialSources:
             self._entries |= roles or {ANY_ROLE: Entry(EVERYTHING)}
         elif isinstance(authenticator, AnonymousAuthenticator):
             self._anonymous = authenticator
-        elif config.janus is not None and name == "janus":  # by name, because its module is imported lazily
-            entry = Entry(config.janus.permissions, config.janus.subscriptions)
-            self._add_authenticator(authenticator, source_name(name, str(config.janus.key)), entry)
+        elif isinstance(authenticator, ConfiguredAuthenticator):
+            self._add_authenticator(authenticator, authenticator.source, authenticator.entry)
 
     def _add_authenticator(self, authenticator: IAuthenticator, source: str, entry: Entry) -> None:
         if source in self._entries:  # two issuers can share a key, and differ in their algorithms or limits

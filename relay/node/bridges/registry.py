@@ -15,13 +15,14 @@ from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.bridges.registries.base import Poller, RecordCatalog, ServiceCatalog, ServiceDirectory, servers_of
+from relay.bridges.registries.base import Poller, ServiceCatalog, ServiceDirectory, servers_of
 from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, authorities
 from relay.bridges.registries.kubernetes import Kubernetes
 from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
 from relay.bridges.registries.servicecomb import ServiceComb
 from relay.bridges.services.http_client import HttpServiceClient
 from relay.bridges.services.provider import ServiceClient, ServiceProvider
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config.registry import ACCOUNT, OutsideService, Registry
 from relay.errors import ConfigError, Unavailable
 from relay.interfaces import IRegistry
@@ -117,12 +118,11 @@ def catalog_for(section: Registry, reactor: Any, account: str = ACCOUNT) -> Serv
 
 
 def _directory_for(service: OutsideService, section: Registry, catalog: ServiceCatalog) -> ServiceDirectory:
-    if not service.due_mesh:
-        return catalog
-    from relay.compat.due.registry import DueRegistry  # only needed with due
-
-    assert isinstance(catalog, RecordCatalog)
-    return DueRegistry(catalog, section.kind)
+    for integration in BUILTIN_INTEGRATIONS:
+        directory = integration.service_directory(service, section, catalog)
+        if directory is not None:
+            return directory
+    return catalog
 
 
 def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:

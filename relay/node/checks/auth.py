@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from relay.config import Config
+from relay.compat.registry import BUILTIN_INTEGRATIONS
+from relay.config import Config, Listener
 from relay.core.auth.chain import AuthenticatorChain, allows_anonymous, external_credential_setting
 from relay.dialects.registry import PROXY
 from relay.errors import ConfigError
@@ -26,7 +27,7 @@ def check_anonymous(config: Config) -> Iterator[str]:
             continue  # check_listeners reports it
         if listener.anonymous is not None:
             continue  # its own section says who may connect
-        if not found.local and listener.protocols not in ((PROXY,), ("majula",)) and listener.transport != "stun":
+        if not found.local and _may_admit_anonymous(listener):
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
@@ -34,8 +35,18 @@ def check_anonymous(config: Config) -> Iterator[str]:
             )
 
 
+def _may_admit_anonymous(listener: Listener) -> bool:
+    if listener.transport == "stun":
+        return False
+    exempt_protocols = [PROXY]
+    for integration in BUILTIN_INTEGRATIONS:
+        exempt_protocols += integration.self_authenticating_protocols
+    return len(listener.protocols) != 1 or listener.protocols[0] not in exempt_protocols
+
+
 def check_authentication(config: Config) -> Iterator[str]:
     """Build the authenticators as the node would, to report bad keys and files before start-up."""
     unused: Any = object()  # the reactor, HTTP client and thread pool are not used until a client connects
-    chain = partial(AuthenticatorChain, listeners=config.listeners)
+    factories = [integration.authenticators for integration in BUILTIN_INTEGRATIONS]
+    chain = partial(AuthenticatorChain, listeners=config.listeners, factories=factories)
     yield from errors_from("", chain, config.auth, unused, unused, unused, (), lambda: 0.0)

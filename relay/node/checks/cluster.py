@@ -167,8 +167,6 @@ def _services(registry: Registry) -> Iterator[str]:
         key = f"registry.services[{index}]"
         if service.protocol == "grpc" and find_spec("h2") is None:
             yield f"{key}.protocol: h2 is not installed; {install_hint('grpc')}"
-        if service.due_mesh and registry.kind == "kubernetes":
-            yield f"{key}.due_mesh: due cannot register in Kubernetes; choose another registry.kind"
         for number, procedure in enumerate(service.procedures):
             if service.protocol == "rpcx" and not re.fullmatch(r"/.+/[^/]+", procedure.path):
                 yield f"{key}.procedures[{number}].path: expected /SERVICE/METHOD, such as /Greeter/Hello"

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Final
 
+from relay.config import Listener
 from relay.errors import ConfigError
 
 HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
@@ -19,6 +20,19 @@ def bad_url(url: str) -> str:
     if "@" in url:
         return "expected an http:// or https:// URL without user and password"
     return f"expected an http:// or https:// URL, got {url!r}"
+
+
+def has_duplicates(values: Sequence[Hashable]) -> bool:
+    """Return whether any value occurs more than once."""
+    return len(set(values)) < len(values)
+
+
+def check_section_is_used(listener: Listener, path: str, protocol: str) -> Iterator[str]:
+    """Yield a message if the listener has settings for ``protocol`` but does not enable it."""
+    section = protocol.replace("-", "_")
+    defaults = Listener(address=listener.address)
+    if protocol not in listener.protocols and getattr(listener, section) != getattr(defaults, section):
+        yield f"{path}.{section}: has no effect without {protocol} in {path}.protocols"
 
 
 def errors_from(path: str, make: Callable[..., object], *arguments: object) -> Iterator[str]:

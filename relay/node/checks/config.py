@@ -13,7 +13,7 @@ from typing import Final
 
 from twisted.application.reactors import getReactorTypes
 
-from relay.compat.majula.check import check_majula
+from relay.compat.registry import integrations_for
 from relay.config import Config
 from relay.config.loader.error_messages import nearest
 from relay.config.proxy import Proxy
@@ -64,9 +64,7 @@ def problems(config: Config) -> list[str]:
         check_turn,
         _tunnels,
         _brokers,
-        _due_cluster,
-        check_majula,
-        _teleport_servers,
+        _check_integrations,
         _standby_listeners,
         check_log_export,
     )
@@ -98,18 +96,9 @@ def _proxy(config: Config) -> Iterator[str]:
         yield from (f"proxy.{each}" for each in validation.of_section(config.proxy))
 
 
-def _due_cluster(config: Config) -> Iterator[str]:
-    if config.due_cluster is not None:
-        from relay.compat.due import check
-
-        yield from (f"due_cluster{each}" for each in check.problems(config, config.due_cluster))
-
-
-def _teleport_servers(config: Config) -> Iterator[str]:
-    if config.teleport_servers:
-        from relay.compat.teleport.servers import check_servers
-
-        yield from check_servers(config.teleport_servers)
+def _check_integrations(config: Config) -> Iterator[str]:
+    for integration in integrations_for(config):
+        yield from integration.check(config)
 
 
 def _standby_listeners(config: Config) -> Iterator[str]:

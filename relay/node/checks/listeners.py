@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Http, Listener, Proxies, WebSocket
 from relay.config.direct import turn_problems
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
@@ -16,13 +17,10 @@ from relay.config.quic import Quic
 from relay.config.udp import Udp
 from relay.dialects.registry import (
     ADMIN,
-    CABLE,
     GRPC,
-    JANUS,
     MQTT,
     PROXY,
     RELAY,
-    SIGNALING,
     conflicts,
     on_streams,
     on_websocket,
@@ -75,9 +73,9 @@ def check_listeners(config: Config) -> Iterator[str]:
             expected = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
             yield f"{path}.address: transport {listener.transport} needs {expected}, the address is {listener.address}"
         yield from _check_protocols(listener, path)
-        yield from _dialects(listener, path)
+        for integration in BUILTIN_INTEGRATIONS:
+            yield from integration.check_listener(listener, path)
         yield from _check_datagram_transport(listener, path)
-        yield from _signaling(listener, path)
 
 
 def check_certificates(config: Config) -> Iterator[str]:
@@ -197,55 +195,6 @@ def _check_protocols(listener: Listener, path: str) -> Iterator[str]:
                 yield f"{path}.{name}[{index}]: expected a network such as 10.0.0.0/8 or ::1/128, got {network!r}"
 
 
-def _dialects(listener: Listener, path: str) -> Iterator[str]:
-    """Check the subsections for individual protocols, such as ``cable``.
-
-    Each may be set only if its protocol is enabled.
-    """
-    defaults = Listener(address=listener.address)
-    for name in ("due", "teleport", CABLE, "fabrica", JANUS):
-        if getattr(listener, name) != getattr(defaults, name) and name not in listener.protocols:
-            yield f"{path}.{name}: has no effect without {name} in {path}.protocols"
-    for key, values in (
-        ("due.routes: a route", [each.route for each in listener.due.routes]),
-        ("due.routes: a name", [each.name for each in listener.due.routes]),
-        ("cable.kinds: a kind", [each.kind for each in listener.cable.kinds]),
-        ("cable.copies: a kind", [each.kind for each in listener.cable.copies]),
-    ):
-        if len(set(values)) < len(values):
-            yield f"{path}.{key} is given twice"
-    for index, copy in enumerate(listener.cable.copies):
-        try:
-            check_name(copy.channel)
-        except BadName as error:
-            yield f"{path}.cable.copies[{index}].channel: {error}"
-    others = set(listener.protocols) - {CABLE} - (set() if listener.websocket.native else {"websocket"})
-    if listener.cable.shared_password and others:
-        yield (
-            f"{path}.cable.shared_password: clients could avoid it by using {min(others)}; "
-            "allow only cable, or also websocket with websocket.native: false"
-        )
-    if listener.due.encryptor is not None:
-        from relay.compat.due.protocol.encryption import encryptor_of
-
-        yield from errors_from(f"{path}.due.encryptor", encryptor_of, listener.due.encryptor)
-    if JANUS in listener.protocols and listener.janus.encrypted:
-        from relay.compat.fabrica.protocol.keys import keys_of
-
-        yield from errors_from(f"{path}.janus", keys_of, listener.janus)
-
-
-def _signaling(listener: Listener, path: str) -> Iterator[str]:
-    """Check the settings of the signaling server for Majula networks (``relay.compat.majula.protocol.signaling``)."""
-    if SIGNALING not in listener.protocols:
-        if listener.majula_signaling != Listener(address=listener.address).majula_signaling:
-            yield f"{path}.majula_signaling: has no effect without {SIGNALING} in {path}.protocols"
-    elif "http" not in listener.protocols and not listener.address.startswith("udp:"):
-        yield f"{path}.protocols: {SIGNALING} needs HTTP: add http"
-    elif "websocket" in listener.protocols and listener.websocket.path == "/ws":
-        yield f"{path}.websocket.path: /ws is used by {SIGNALING}; choose another path, or remove websocket"
-
-
 def _check_datagram_transport(listener: Listener, path: str) -> Iterator[str]:
     """Check that a datagram transport supports the listener's protocols and has the settings it needs."""
     transport = listener.transport
@@ -262,12 +211,8 @@ def _check_datagram_transport(listener: Listener, path: str) -> Iterator[str]:
     supported = {row.protocol for row in on_streams(listener.protocols)} if transport == "kcp" else {RELAY}
     if transport == "quic":
         supported.add(MQTT)
-    if listener.protocols == (CABLE,) and transport != "stun":
-        supported.add(CABLE)
-    if listener.protocols == ("teleport",) and transport == "quic":
-        supported.add("teleport")
-    if transport == "stun":
-        supported.add(SIGNALING)
+    for integration in BUILTIN_INTEGRATIONS:
+        supported.update(integration.datagram_protocols(listener))
     for name in listener.protocols:
         if name not in supported:
             yield f"{path}.protocols: {transport} does not carry {name}"

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from twisted.logger import Logger
 
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
 from relay.config.loader.file_notes import file_notes
 from relay.core.auth.chain import (
@@ -19,9 +20,6 @@ from relay.core.auth.chain import (
     credential_settings,
     external_credential_setting,
 )
-from relay.core.authorization import explicit_patterns
-from relay.core.hub import PRIVATE
-from relay.core.permissions import Permissions
 from relay.errors import ConfigError
 from relay.node.checks.patterns import foreign_wildcards
 from relay.node.endpoints import endpoint
@@ -48,7 +46,10 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     if _auth_settings(config):
         for text in anonymous_name_warnings(config, _auth_settings(config)[0]):
             yield text, True
-    for text in (*_private_channels(config), *foreign_wildcards(config)):
+    for integration in BUILTIN_INTEGRATIONS:
+        for text in integration.warnings(config):
+            yield text, True
+    for text in foreign_wildcards(config):
         yield text, True
     # If every client must authenticate, only ``/metrics`` is exposed.
     anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)
@@ -91,24 +92,6 @@ def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]
             "`names: true` in auth.anonymous or in a listener's anonymous section. To silence this warning, set "
             "`names: false`"
         )
-
-
-def _private_channels(config: Config) -> Iterator[str]:
-    """Warn about permissions that allow subscribing to Centrifuge's private (``$``) channels.
-
-    The permission is not enough, because those channels also require a subscription token.
-    """
-    auth = config.auth
-    permits = [(f"auth.jwt {each.name!r}", each.permissions) for each in auth.jwt]
-    permits += [(f"auth.http {each.name!r}", each.permissions) for each in auth.http]
-    for where, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
-        private = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
-        if private:
-            yield (
-                f"{where} allows subscribing to {private[0]}, but a Centrifuge client also needs a subscription token "
-                "for a channel that starts with $. Issue such tokens, or rename the channels. See "
-                "docs/guides/permissions.md"
-            )
 
 
 def _auth_settings(config: Config) -> list[str]:

@@ -8,6 +8,7 @@ arguments. ``docs/internals/architecture.md`` describes the layers.
 import ast
 import functools
 import graphlib
+import re
 from pathlib import Path
 
 import attrs
@@ -56,6 +57,9 @@ LAYERS = {
     "relay.tap": 5,
     "relay.node": 5,
     "relay.compat": 5,
+    "relay.compat.base": 5,
+    "relay.compat.registry": 5,
+    "relay.integration": 6,
     "relay.config.imports": 5,
     "relay.config.loader": 5,
     "relay.client": 5,
@@ -82,6 +86,16 @@ FORBIDDEN = {
     REACTOR: ("relay",),
 }
 """Imports that the layers alone would allow."""
+
+SYSTEM_NEUTRAL = ("relay.node", "relay.core", "relay.cli.config")
+"""The code that knows the systems in ``relay.compat`` only through their integrations."""
+SYSTEM_NAME = re.compile(
+    r"(?i:(?<![a-z])cable|centrifug|fabrica(?!t)|janus|majula|teleport)"
+    # "due" is also an ordinary word, so only its settings, its classes and its protocol name count.
+    r"|due_cluster|due_mesh|(listener|config)\.due\b|\bDue[A-Z]|^'due'$"
+)
+DECLARATION_IMPORTS = ("relay.compat.base", "relay.dialects.spec", "relay.errors")
+"""The modules of relay that an integration may import before one of its hooks is called."""
 
 IMPURE_MODULES = (
     "twisted",
@@ -114,6 +128,7 @@ PACKAGES_WITH_CODE = (
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {
+    "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
     "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",
     "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",
@@ -305,6 +320,46 @@ def authorization_violations(module):
                 yield f"{module.name} evaluates {ast.unparse(node)}"
 
 
+def foreign_system(name):
+    """Return the package in ``relay.compat`` that a module belongs to, or None."""
+    package = ".".join(name.split(".")[:3])
+    if package.startswith("relay.compat.") and package in modules() and modules()[package].is_package:
+        return package
+    return None
+
+
+def is_docstring(node):
+    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+
+
+def foreign_system_violations(module):
+    """One foreign system never imports another, and the code of the node and the core names none of them."""
+    own_system = foreign_system(module.name)
+    is_neutral = any(within(module.name, package) for package in SYSTEM_NEUTRAL)
+    if own_system or is_neutral:
+        for name in imports(module):
+            if foreign_system(name) not in (None, own_system):
+                yield f"{module.name} imports {name}"
+
+    if is_neutral:
+        for node in walk(module.tree, is_docstring):
+            if isinstance(node, ast.Name | ast.Attribute | ast.Constant | ast.alias):
+                source = ast.unparse(node)
+                if SYSTEM_NAME.search(source):
+                    yield f"{module.name} names a foreign system in {source}"
+
+
+def declaration_violations(module):
+    """Every process loads the built-in integrations, so they must import their implementations lazily."""
+    if not re.fullmatch(r"relay\.compat\.(base|registry|\w+\.integration)", module.name):
+        return
+    for node in walk(module.tree, lambda node: is_function(node) or is_type_checking_block(node)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            name = node.module if isinstance(node, ast.ImportFrom) else node.names[0].name
+            if name.partition(".")[0] in ("relay", *IMPURE_MODULES) and name not in DECLARATION_IMPORTS:
+                yield f"{module.name} imports {name} at module level"
+
+
 def import_cycle(sources):
     """Return a cycle of top-level units whose imports run, or None."""
     graph = {}
@@ -325,6 +380,8 @@ RULES = (
     reactor_violations,
     wiring_violations,
     authorization_violations,
+    foreign_system_violations,
+    declaration_violations,
 )
 
 
@@ -389,6 +446,26 @@ class RuleTests(SynchronousTestCase):
             ("relay.reactor.new", "relay.reactor.uv"),
         ):
             self.assertEqual(self.check(layer_violations, importer, f"import {imported}"), [])
+
+    def test_foreign_system_may_not_import_another(self):
+        source = "from relay.compat.due.protocol import frames\nimport relay.compat.base"
+        self.assertEqual(
+            self.check(foreign_system_violations, "relay.compat.cable.new", source),
+            ["relay.compat.cable.new imports relay.compat.due.protocol.frames"],
+        )
+        self.assertEqual(self.check(foreign_system_violations, "relay.compat.due.new", source), [])
+
+    def test_node_and_core_may_not_name_a_foreign_system(self):
+        for source in ("import relay.compat.due.gate", "config.majula", "'due' in protocols", "x = CABLE"):
+            for name in ("relay.node.new", "relay.core.new", "relay.cli.config"):
+                self.assertEqual(len(self.check(foreign_system_violations, name, source)), 1, source)
+        harmless = "'As in Centrifuge.'\napplicable = entry.due_ms"
+        self.assertEqual(self.check(foreign_system_violations, "relay.core.new", harmless), [])
+
+    def test_integration_must_import_lazily(self):
+        name = "relay.compat.due.integration"
+        self.assertEqual(len(self.check(declaration_violations, name, "from relay.compat.due import gate")), 1)
+        self.assertEqual(self.check(declaration_violations, name, "def f(): from relay.compat.due import gate"), [])
 
     def test_longest_prefix_decides_the_layer(self):
         self.assertEqual((layer("relay.cluster.raft.node"), layer("relay.cluster.links")), (1, 4))

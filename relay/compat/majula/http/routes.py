@@ -13,6 +13,7 @@ from relay.config import Listener
 from relay.dialects.registry import MAJULA, SIGNALING
 from relay.http.site import Route
 from relay.node.admin import AdminService
+from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 from relay.protocols.http.server import HttpServer
@@ -33,6 +34,15 @@ class MajulaWeb:
         core = self._core = node[CoreService]
         self._admission = ApiAccess(node[AdminService].api.keys, lambda: node.config)
         self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._service)
+
+    @classmethod
+    def for_node(cls, node: NodeServices) -> MajulaWeb:
+        """Return the node's instance, creating it if necessary."""
+        shared_state = node[AdmissionService].common
+        web = shared_state.get(__name__)
+        if not isinstance(web, MajulaWeb):
+            web = shared_state[__name__] = cls(node)
+        return web
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
         """Return the API and signaling routes that ``listener`` enables."""

@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import RouterRequester
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
 from relay.config.addresses import written
 from relay.config.proxy import Table
@@ -22,7 +23,7 @@ from relay.http.connection import HttpConnection, HttpOptions
 from relay.http.message import HttpPeer
 from relay.nat.proxy import validation as tables
 from relay.nat.proxy.acme import AcmeRunner
-from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, UNIX, Connector, SocketConnector
+from relay.nat.proxy.connectors import PROCEDURE, UNIX, Connector, SocketConnector
 from relay.nat.proxy.drivers.base import ExternalProxyDriver
 from relay.nat.proxy.drivers.haproxy import HAProxy
 from relay.nat.proxy.drivers.nginx import Nginx
@@ -90,7 +91,7 @@ class ProxyRuntime:
     def __init__(self, node: NodeServices, config: Config, directory: Path) -> None:
         self._node = node
         self._config = config
-        self._has_links = bool(node.config.majula.token)
+        self._initial_config = node.config
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
@@ -194,22 +195,19 @@ class ProxyRuntime:
             raise errors.ConfigError(str(error)) from None
 
     def _missing_links(self, table: Table) -> Iterator[str]:
-        """Yield an error for each pool that needs Majula, if Majula was not enabled at start-up.
-
-        Majula is a third-party network of nodes that relay can join. A pool needs Majula if one of its backends is
-        reached through a node of that network.
-        """
+        """Yield an error for each pool with a backend in another system's network that the node has not joined."""
         for index, pool in enumerate(table.pools):
-            if not self._has_links and any(each.address.startswith(MAJULA_NODE) for each in pool.backends):
-                yield f"pools[{index}].backends: links need majula.token, and a restart after it is set"
+            addresses = [backend.address for backend in pool.backends]
+            for integration in BUILTIN_INTEGRATIONS:
+                for problem in integration.check_proxy_backends(self._initial_config, addresses):
+                    yield f"pools[{index}].backends: {problem}"
 
     def _opener(self, address: str) -> Connector:
         reactor = self._node.reactor
-        if address.startswith(MAJULA_NODE):
-            from relay.compat.majula.service import MajulaService
-
-            node, _, server = address.removeprefix(MAJULA_NODE).rpartition("/")
-            return self._node[MajulaService].connector(node, server)
+        for integration in BUILTIN_INTEGRATIONS:
+            connector = integration.proxy_connector(self._node, address)
+            if connector is not None:
+                return connector
         if not address.startswith(PROCEDURE):
             return SocketConnector(reactor, address)
         name = address.removeprefix(PROCEDURE)

@@ -1,6 +1,7 @@
 """Tests that a default node does not spend its start-up time on features that it does not use."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -29,8 +30,7 @@ OPTIONAL = (
     "twisted.web.client", "twisted.web.http", "relay.admin.grpc", "relay.admin.rest.openapi", "relay.client",
     "relay.cluster.raft", "relay.protocols.kcp", "relay.protocols.quic", "relay.protocols.udp",
     "relay.bridges.logs", "relay.bridges.registries", "relay.bridges.services", "relay.config.loader.xml_file",
-    "relay.compat.due.protocol.encryption", "relay.compat.cable", "relay.compat.due",
-    "relay.compat.majula.service", "relay.compat.teleport.servers", "relay.protocols.unix_packet",
+    "relay.protocols.unix_packet",
 )  # fmt: skip
 
 
@@ -40,4 +40,8 @@ class StartupTests(SynchronousTestCase):
         found = json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=60))
         self.assertIn("relay.protocols.listener", found["modules"])
         self.assertEqual([name for name in OPTIONAL if name in found["modules"]], [])
+        # Of the foreign systems, a default node serves only Centrifuge.
+        unused_system = re.compile(r"relay\.compat\.(?!centrifuge)\w+\.")
+        system_modules = {name.split(".", 3)[3] for name in found["modules"] if unused_system.match(name)}
+        self.assertEqual(system_modules, {"integration", "check"})
         self.assertLess(found["collections"], 20)

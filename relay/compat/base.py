@@ -1,0 +1,116 @@
+"""The interface through which the support for another system plugs into a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from relay.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+    from socket import socket
+
+    from twisted.internet.interfaces import IStreamServerEndpoint
+
+    from relay.bridges.registries.base import ServiceCatalog, ServiceDirectory
+    from relay.config import Config, Listener
+    from relay.config.auth import Auth
+    from relay.config.registry import OutsideService, Registry
+    from relay.core.auth.sources import ConfiguredAuthenticator
+    from relay.dialects.spec import DialectSpec
+    from relay.http.message import Request
+    from relay.http.site import Route
+    from relay.nat.proxy.connectors import Connector
+    from relay.node.service import NodeService, NodeServices
+    from relay.protocols.listener_context import ListenerContext
+    from relay.util.reactor_interface import IReactor
+
+    GrpcHandler = Callable[[Request, bytes], Coroutine[object, object, bytes]]
+
+
+class Integration:
+    """Declares what the support for another system adds to relay. Subclasses override only what they need.
+
+    One instance serves all the nodes of a process, so keep state in a service instead.
+    """
+
+    dialects: Sequence[DialectSpec] = ()
+    """The wire protocols, with one spec for each encoding."""
+
+    def check(self, config: Config) -> Iterable[str]:
+        """Yield a message for each problem in ``config``. Any message prevents a start or a reload."""
+        return ()
+
+    def services(self, config: Config) -> Iterable[type[NodeService]]:
+        """Yield the classes of the services to run. They start before the listeners, and stop after them."""
+        return ()
+
+    def http_routes(self, node: NodeServices, listener: Listener) -> Iterable[Route]:
+        """Yield the routes for a listener that enables ``http`` and one of this integration's protocols."""
+        return ()
+
+    def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        """Convert the other system's configuration file, for ``relay config import``.
+
+        Returns:
+            relay's settings as plain data, and a note for each setting that could not be converted.
+
+        Raises:
+            ConfigError: If the file cannot be converted.
+        """
+        raise ConfigError(f"{path}: this protocol has no importer; write relay's configuration by hand")
+
+
+class BuiltinIntegration(Integration):
+    """An integration that ships with relay. Its extra hooks use internal types, so they are not offered to plugins.
+
+    Every process imports the built-in integrations. Each hook therefore imports what it needs when it is called.
+    """
+
+    importer_name = ""
+    """The argument of ``relay config import`` that selects ``import_config``, or "" if there is no importer."""
+    self_authenticating_protocols: tuple[str, ...] = ()
+    """The protocols that check credentials of their own, and so never admit an anonymous client."""
+
+    def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
+        """Yield a message for each problem in any listener. ``path`` is its key, such as ``listeners[0]``."""
+        return ()
+
+    def warnings(self, config: Config) -> Iterable[str]:
+        """Yield a message for each setting that is valid, but may have a surprising effect."""
+        return ()
+
+    def datagram_protocols(self, listener: Listener) -> Iterable[str]:
+        """Yield the protocols that the listener's datagram transport can carry in addition to its usual ones."""
+        return ()
+
+    def udp_endpoint(
+        self, reactor: IReactor, listener: Listener, inherited: socket | None
+    ) -> IStreamServerEndpoint | None:
+        """Return a replacement for relay's own UDP transport, or None. The caller still owns ``inherited``."""
+        return None
+
+    def prepare_listener(self, node: NodeServices, context: ListenerContext) -> None:
+        """Adjust a new listener that enables one of this integration's protocols, before it starts."""
+
+    def grpc_methods(self, node: NodeServices) -> Mapping[str, GrpcHandler]:
+        """Return the handlers of additional unary gRPC methods, by path. This is called in a thread."""
+        return {}
+
+    def authenticators(self, config: Auth, unix_time: Callable[[], float]) -> Iterable[ConfiguredAuthenticator]:
+        """Yield the authenticators to try before those in ``auth.order``. May raise ``ConfigError``."""
+        return ()
+
+    def service_directory(
+        self, service: OutsideService, registry: Registry, catalog: ServiceCatalog
+    ) -> ServiceDirectory | None:
+        """Return the directory for an external service that registers in the other system's format, or None."""
+        return None
+
+    def check_proxy_backends(self, config: Config, addresses: Sequence[str]) -> Iterable[str]:
+        """Yield a message if a node that started with ``config`` cannot reach these reverse proxy backends."""
+        return ()
+
+    def proxy_connector(self, node: NodeServices, address: str) -> Connector | None:
+        """Return the connector for a reverse proxy backend that is reached through the other system, or None."""
+        return None

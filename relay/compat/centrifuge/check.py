@@ -1,0 +1,28 @@
+"""Warns about settings that do not have the expected effect on Centrifuge clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from relay.config import Config
+from relay.core.authorization import explicit_patterns
+from relay.core.hub import PRIVATE
+from relay.core.permissions import Permissions
+
+
+def private_channel_warnings(config: Config) -> Iterator[str]:
+    """Warn about permissions that allow subscribing to Centrifuge's private (``$``) channels.
+
+    The permission is not enough, because those channels also require a subscription token.
+    """
+    auth = config.auth
+    permits = [(f"auth.jwt {each.name!r}", each.permissions) for each in auth.jwt]
+    permits += [(f"auth.http {each.name!r}", each.permissions) for each in auth.http]
+    for where, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
+        private = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
+        if private:
+            yield (
+                f"{where} allows subscribing to {private[0]}, but a Centrifuge client also needs a subscription token "
+                "for a channel that starts with $. Issue such tokens, or rename the channels. See "
+                "docs/guides/permissions.md"
+            )

@@ -1,0 +1,91 @@
+"""Declares what the support for Centrifuge adds to a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from relay.compat.base import BuiltinIntegration
+from relay.dialects.spec import DialectSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from relay.config import Config, Listener
+    from relay.dialects.base import ListenerSettings
+    from relay.http.site import Route
+    from relay.node.service import NodeServices
+    from relay.wire.contracts import BoundedDialect
+
+
+def _create_json(settings: ListenerSettings) -> BoundedDialect:
+    from relay.compat.centrifuge.protocol.dialect import CentrifugeJson
+
+    return CentrifugeJson(settings)
+
+
+def _create_protobuf(settings: ListenerSettings) -> BoundedDialect:
+    from relay.compat.centrifuge.protocol.dialect import CentrifugeProtobuf
+
+    return CentrifugeProtobuf(settings)
+
+
+def _create_one_way(settings: ListenerSettings) -> BoundedDialect:
+    from relay.compat.centrifuge.protocol.http_streaming import Unidirectional
+
+    return Unidirectional(settings)
+
+
+class CentrifugeIntegration(BuiltinIntegration):
+    """Centrifuge's client protocol and HTTP transports, and Centrifugo's server API."""
+
+    importer_name = "centrifugo"
+    dialects = (
+        DialectSpec(
+            name="centrifuge.json",
+            protocol="centrifuge",
+            path="/connection/websocket",
+            subprotocols=("centrifuge-json",),
+            messages=_create_json,
+            text=True,
+        ),
+        DialectSpec(
+            name="centrifuge.protobuf",
+            protocol="centrifuge",
+            path="/connection/websocket",
+            subprotocols=("centrifuge-protobuf",),
+            messages=_create_protobuf,
+            queries=("format=protobuf", "cf_protocol=protobuf"),
+        ),
+        DialectSpec(
+            name="centrifuge.uni_websocket",
+            protocol="centrifuge",
+            path="/connection/uni_websocket",
+            messages=_create_one_way,
+            text=True,
+        ),
+    )
+
+    def warnings(self, config: Config) -> Iterable[str]:
+        from relay.compat.centrifuge.check import private_channel_warnings
+
+        return private_channel_warnings(config)
+
+    def http_routes(self, node: NodeServices, listener: Listener) -> Iterable[Route]:
+        from relay.compat.centrifuge import http_transports
+        from relay.compat.centrifuge.api import CentrifugoApi
+        from relay.node.admin import AdminService
+        from relay.node.core import CoreService
+
+        core = node[CoreService]
+        yield from http_transports.routes(core.hub)
+        if listener.http.api:
+            keys = node[AdminService].api.keys
+            yield from CentrifugoApi(core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.wall).routes()
+
+    def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        from relay.compat.centrifuge.importer import convert
+
+        return convert(path)
+
+
+INTEGRATION: Final = CentrifugeIntegration()

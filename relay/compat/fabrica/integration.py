@@ -1,0 +1,73 @@
+"""Declares what the support for Fabrica and its Janus gateway adds to a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from relay.compat.base import BuiltinIntegration
+from relay.dialects.spec import ANY, DialectSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from relay.config import Listener
+    from relay.config.auth import Auth
+    from relay.core.auth.sources import ConfiguredAuthenticator
+    from relay.dialects.base import ListenerSettings
+    from relay.wire.contracts import BoundedDialect
+
+
+def _create_fabrica(settings: ListenerSettings) -> BoundedDialect:
+    from relay.compat.fabrica.protocol.dialect import FabricaProtocol
+
+    return FabricaProtocol(settings)
+
+
+def _create_janus(settings: ListenerSettings) -> BoundedDialect:
+    from relay.compat.fabrica.protocol.janus import JanusProtocol
+
+    return JanusProtocol(settings)
+
+
+class FabricaIntegration(BuiltinIntegration):
+    """The client protocols of Fabrica and Janus, and Janus's tokens."""
+
+    dialects = (
+        DialectSpec(
+            name="fabrica",
+            protocol="fabrica",
+            first=ANY,
+            stream=_create_fabrica,
+            bare=True,
+            star_origin=True,
+            messages=_create_fabrica,
+        ),
+        DialectSpec(
+            name="janus",
+            protocol="janus",
+            first=ANY,
+            stream=_create_janus,
+            bare=True,
+            star_origin=True,
+            messages=_create_janus,
+        ),
+    )
+
+    def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
+        from relay.node.checks.common import check_section_is_used, errors_from
+
+        yield from check_section_is_used(listener, path, "fabrica")
+        yield from check_section_is_used(listener, path, "janus")
+        if "janus" in listener.protocols and listener.janus.encrypted:
+            from relay.compat.fabrica.protocol.keys import keys_of
+
+            yield from errors_from(f"{path}.janus", keys_of, listener.janus)
+
+    def authenticators(self, config: Auth, unix_time: Callable[[], float]) -> Iterable[ConfiguredAuthenticator]:
+        if config.janus is not None:
+            from relay.compat.fabrica.janus_auth import JanusAuthenticator
+
+            yield JanusAuthenticator(config.janus, unix_time)
+
+
+INTEGRATION: Final = FabricaIntegration()

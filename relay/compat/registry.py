@@ -1,0 +1,33 @@
+"""Lists the integrations: those that ship with relay, and those of the protocol plugins that have been loaded."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from relay.compat.base import BuiltinIntegration, Integration
+    from relay.config import Config, Listener
+
+_PACKAGES: Final = ("centrifuge", "due", "teleport", "cable", "fabrica", "majula")
+"""The order decides which protocol gets a WebSocket that several could serve, and in which order services start."""
+
+BUILTIN_INTEGRATIONS: Final[tuple[BuiltinIntegration, ...]] = tuple(
+    import_module(f"relay.compat.{package}.integration").INTEGRATION for package in _PACKAGES
+)
+
+PLUGIN_INTEGRATIONS: Final[dict[str, Integration]] = {}
+"""The integrations that ``relay.config.loader.protocol_plugins`` has loaded, by protocol."""
+
+
+def integrations_for(config: Config) -> list[Integration]:
+    """Return the built-in integrations, followed by those of the plugins whose protocols ``config`` uses."""
+    listeners = (*config.listeners, *config.standby_listeners)
+    used_protocols = {protocol for listener in listeners for protocol in listener.protocols}
+    plugins = [plugin for protocol, plugin in PLUGIN_INTEGRATIONS.items() if protocol in used_protocols]
+    return [*BUILTIN_INTEGRATIONS, *plugins]
+
+
+def is_enabled_on(integration: Integration, listener: Listener) -> bool:
+    """Return whether the listener enables one of the integration's protocols."""
+    return any(spec.protocol in listener.protocols for spec in integration.dialects)
