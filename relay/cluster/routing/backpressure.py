@@ -27,12 +27,12 @@ LATEST_MAX: Final = 10_000
 class PeerBackpressure:
     """Pauses senders and drops events when the link to a peer node is congested."""
 
-    def __init__(self, post: RecordBatcher, queue_bytes_max: int, wheel: TimerWheel) -> None:
+    def __init__(self, batcher: RecordBatcher, queue_bytes_max: int, wheel: TimerWheel) -> None:
         self.pause_count = 0  # the number of times a client was paused
-        self._batcher = post
+        self._batcher = batcher
         self._queue_bytes_max = queue_bytes_max
         self._wheel = wheel
-        self._paused: dict[Any, None] = {}
+        self._paused_connections: dict[Any, None] = {}
 
     def has_room(
         self, peer_node: PeerNode, message: Message, record: bytes, sender: Any, realm: str = "", target: bytes = b""
@@ -45,42 +45,44 @@ class PeerBackpressure:
         the limit of ``LATEST_MAX`` keys. It replaces any saved record with the same key, ``realm`` and encoded
         ``target``.
         """
-        waiting = self._batcher.waiting_bytes(peer_node)
-        if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
+        waiting_bytes = self._batcher.waiting_bytes(peer_node)
+        if waiting_bytes * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pause_sender(sender.peer)
-        if not waiting or waiting + len(record) <= self._queue_bytes_max:
+        if not waiting_bytes or waiting_bytes + len(record) <= self._queue_bytes_max:
             return True
+
         if record and message.flags & LATEST and len(peer_node.latest) < LATEST_MAX:
             if not peer_node.latest:
-                self._wheel.after(PACE_S, partial(self._catch_up, peer_node))
+                self._wheel.after(PACE_S, partial(self._send_saved_events, peer_node))
             peer_node.latest[realm, target, latest_key(message)] = record
         return False
 
     def space(self, peer: PeerNode) -> int:
         """Return how many bytes can be sent to a peer without the risk of pausing a sender or dropping a record."""
         bytes_max = peer.frame_bytes_max - 1
-        return (
-            min(bytes_max, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer)) if peer.busy else bytes_max
-        )
+        if not peer.busy:
+            return bytes_max
+        return min(bytes_max, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer))
 
-    def _catch_up(self, peer_node: PeerNode) -> None:
+    def _send_saved_events(self, peer_node: PeerNode) -> None:
         """Send the saved ``latest`` events once the queue has drained."""
         if self._batcher.waiting_bytes(peer_node) * 2 > self._queue_bytes_max:
-            self._wheel.after(PACE_S, partial(self._catch_up, peer_node))
+            self._wheel.after(PACE_S, partial(self._send_saved_events, peer_node))
             return
+
         latest, peer_node.latest = peer_node.latest, {}
         for record in latest.values():
             self._batcher.send(peer_node, record)
 
-    def _pause_sender(self, peer: Any) -> None:
-        if not self._paused:
+    def _pause_sender(self, connection: Any) -> None:
+        if not self._paused_connections:
             self._wheel.after(PACE_S, self._resume_senders)
-        if peer not in self._paused:
+        if connection not in self._paused_connections:
             self.pause_count += 1
-            self._paused[peer] = None
-            peer.pause("link")
+            self._paused_connections[connection] = None
+            connection.pause("link")
 
     def _resume_senders(self) -> None:
-        paused, self._paused = self._paused, {}
-        for peer in paused:
-            peer.resume("link")
+        paused, self._paused_connections = self._paused_connections, {}
+        for connection in paused:
+            connection.resume("link")

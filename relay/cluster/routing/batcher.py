@@ -53,7 +53,7 @@ class RecordBatcher:
         self._clock = clock
         self._at_turn_end = at_turn_end
         self._queue_bytes_max = queue_bytes_max
-        self._scheduled = False
+        self._flush_scheduled = False
 
     def send(self, peer: PeerNode, record: bytes, count: int = 1) -> None:
         """Queue ``record`` to be sent at the end of this reactor iteration.
@@ -63,36 +63,36 @@ class RecordBatcher:
         peer.records.append(record)
         peer.sent += count
         peer.size += len(record)
-        if not self._scheduled:
+        if not self._flush_scheduled:
             self.flush_later()
 
     def flush_later(self) -> None:
         """Schedule a flush for the end of this reactor iteration."""
-        if not self._scheduled:
-            self._scheduled = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             self._at_turn_end(self.flush)
 
     def flush(self) -> None:
         """Send everything that is queued for every peer."""
-        self._scheduled = False
-        for each in self._peers:
-            if (
-                each.records
-                or each.counts
-                or each.ack_due
-                or not (each.interest_cursor is None or each.interest_cursor.done)
-            ):
-                self._flush(each)
+        self._flush_scheduled = False
+        for peer in self._peers:
+            cursor = peer.interest_cursor
+            if peer.records or peer.counts or peer.ack_due or (cursor is not None and not cursor.done):
+                self._flush_peer(peer)
 
     def waiting_bytes(self, peer: PeerNode) -> int:
         """Return the number of unsent bytes for a peer, here and in the transport."""
         return peer.size + self._transport.waiting_bytes(peer.node, LANE)
 
-    def _flush(self, peer: PeerNode) -> None:
-        records, peer.records, peer.size = peer.records, [], 0
-        counts, peer.counts = peer.counts, []
+    def _flush_peer(self, peer: PeerNode) -> None:
+        records = peer.records
+        counts = peer.counts
+        peer.records = []
+        peer.counts = []
+        peer.size = 0
         if not peer.up:
             return
+
         cursor = peer.interest_cursor
         has_changes = cursor is not None and not cursor.done
         congested = has_changes and self._transport.waiting_bytes(peer.node, LANE) * 2 > self._queue_bytes_max
@@ -101,6 +101,7 @@ class RecordBatcher:
             records.insert(0, plain_record(INTEREST_ACK, peer.interest_ack))
         if counts:
             records.append(counts_record(counts))
+
         if has_changes and cursor is not None:
             if not congested:
                 version, changes, reset = cursor.next()
@@ -109,20 +110,23 @@ class RecordBatcher:
                     self._clock.callLater(0, self.flush_later)
             else:
                 self._clock.callLater(CONGESTED_RETRY_S, self.flush_later)
-        self._write(peer, records)
+
+        self._write_records(peer, records)
         peer.busy = self._transport.waiting_bytes(peer.node, LANE) > 0
 
-    def _write(self, peer: PeerNode, records: list[bytes]) -> None:
-        at, size = 0, 0
-        for number, record in enumerate(records):
+    def _write_records(self, peer: PeerNode, records: list[bytes]) -> None:
+        start = size = 0
+        for index, record in enumerate(records):
             if size and size + len(record) > BATCH_BYTES_MAX:
-                self._write_frame(peer, records[at:number])
-                at, size = number, 0
+                self._write_frame(peer, records[start:index])
+                start = index
+                size = 0
             size += len(record)
-        if at < len(records):
-            self._write_frame(peer, records[at:])
+        if start < len(records):
+            self._write_frame(peer, records[start:])
 
     def _write_frame(self, peer: PeerNode, records: list[bytes]) -> None:
-        if not self._transport.send(peer.node, LANE, frame_of(records)) and peer.interest_cursor is not None:
+        accepted = self._transport.send(peer.node, LANE, frame_of(records))
+        if not accepted and peer.interest_cursor is not None:
             # The link is overfull or lost. The frame may have contained interest changes, so resend them.
             peer.interest_cursor = InterestCursor(self._interest, self._interest.boot, peer.acked_version)

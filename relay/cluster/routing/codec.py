@@ -103,7 +103,7 @@ These records need no realm, because their number identifies the call.
 ORIGINS_KNOWN_MAX: Final = 20_000
 """The maximum number of entries in an ``OriginCache``, which is cleared when it is full."""
 
-_HEAD: Final = Struct("<IBB")
+_RECORD_HEADER: Final = Struct("<IBB")
 _MESSAGE: Final = Struct("<IBBIHH")
 _MESSAGE_HEADER: Final = Struct("<IHH")
 _NUMBERED: Final = Struct("<IBBI")
@@ -129,16 +129,17 @@ def frame_of(records: list[bytes]) -> bytes:
 
 def records_of(frame: bytes) -> Iterator[tuple[int, int, int, int]]:
     """Yield the op, flags and content offsets (start, end) of each record. Raises ``RemoteProtocolError``."""
-    at, size = 1, len(frame)
-    while at < size:
-        if size - at < _HEAD.size:
+    offset = 1  # skip the frame's kind
+    size = len(frame)
+    while offset < size:
+        if size - offset < _RECORD_HEADER.size:
             raise RemoteProtocolError("a batch ends inside a record header")
-        length, op, flags = _HEAD.unpack_from(frame, at)
-        end = at + 4 + length
+        length, op, flags = _RECORD_HEADER.unpack_from(frame, offset)
+        end = offset + 4 + length
         if length < _OP_AND_FLAGS_BYTES or end > size:
-            raise RemoteProtocolError(f"a record of {length} bytes in a batch that has {size - at - 4} left")
-        yield op, flags, at + _HEAD.size, end
-        at = end
+            raise RemoteProtocolError(f"a record of {length} bytes in a batch that has {size - offset - 4} left")
+        yield op, flags, offset + _RECORD_HEADER.size, end
+        offset = end
 
 
 # --- messages -----------------------------------------------------------------------------------------------------
@@ -159,9 +160,12 @@ def message_record(realm: bytes, message: Message, target: bytes = b"", number: 
         frame = encode_frame(
             Message(message.kind, message.name, message.body, message.codec, message.flags, message.seq, message.fields)
         )
+
     length = _MESSAGE_FIXED_BYTES + len(origin) + len(target) + len(frame)
-    head = _MESSAGE.pack(length, op or (TARGETED if target else EVENT), 0, number, len(origin), len(target))
-    return b"".join((head, origin, target, frame))
+    if not op:
+        op = TARGETED if target else EVENT
+    header = _MESSAGE.pack(length, op, 0, number, len(origin), len(target))
+    return b"".join((header, origin, target, frame))
 
 
 class OriginCache:
@@ -172,30 +176,33 @@ class OriginCache:
     def __init__(self) -> None:
         self._cache: dict[bytes, tuple[str, Sender | None]] = {}
 
-    def read(self, frame: bytes, at: int, end: int) -> tuple[int, str, Message, bytes]:
+    def read(self, frame: bytes, offset: int, end: int) -> tuple[int, str, Message, bytes]:
         """Return the number, realm, message and target of a message record. Raises ``RemoteProtocolError``."""
-        if end - at < _MESSAGE_HEADER.size:
+        if end - offset < _MESSAGE_HEADER.size:
             raise RemoteProtocolError("a message ends inside its header")
-        number, origin_bytes, target_bytes = _MESSAGE_HEADER.unpack_from(frame, at)
-        at += _MESSAGE_HEADER.size
-        target_at = at + origin_bytes
+        number, origin_bytes, target_bytes = _MESSAGE_HEADER.unpack_from(frame, offset)
+        offset += _MESSAGE_HEADER.size
+        target_at = offset + origin_bytes
         message_at = target_at + target_bytes
         if message_at > end:
             raise RemoteProtocolError("origin and target of a message are longer than its record")
-        origin = frame[at:target_at]
-        found = self._cache.get(origin)
-        if found is None:
-            found = self._learn(origin)
-        message = decode_frame(frame, message_at, end)
-        message.sender = found[1]
-        return number, found[0], message, frame[target_at:message_at]
 
-    def _learn(self, origin: bytes) -> tuple[str, Sender | None]:
-        found = read_origin(origin)
+        origin = frame[offset:target_at]
+        decoded_origin = self._cache.get(origin)
+        if decoded_origin is None:
+            decoded_origin = self._decode_and_cache(origin)
+        realm, sender = decoded_origin
+
+        message = decode_frame(frame, message_at, end)
+        message.sender = sender
+        return number, realm, message, frame[target_at:message_at]
+
+    def _decode_and_cache(self, origin: bytes) -> tuple[str, Sender | None]:
+        decoded_origin = read_origin(origin)
         if len(self._cache) >= ORIGINS_KNOWN_MAX:
             self._cache.clear()
-        self._cache[origin] = found
-        return found
+        self._cache[origin] = decoded_origin
+        return decoded_origin
 
 
 def read_origin(origin: bytes) -> tuple[str, Sender | None]:
@@ -207,14 +214,16 @@ def read_origin(origin: bytes) -> tuple[str, Sender | None]:
         realm = origin[1:realm_end].decode()
     except UnicodeDecodeError:
         raise RemoteProtocolError("a realm that is not UTF-8") from None
+
     sender = None
     stamp = origin[realm_end:]
     if stamp:
         fields = decode_frame(join_frame(0, b"", b"", 0, 0, stamp)).fields or {}
-        user, session, device = (
-            fields.get(each, "") for each in (kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE)
-        )
-        sender = Sender(realm, user, session, device, stamp, stamp_json(Sender(realm, user, session, device)))
+        user = fields.get(kinds.FROM_USER, "")
+        session = fields.get(kinds.FROM_SESSION, "")
+        device = fields.get(kinds.FROM_DEVICE, "")
+        json_stamp = stamp_json(Sender(realm, user, session, device))
+        sender = Sender(realm, user, session, device, stamp, json_stamp)
     return realm, sender
 
 
@@ -223,15 +232,15 @@ def read_origin(origin: bytes) -> tuple[str, Sender | None]:
 
 def counts_record(counts: list[tuple[int, int, int]]) -> bytes:
     """Encode a COUNTS record from ``(number, addressed, reached)`` tuples."""
-    content = b"".join([_COUNT.pack(*each) for each in counts])
-    return _HEAD.pack(_OP_AND_FLAGS_BYTES + len(content), COUNTS, 0) + content
+    content = b"".join([_COUNT.pack(*row) for row in counts])
+    return _RECORD_HEADER.pack(_OP_AND_FLAGS_BYTES + len(content), COUNTS, 0) + content
 
 
-def read_counts(frame: bytes, at: int, end: int) -> list[tuple[int, int, int]]:
+def read_counts(frame: bytes, start: int, end: int) -> list[tuple[int, int, int]]:
     """Decode a COUNTS record. Raises ``RemoteProtocolError``."""
-    if (end - at) % _COUNT.size:
+    if (end - start) % _COUNT.size:
         raise RemoteProtocolError("a counts record is truncated")
-    return [_COUNT.unpack_from(frame, each) for each in range(at, end, _COUNT.size)]
+    return [_COUNT.unpack_from(frame, offset) for offset in range(start, end, _COUNT.size)]
 
 
 def error_row(error: RelayError | None) -> Error | None:
@@ -253,11 +262,11 @@ def numbered_record(op: int, number: int, content: object, flags: int = 0) -> by
     return _NUMBERED.pack(_NUMBERED.size - 4 + len(body), op, flags, number) + body
 
 
-def read_number(frame: bytes, at: int, end: int) -> tuple[int, memoryview]:
+def read_number(frame: bytes, start: int, end: int) -> tuple[int, memoryview]:
     """Return the number and undecoded content of a request or response. Raises ``RemoteProtocolError``."""
-    if end - at < _NUMBER.size:
+    if end - start < _NUMBER.size:
         raise RemoteProtocolError("a request or response has no number")
-    return _NUMBER.unpack_from(frame, at)[0], memoryview(frame)[at + _NUMBER.size : end]
+    return _NUMBER.unpack_from(frame, start)[0], memoryview(frame)[start + _NUMBER.size : end]
 
 
 def interest_record(version: int, changes: list[tuple[int, str, str, int]], *, reset: bool = False) -> bytes:
@@ -269,11 +278,11 @@ def interest_record(version: int, changes: list[tuple[int, str, str, int]], *, r
 _CHANGES: Final = msgspec.msgpack.Decoder(list[tuple[int, str, str, int]])
 
 
-def read_interest(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str, str, int]]]:
+def read_interest(frame: bytes, start: int, end: int) -> tuple[int, list[tuple[int, str, str, int]]]:
     """Decode the version and changes of an INTEREST record. Raises ``RemoteProtocolError``."""
     try:
-        (version,) = _VERSION.unpack_from(frame[at : at + _VERSION.size])
-        return version, _CHANGES.decode(memoryview(frame)[at + _VERSION.size : end])
+        (version,) = _VERSION.unpack_from(frame[start : start + _VERSION.size])
+        return version, _CHANGES.decode(memoryview(frame)[start + _VERSION.size : end])
     except (struct_error, msgspec.DecodeError) as error:
         raise RemoteProtocolError(f"an interest record cannot be read: {error}") from None
 
@@ -313,25 +322,25 @@ class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
 def plain_record(op: int, content: object, flags: int = 0) -> bytes:
     """Encode a record whose content is MessagePack."""
     body = encode(content)
-    return _HEAD.pack(_OP_AND_FLAGS_BYTES + len(body), op, flags) + body
+    return _RECORD_HEADER.pack(_OP_AND_FLAGS_BYTES + len(body), op, flags) + body
 
 
-def read_interest_ack(frame: bytes, at: int, end: int) -> InterestAck:
+def read_interest_ack(frame: bytes, start: int, end: int) -> InterestAck:
     """Decode an INTEREST_ACK record. Raises ``RemoteProtocolError``."""
-    return _read(_INTEREST_ACK, frame, at, end)
+    return _decode(_INTEREST_ACK, frame, start, end)
 
 
-def read_peer_info(frame: bytes, at: int, end: int) -> PeerInfo:
+def read_peer_info(frame: bytes, start: int, end: int) -> PeerInfo:
     """Decode a PEER_INFO record. Raises ``RemoteProtocolError``."""
-    return _read(_PEER_INFO, frame, at, end)
+    return _decode(_PEER_INFO, frame, start, end)
 
 
 _INTEREST_ACK: Final = msgspec.msgpack.Decoder(InterestAck)
 _PEER_INFO: Final = msgspec.msgpack.Decoder(PeerInfo)
 
 
-def _read(decoder: msgspec.msgpack.Decoder[T], frame: bytes, at: int, end: int) -> T:
+def _decode(decoder: msgspec.msgpack.Decoder[T], frame: bytes, start: int, end: int) -> T:
     try:
-        return decoder.decode(memoryview(frame)[at:end])
+        return decoder.decode(memoryview(frame)[start:end])
     except (msgspec.DecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"a record that cannot be read: {error}") from None

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from relay import errors
+from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.internode import DeliveryTally, Target
 
@@ -26,24 +27,25 @@ class DeviceClaim:
     """One connection's pending claim on a device.
 
     Args:
-        end: Called the first time that the method ``end`` runs. Later calls of the method do not repeat it.
+        on_end: Called the first time that ``end`` runs.
     """
 
-    __slots__ = ("_end", "lost", "timer")
+    __slots__ = ("_on_end", "lost", "timer")
 
-    def __init__(self, end: Callable[[], object]) -> None:
-        self._end: Callable[[], object] | None = end
+    def __init__(self, on_end: Callable[[], object]) -> None:
+        self._on_end: Callable[[], object] | None = on_end
         self.lost = False
         self.timer: TimerCall | None = None
 
     def end(self, refused: bool) -> None:
         """Finish the claim, because all nodes have responded or it has timed out."""
-        end, self._end = self._end, None
+        on_end, self._on_end = self._on_end, None
         if self.timer is not None:
             self.timer.cancel()
-        self.lost = self.lost or refused
-        if end is not None:
-            end()
+        if refused:
+            self.lost = True
+        if on_end is not None:
+            on_end()
 
 
 class DeviceClaims:
@@ -56,7 +58,7 @@ class DeviceClaims:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         send_claim: Callable[[str, Target, Callable[[DeliveryTally], object]], int],
         wheel: TimerWheel,
         wait_s: float,
@@ -65,16 +67,16 @@ class DeviceClaims:
         self._send_claim = send_claim
         self._wheel = wheel
         self._wait_s = wait_s
-        self._open: dict[Device, dict[DeviceClaim, None]] = {}
+        self._pending_claims: dict[Device, dict[DeviceClaim, None]] = {}
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._pending_claims)
 
     def __contains__(self, device: Device) -> bool:
-        return device in self._open
+        return device in self._pending_claims
 
     def __iter__(self) -> Iterator[Device]:
-        return iter(list(self._open))
+        return iter(list(self._pending_claims))
 
     def begin(self, device: Device, refuse: bool, done: Callable[[FinishClaim], object]) -> None:
         """Claim ``device``, and call ``done(finish)`` once the other nodes have responded or the wait times out.
@@ -84,29 +86,32 @@ class DeviceClaims:
         """
 
         def finish() -> errors.RelayError | None:
-            claims = self._open[device]
+            claims = self._pending_claims[device]
             del claims[claim]
             if not claims:
-                del self._open[device]
-            text = "the device is already connected, or is connecting to another node"
-            return errors.Conflict(text) if claim.lost else None
+                del self._pending_claims[device]
+            if claim.lost:
+                return errors.Conflict("the device is already connected, or is connecting to another node")
+            return None
 
         claim = DeviceClaim(lambda: done(finish))
-        self._open.setdefault(device, {})[claim] = None
-        realm, user, name = device
-        target = Target.for_device_claim(user, name, check_only=refuse)
+        self._pending_claims.setdefault(device, {})[claim] = None
+        realm, user, device_id = device
+        target = Target.for_device_claim(user, device_id, check_only=refuse)
 
         def answered(tally: DeliveryTally) -> None:
-            claim.end(tally.error is not None or (refuse and tally.reached > 0))
+            is_connected_elsewhere = refuse and tally.reached > 0
+            claim.end(refused=tally.error is not None or is_connected_elsewhere)
 
-        if self._send_claim(realm, target, answered):
-            claim.timer = self._wheel.after(self._wait_s, lambda: claim.end(False))
+        peer_count = self._send_claim(realm, target, answered)
+        if peer_count:
+            claim.timer = self._wheel.after(self._wait_s, lambda: claim.end(refused=False))
         else:
-            claim.end(False)
+            claim.end(refused=False)
 
-    def resolve_conflict(self, device: Device, node: int) -> bool:
+    def resolve_conflict(self, device: Device, node: NodeId) -> bool:
         """Resolve a competing claim from ``node``. Return True if this node has a claim that wins."""
-        claims = self._open.get(device)
+        claims = self._pending_claims.get(device)
         if claims is None:
             return False
         if node > self._node:

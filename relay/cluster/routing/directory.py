@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, PROCEDURE, SESSION, STEP, USER, WATCHED
 from relay.cluster.routing.sharded_dict import ShardedBitmaskDict
+from relay.util.node_ids import NodeMask
 from relay.wire.names import GROUP_PREFIX, PatternTable, is_pattern
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ class PeerInterest:
 
     __slots__ = ("bit", "bits", "boot", "stale", "syncing", "version")
 
-    def __init__(self, bit: int) -> None:
+    def __init__(self, bit: NodeMask) -> None:
         self.bit = bit
         self.boot = 0
         self.version = 0
@@ -55,23 +56,25 @@ class NameIndex:
         self.names: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         self.patterns: PatternTable[int] = PatternTable()
 
-    def set(self, name: str, bit: int, present: bool) -> None:
+    def set(self, name: str, bit: NodeMask, present: bool) -> None:
         """Record whether a node has ``name``.
 
         ``bit`` identifies the node. ``present`` is True to add the name, and False to remove it.
         """
-        if is_pattern(name):
-            (self.patterns.add if present else self.patterns.remove)(name, bit)
-        else:
+        if not is_pattern(name):
             _set_bit(self.names, name, bit, present)
+        elif present:
+            self.patterns.add(name, bit)
+        else:
+            self.patterns.remove(name, bit)
 
-    def find(self, name: str) -> int:
+    def find(self, name: str) -> NodeMask:
         """Return the bitmask of nodes that have ``name`` or a pattern that matches it."""
-        nodes = self.names.get(name)
+        node_mask = self.names.get(name)
         if len(self.patterns):
             for bit in self.patterns.match(name):
-                nodes |= bit
-        return nodes
+                node_mask |= bit
+        return node_mask
 
 
 class RealmDirectory:
@@ -111,17 +114,18 @@ class RealmDirectory:
             or len(self.groups)
         )
 
-    def provide(self, key: str, bit: int, value: int) -> None:
+    def provide(self, key: str, bit: NodeMask, value: int) -> None:
         """Record a node's providers of a procedure. A ``value`` of 0 removes them."""
-        nodes = self.providers.setdefault(key, {})
+        providers_by_node = self.providers.setdefault(key, {})
         name = key.partition("\n")[0]
         if value:
-            nodes[bit] = value
-            if len(nodes) == 1 and is_pattern(name):
+            providers_by_node[bit] = value
+            if len(providers_by_node) == 1 and is_pattern(name):
                 self.provider_patterns.add(name, key)
             return
-        nodes.pop(bit, None)
-        if not nodes:
+
+        providers_by_node.pop(bit, None)
+        if not providers_by_node:
             del self.providers[key]
             if is_pattern(name):
                 self.provider_patterns.remove(name, key)
@@ -143,102 +147,116 @@ class InterestDirectory:
         """The number of shared subscriptions on other nodes. One that has subscribers on two nodes counts twice."""
         self._on_occupancy = on_occupancy
 
-    def apply_changes(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
-        """Update ``known``, which records one peer's interest, with the changes that the peer has announced.
+    def apply_changes(self, interest: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
+        """Update one peer's ``interest`` with the changes that the peer has announced.
 
         A ``version`` of 0 means that more changes follow. If ``reset`` is true, the peer has started to resend
         everything.
         """
         if reset:
-            known.stale = known.bits.copy()
-            known.version = 0
-            known.syncing = True
-        stale = known.stale or None
+            interest.stale = interest.bits.copy()
+            interest.version = 0
+            interest.syncing = True
+
+        stale = interest.stale or None
         for kind, realm, name, bits in changes:
             key = (kind, realm, name)
             if stale:
                 stale.put(key, 0)
-            self._set(known, key, bits)
+            self._set_flags(interest, key, bits)
+
         if version:
-            known.version = version
-            known.syncing = False
+            interest.version = version
+            interest.syncing = False
 
-    def mark_stale(self, known: PeerInterest) -> None:
+    def mark_stale(self, interest: PeerInterest) -> None:
         """Mark all entries of a lost peer as stale, for ``sweep`` to remove."""
-        known.boot = known.version = 0
-        known.syncing = False
-        known.stale = known.bits.copy()
+        interest.boot = interest.version = 0
+        interest.syncing = False
+        interest.stale = interest.bits.copy()
 
-    def sweep(self, known: PeerInterest, limit: int = STEP) -> bool:
+    def sweep(self, interest: PeerInterest, limit: int = STEP) -> bool:
         """Remove up to ``limit`` stale entries of a peer, and return whether any remain."""
-        stale = known.stale
+        stale = interest.stale
         for _ in range(min(limit, len(stale))):
-            self._set(known, stale.pop(), 0)
+            self._set_flags(interest, stale.pop(), 0)
         return bool(stale)
 
-    def _set(self, known: PeerInterest, key: Key, after: int) -> None:
-        changed = known.bits.put(key, after) ^ after
-        if not changed:
+    def _set_flags(self, interest: PeerInterest, key: Key, flags: int) -> None:
+        old_flags = interest.bits.put(key, flags)
+        changed_flags = old_flags ^ flags
+        if not changed_flags:
             return
+
         kind, realm, name = key
         if kind == SESSION:
-            _set_bit(self.sessions, name, known.bit, bool(after & HERE))
+            _set_bit(self.sessions, name, interest.bit, bool(flags & HERE))
         if kind not in (CHANNEL, USER, PROCEDURE):
             return  # not part of a realm, or from a newer version
+
         realm_directory = self.realms.get(realm)
         if realm_directory is None:
             realm_directory = self.realms[realm] = RealmDirectory()
-        bit = known.bit
+
+        bit = interest.bit
         if kind == USER:
-            _set_bit(realm_directory.users, name, bit, bool(after & HERE))
+            _set_bit(realm_directory.users, name, bit, bool(flags & HERE))
         elif kind == PROCEDURE:
-            realm_directory.provide(name, bit, after)
+            realm_directory.provide(name, bit, flags)
         elif name.startswith(GROUP_PREFIX):
-            if changed & HERE:
-                self._group(realm_directory, name, bit, bool(after & HERE))
+            if changed_flags & HERE:
+                self._update_shared_subscription(realm_directory, name, bit, bool(flags & HERE))
         else:
-            if changed & HERE:
-                realm_directory.members.set(name, bit, bool(after & HERE))
-            if changed & WATCHED:
-                realm_directory.watchers.set(name, bit, bool(after & WATCHED))
-            if changed & OCCUPIED and _set_bit(realm_directory.occupied, name, bit, bool(after & OCCUPIED)):
-                self._on_occupancy(key, bool(after & OCCUPIED))
-        if not after and realm_directory.empty:
+            if changed_flags & HERE:
+                realm_directory.members.set(name, bit, bool(flags & HERE))
+            if changed_flags & WATCHED:
+                realm_directory.watchers.set(name, bit, bool(flags & WATCHED))
+            if changed_flags & OCCUPIED and _set_bit(realm_directory.occupied, name, bit, bool(flags & OCCUPIED)):
+                self._on_occupancy(key, bool(flags & OCCUPIED))
+
+        if not flags and realm_directory.empty:
             self.realms.pop(realm, None)
 
-    def _group(self, realm_directory: RealmDirectory, name: str, bit: int, present: bool) -> None:
+    def _update_shared_subscription(
+        self, realm_directory: RealmDirectory, name: str, bit: NodeMask, present: bool
+    ) -> None:
         pattern = name.removeprefix(GROUP_PREFIX).partition(".")[2]
-        change = realm_directory.groups.add if present else realm_directory.groups.remove
-        if change(pattern, (name, bit)):
-            self.groups += 1 if present else -1
+        if present:
+            if realm_directory.groups.add(pattern, (name, bit)):
+                self.groups += 1
+        elif realm_directory.groups.remove(pattern, (name, bit)):
+            self.groups -= 1
 
     # --- lookups --------------------------------------------------------------------------------------------------
 
-    def members(self, realm: str, name: str) -> int:
+    def members(self, realm: str, name: str) -> NodeMask:
         """Return the nodes with subscribers of a channel, or of a pattern that matches it."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.members.find(name)
 
-    def watchers(self, realm: str, name: str) -> int:
+    def watchers(self, realm: str, name: str) -> NodeMask:
         """Return the nodes with clients that watch a channel's presence."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.watchers.find(name)
 
-    def occupied(self, realm: str, name: str) -> int:
+    def occupied(self, realm: str, name: str) -> NodeMask:
         """Return the nodes where a channel has members, including disconnected ones that may return."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.occupied.get(name)
 
-    def users(self, realm: str, user: str) -> int:
+    def users(self, realm: str, user: str) -> NodeMask:
         """Return the nodes with sessions of a user."""
         realm_directory = self.realms.get(realm)
         return 0 if realm_directory is None else realm_directory.users.get(user)
 
 
-def _set_bit(table: ShardedBitmaskDict[str], name: str, bit: int, present: bool) -> bool:
+def _set_bit(table: ShardedBitmaskDict[str], name: str, bit: NodeMask, present: bool) -> bool:
     """Set or clear a node's bit for ``name``.
 
     Return True if the name has just gained its first node or lost its last.
     """
-    before = table.put(name, bit if present else 0, bit)
-    return before == (0 if present else bit)
+    if present:
+        old_mask = table.put(name, bit, mask=bit)
+        return old_mask == 0
+    old_mask = table.put(name, 0, mask=bit)
+    return old_mask == bit

@@ -17,6 +17,7 @@ from relay.cluster.routing.outbound import NOTHING, RemoteNodes
 from relay.cluster.routing.peers import MessageOptions, PeerNode, PeerNodes
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.interfaces import ILocalNode, IRaftTransport
+from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode
 from relay.wire.internode import Target
@@ -55,7 +56,7 @@ class MessageExchange:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         boot: int,
         prefix: str,
         local_node: ILocalNode,
@@ -72,9 +73,10 @@ class MessageExchange:
         self._on_peer_ready: list[Callable[[int], object]] = []
         self._boot = boot
         self._prefix = prefix
-        self._reports = reports
+        self._reports_events = reports
         self._clock = clock
         self._options = options
+
         self.interest = LocalInterest(boot)
         self.directory = InterestDirectory(self._occupancy_changed)
         self.mirror = RemotePresence(options.members_max, self._notify_watchers)
@@ -90,22 +92,23 @@ class MessageExchange:
             node, local_node, self.peers, delivery.queries, delivery.calls, delivery.claims, self.mirror
         )
 
-    def follow(self, lost: Callable[[int], object], on_ready: Callable[[int], object]) -> None:
+    def follow(self, on_lost: Callable[[NodeId], object], on_ready: Callable[[NodeId], object]) -> None:
         """Register two callbacks, each of which receives a node number.
 
-        ``lost`` is called when messages can no longer be sent to a peer. ``on_ready`` is called when a peer appears for
-        the first time or returns.
+        ``on_lost`` is called when messages can no longer be sent to a peer. ``on_ready`` is called when a peer appears
+        for the first time or returns.
         """
-        self._on_lost.append(lost)
+        self._on_lost.append(on_lost)
         self._on_peer_ready.append(on_ready)
 
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
-        lane = self.local_node.lane
-        if lane is None:
+        fast_path = self.local_node.lane
+        if fast_path is None:
             self.peers.start(self.arrivals.dispatch)
         else:
-            self.peers.start(FastPathArrivals(lane, self.arrivals, self.delivery.calls, self.local_node).dispatch)
+            arrivals = FastPathArrivals(fast_path, self.arrivals, self.delivery.calls, self.local_node)
+            self.peers.start(arrivals.dispatch)
 
     def stop(self) -> None:
         """Stop all timers."""
@@ -113,23 +116,31 @@ class MessageExchange:
         self.delivery.meeting.stop()
 
     def _peer_info(self, link: int) -> PeerInfo:
-        return PeerInfo(self._boot, link, self._prefix, self._options.frame_bytes_max, FEATURES, self._reports())
+        return PeerInfo(
+            boot=self._boot,
+            link=link,
+            prefix=self._prefix,
+            frame_bytes_max=self._options.frame_bytes_max,
+            knows=FEATURES,
+            reports=self._reports_events(),
+        )
 
     def _occupancy_changed(self, key: Key, occupied: bool) -> None:
         """Handle a channel getting its first remote member, or losing its last."""
         if not self.interest.bits.get(key, 0) & OCCUPIED:
-            self.local_node.occupied(key[1], key[2], occupied)
+            _, realm, channel = key
+            self.local_node.occupied(realm, channel, occupied)
 
     def _notify_watchers(self, realm: str, message: Message) -> None:
         self.local_node.tell(realm, WATCHERS, message)
 
-    def _resolve_devices(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
-        for number, (realm, user, device, age, connected) in enumerate(devices):
+    def _close_older_device_sessions(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
+        for index, (realm, user, device, age, connected) in enumerate(devices):
             if self.directory.users(realm, user) & peer.interest.bit:
                 target = encode(Target.for_older_session(user, device, age, connected=connected))
                 self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, target))
-            if number >= STEP:
-                self._clock.callLater(0, self._resolve_devices, peer, devices)
+            if index >= STEP:
+                self._clock.callLater(0, self._close_older_device_sessions, peer, devices)
                 return
 
     # --- PeerObserver -------------------------------------------------------------------------------------------------
@@ -154,7 +165,7 @@ class MessageExchange:
 
     def _resolve_duplicates(self, peer: PeerNode) -> None:
         """Keep only one session of each device, and one provider of each ``single`` procedure."""
-        self._resolve_devices(peer, self.local_node.devices())
+        self._close_older_device_sessions(peer, self.local_node.devices())
         self.local_node.reconcile()
 
     def peer_expired(self, peer: PeerNode) -> None:
@@ -166,8 +177,8 @@ class MessageExchange:
         peer.latest.clear()
         self.delivery.queries.node_lost(peer.interest.bit)
         self.delivery.calls.node_lost(peer.interest.bit)
-        for lost in self._on_lost:
-            lost(peer.node)
+        for on_lost in self._on_lost:
+            on_lost(peer.node)
 
     def peer_ready(self, peer: PeerNode) -> None:
         """Resynchronize with a node that has appeared or returned.
@@ -179,8 +190,9 @@ class MessageExchange:
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
             self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, claim))
+
         self._resolve_duplicates(peer)
         for on_ready in self._on_peer_ready:
             on_ready(peer.node)
-        for realm, name in list(self.mirror.channels_on(peer.interest.bit)):
-            self.delivery.comparisons.begin(peer.interest.bit, realm, name)
+        for realm, channel in list(self.mirror.channels_on(peer.interest.bit)):
+            self.delivery.comparisons.begin(peer.interest.bit, realm, channel)

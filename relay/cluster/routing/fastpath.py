@@ -39,13 +39,13 @@ class DecodeCache(dict[bytes, T | None]):
 
     def __missing__(self, packed: bytes) -> T | None:
         try:
-            found = self._read(packed)
+            decoded = self._read(packed)
         except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return None
         if len(self) >= codec.ORIGINS_KNOWN_MAX:
             self.clear()
-        self[packed] = found
-        return found
+        self[packed] = decoded
+        return decoded
 
 
 class FastPathArrivals:
@@ -60,33 +60,41 @@ class FastPathArrivals:
     ) -> None:
         self._local_node = local_node
         self._source = local_node.source
-        self._arrive = arrive
-        self._arrivals = arrivals
+        self._dispatch_compiled = arrive
+        self._dispatcher = arrivals
         self._calls = calls
         self._origins = DecodeCache(codec.read_origin)
-        self._targets = DecodeCache(_plain_target)
+        self._targets = DecodeCache(_decode_simple_target)
 
     def dispatch(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
-        at, size, link = 1, len(frame), self._calls.link_to(peer)
-        while at < size:
+        link = self._calls.link_to(peer)
+        size = len(frame)
+        offset = 1  # skip the frame's kind
+        while offset < size:
             if self._local_node.fenced():  # the compiled code would deliver late messages
-                begin, at = at, size
+                unhandled_start = offset
+                offset = size
             else:
                 self._source.node = link.node  # a migrating receiver needs to know where an event came from
                 try:
-                    begin, at = self._arrive(link, frame, at, self._origins, self._targets, self._failed)
+                    unhandled_start, offset = self._dispatch_compiled(
+                        link, frame, offset, self._origins, self._targets, self._delivery_failed
+                    )
                 finally:
                     self._source.node = 0
-            if begin < at:
-                self._arrivals.dispatch(peer, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
 
-    def _failed(self, error: Exception) -> None:
-        self._arrivals.failed += 1
+            if unhandled_start < offset:
+                is_whole_frame = offset - unhandled_start == size - 1
+                unhandled = frame if is_whole_frame else codec.frame_of([frame[unhandled_start:offset]])
+                self._dispatcher.dispatch(peer, unhandled)
+
+    def _delivery_failed(self, error: Exception) -> None:
+        self._dispatcher.failed += 1
         log.failure("delivering a message from another node failed", failure=Failure(error))
 
 
-def _plain_target(packed: bytes) -> tuple[int, str, int] | None:
+def _decode_simple_target(packed: bytes) -> tuple[int, str, int] | None:
     """Return the type, name and deadline of an encoded target, or None if it has any other fields."""
     target = _TARGET.decode(packed)
     is_simple = target == Target(target.what, target.name, deadline_ms=target.deadline_ms)

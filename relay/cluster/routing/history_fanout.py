@@ -32,14 +32,14 @@ class HistoryFanout:
     """
 
     def __init__(
-        self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, deliver_locally: Callable[..., object]
+        self, exchange: MessageExchange, rpc: InternalRpc, wheel: TimerWheel, deliver_locally: Callable[..., object]
     ) -> None:
         self._directory = exchange.directory
         self._peers = exchange.peers
-        self._work = work
+        self._rpc = rpc
         self._wheel = wheel
         self._deliver_locally = deliver_locally
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._waiting_publishers: deque[Callable[[], None]] = deque()
         self._lost_workers: set[int] = set()
 
     def send_batch(self, batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
@@ -47,31 +47,33 @@ class HistoryFanout:
 
         ``done`` is called once no link to a worker is congested.
         """
-        rows: dict[int, list[StoredPublication]] = defaultdict(list)
-        sizes: dict[int, int] = defaultdict(int)
+        rows_by_worker: dict[int, list[StoredPublication]] = defaultdict(list)
+        bytes_by_worker: dict[int, int] = defaultdict(int)
         peers = self._peers
-        for each in batch:
-            publication = Publication(each.offset, each.at_ms, each.expires_ms, each.frame, each.retained)
-            row = (each.realm, each.channel, each.epoch, publication)
-            nodes = peers.usable
-            if not each.retained:
-                nodes &= self._directory.members(each.realm, each.channel)
-            for peer in peers.in_mask(nodes) if nodes else ():
-                worker = self._work.process_id(peer.node)
+        for append in batch:
+            publication = Publication(append.offset, append.at_ms, append.expires_ms, append.frame, append.retained)
+            row = (append.realm, append.channel, append.epoch, publication)
+            node_mask = peers.usable
+            if not append.retained:
+                node_mask &= self._directory.members(append.realm, append.channel)
+            for peer in peers.in_mask(node_mask) if node_mask else ():
+                worker = self._rpc.process_id(peer.node)
                 if worker < 0:
                     continue  # it is on another node, which has its own copy of the history
-                rows[worker].append(row)
-                sizes[worker] += len(each.frame)
-                if sizes[worker] > PIECE_BYTES:
-                    self._work.notify(worker, "stored", rows.pop(worker))
-                    sizes[worker] = 0
+                rows_by_worker[worker].append(row)
+                bytes_by_worker[worker] += len(append.frame)
+                if bytes_by_worker[worker] > PIECE_BYTES:
+                    self._rpc.notify(worker, "stored", rows_by_worker.pop(worker))
+                    bytes_by_worker[worker] = 0
             self._deliver_locally(*row)
-        for worker, found in rows.items():
-            self._work.notify(worker, "stored", found)
-        if self._waiting or self._congested():
-            if not self._waiting:
-                self._wheel.after(POLL_INTERVAL_S, self._poll)
-            self._waiting.append(done)
+
+        for worker, worker_rows in rows_by_worker.items():
+            self._rpc.notify(worker, "stored", worker_rows)
+
+        if self._waiting_publishers or self._is_congested():
+            if not self._waiting_publishers:
+                self._wheel.after(POLL_INTERVAL_S, self._poll_congestion)
+            self._waiting_publishers.append(done)
         else:
             done()
 
@@ -82,34 +84,37 @@ class HistoryFanout:
         Once that worker has caught up, it is sent a ``missed`` notice.
         """
         peers = self._peers
-        nodes = peers.usable if publication.retained else self._directory.members(realm, channel)
-        for peer in peers.in_mask(nodes & peers.usable):
-            worker = self._work.process_id(peer.node)
+        node_mask = peers.usable if publication.retained else self._directory.members(realm, channel)
+        for peer in peers.in_mask(node_mask & peers.usable):
+            worker = self._rpc.process_id(peer.node)
             if worker < 0 or worker in self._lost_workers:
                 continue
             if peers.batcher.waiting_bytes(peer) > BEHIND_BYTES:
                 self._lost_workers.add(worker)
                 self._await_drain(worker)
             else:
-                self._work.notify(worker, "stored", [(realm, channel, epoch, publication)])
+                self._rpc.notify(worker, "stored", [(realm, channel, epoch, publication)])
 
     def _await_drain(self, worker: int) -> None:
-        peer = self._peers.by_node.get(self._work.node_of(worker))
+        peer = self._peers.by_node.get(self._rpc.node_of(worker))
         if peer is not None and self._peers.batcher.waiting_bytes(peer) > CONGESTED_BYTES:
             self._wheel.after(POLL_INTERVAL_S, lambda: self._await_drain(worker))
         else:
             self.worker_ready(worker)
 
-    def _congested(self) -> bool:
+    def _is_congested(self) -> bool:
         peers = self._peers
-        peer = (each for each in peers.in_mask(peers.usable) if each.busy and self._work.process_id(each.node) >= 0)
-        return any(peers.batcher.waiting_bytes(each) > CONGESTED_BYTES for each in peer)
+        for peer in peers.in_mask(peers.usable):
+            is_busy_worker = peer.busy and self._rpc.process_id(peer.node) >= 0
+            if is_busy_worker and peers.batcher.waiting_bytes(peer) > CONGESTED_BYTES:
+                return True
+        return False
 
-    def _poll(self) -> None:
-        if self._congested():
-            self._wheel.after(POLL_INTERVAL_S, self._poll)
+    def _poll_congestion(self) -> None:
+        if self._is_congested():
+            self._wheel.after(POLL_INTERVAL_S, self._poll_congestion)
             return
-        waiting, self._waiting = self._waiting, deque()
+        waiting, self._waiting_publishers = self._waiting_publishers, deque()
         for done in waiting:
             done()
 
@@ -120,7 +125,7 @@ class HistoryFanout:
         current run of the worker's process, or is 0 if the run is not known yet. The wait also ends if the worker
         restarts, because its numbering then starts again.
         """
-        peer = self._peers.by_node.get(self._work.node_of(worker))
+        peer = self._peers.by_node.get(self._rpc.node_of(worker))
         if peer is None or peer.interest.version >= version or (boot and peer.interest.boot != boot):
             function()
         else:
@@ -135,4 +140,4 @@ class HistoryFanout:
         """Notify a returning worker if it has missed publications."""
         if worker in self._lost_workers:
             self._lost_workers.discard(worker)
-            self._work.notify(worker, "missed", None)
+            self._rpc.notify(worker, "missed", None)

@@ -33,6 +33,7 @@ from relay.cluster.routing.remote_calls import RemoteCalls
 from relay.cluster.routing.remote_presence import RemotePresence, with_encoded_info
 from relay.errors import RemoteProtocolError
 from relay.interfaces import ILocalNode
+from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
 from relay.wire.handshake import Members, UserPresence
 from relay.wire.internode import PresenceQuery, Target
@@ -57,13 +58,13 @@ class InboundDispatcher:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         local_node: ILocalNode,
         peers: PeerNodes,
         queries: PendingQueries,
         calls: RemoteCalls,
         claims: DeviceClaims,
-        mirror: RemotePresence,
+        presence: RemotePresence,
     ) -> None:
         self._claims = claims
         self._node = node
@@ -74,13 +75,13 @@ class InboundDispatcher:
         self._peers = peers
         self._queries = queries
         self._calls = calls
-        self._presence = mirror
+        self._presence = presence
         self._origins = OriginCache()
         self._targets: dict[bytes, Target] = {}
-        self._table: dict[int, Callable[[PeerNode, bytes, int, int, int], object]] = {
+        self._handlers: dict[int, Callable[[PeerNode, bytes, int, int, int], object]] = {
             codec.EVENT: self._handle_event,
             codec.TARGETED: self._handle_targeted,
-            codec.COUNTS: self._counts,
+            codec.COUNTS: self._handle_counts,
             codec.ASK: self._handle_query,
             codec.ANSWER: self._handle_answer,
             codec.INTEREST: self._handle_interest,
@@ -93,38 +94,42 @@ class InboundDispatcher:
 
     def dispatch(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
-        table, source = self._table, self._source
+        handlers = self._handlers
+        source = self._source
         try:
-            for op, flags, at, end in records_of(frame):
+            for op, flags, start, end in records_of(frame):
                 source.node = 0  # clear the previous record's source
-                handle = table.get(op)
+                handle = handlers.get(op)
                 if handle is None:
                     self.skipped += 1
                 else:
-                    handle(peer, frame, flags, at, end)
+                    handle(peer, frame, flags, start, end)
         finally:
             source.node = 0
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def _handle_event(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, realm, event, correlation_id = self._origins.read(frame, at, end)
+    def _handle_event(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, realm, event, correlation_id = self._origins.read(frame, start, end)
         if correlation_id:
-            _follow(event, correlation_id.decode("utf-8", "replace"))
+            _attach_trace_id(event, correlation_id.decode("utf-8", "replace"))
+
         self._source.node = peer.interest.bit
         reached = 0
         try:
             reached = self._local_node.publish(realm, event)
         except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
-            self._fail(event, error)
-        if number:
-            self._calls.link_to(peer).send_counts([(number, reached, reached)], True)
+            self._record_failure(event, error)
 
-    def _handle_targeted(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, realm, message, packed = self._origins.read(frame, at, end)
-        target = self._target(packed)
+        if number:
+            self._calls.link_to(peer).send_counts([(number, reached, reached)], are_events=True)
+
+    def _handle_targeted(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, realm, message, packed_target = self._origins.read(frame, start, end)
+        target = self._decode_target(packed_target)
         if target.way:
-            _follow(message, target.way)
+            _attach_trace_id(message, target.way)
+
         self._source.node = peer.interest.bit
         if target.what == internode.WATCHERS:
             if not self._presence.apply_event(peer.interest.bit, realm, message, target.migrated):
@@ -133,26 +138,30 @@ class InboundDispatcher:
             self._source.sent_after = peer.last_received_at if target.repeated else peer.sent_after
             if self._claims.resolve_conflict((realm, target.name, target.device or ""), peer.node):
                 text = f"the device is connecting to node {self._node}"
-                self._refuse(peer, number, message, errors.Conflict(text))
-                self._peers.batcher.send(peer, _claim(realm, target, message))  # the refusal may arrive too late
+                self._send_error(peer, number, message, errors.Conflict(text))
+                self._peers.batcher.send(
+                    peer, _repeated_claim_record(realm, target, message)
+                )  # the refusal may arrive too late
                 return
         elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
             # A session of this device is about to start here, and that node missed the claim.
-            self._peers.batcher.send(peer, _claim(realm, target, message))
+            self._peers.batcher.send(peer, _repeated_claim_record(realm, target, message))
+
         try:
-            found = self._local_node.tell(realm, target, message)
+            result = self._local_node.tell(realm, target, message)
         except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
-            self._refuse(peer, number, message, error)
+            self._send_error(peer, number, message, error)
             return
-        if type(found) is tuple:  # fast path: 0.5 us faster than checking for a Deferred
-            self._count(peer, number, *found)
-        elif isinstance(found, Deferred):
-            found.addCallbacks(
-                lambda reached: self._count(peer, number, reached, reached),
-                lambda failure: self._refuse(peer, number, message, failure.value),
+
+        if type(result) is tuple:  # fast path: 0.5 us faster than checking for a Deferred
+            self._send_counts(peer, number, *result)
+        elif isinstance(result, Deferred):
+            result.addCallbacks(
+                lambda reached: self._send_counts(peer, number, reached, reached),
+                lambda failure: self._send_error(peer, number, message, failure.value),
             ).addErrback(self._response_failed)
 
-    def _target(self, packed: bytes) -> Target:
+    def _decode_target(self, packed: bytes) -> Target:
         target = self._targets.get(packed)
         if target is None:
             try:
@@ -166,20 +175,20 @@ class InboundDispatcher:
             self._targets[packed] = target
         return target
 
-    def _count(self, peer: PeerNode, number: int, addressed: int, reached: int) -> None:
+    def _send_counts(self, peer: PeerNode, number: int, addressed: int, reached: int) -> None:
         if number:
             peer.counts.append((number, addressed, reached))
             self._peers.batcher.flush_later()
 
-    def _refuse(self, peer: PeerNode, number: int, message: Message, error: BaseException) -> None:
+    def _send_error(self, peer: PeerNode, number: int, message: Message, error: BaseException) -> None:
         if not isinstance(error, errors.RelayError):
-            self._fail(message, error)
+            self._record_failure(message, error)
             error = errors.InternalError()
         if number:
             record = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
             self._peers.batcher.send(peer, record)
 
-    def _fail(self, message: Message, error: BaseException) -> None:
+    def _record_failure(self, message: Message, error: BaseException) -> None:
         self.failed += 1
         if not isinstance(error, errors.RelayError):
             log.failure("{message} from another node failed", failure=Failure(error), message=message.describe())
@@ -187,59 +196,59 @@ class InboundDispatcher:
     def _response_failed(self, failure: Failure) -> None:
         log.failure("answering another node failed", failure=failure)
 
-    def _counts(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        for number, addressed, reached in codec.read_counts(frame, at, end):
+    def _handle_counts(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        for number, addressed, reached in codec.read_counts(frame, start, end):
             self._queries.counts_received(peer.interest.bit, number, addressed, reached)
 
     # --- queries --------------------------------------------------------------------------------------------------
 
-    def _handle_query(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, packed = codec.read_number(frame, at, end)
-        query = _read(_QUERY, packed)
+    def _handle_query(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, packed = codec.read_number(frame, start, end)
+        query = _decode(_QUERY, packed)
 
-        def answer(found: Any) -> None:
-            if isinstance(found, errors.RelayError):
-                self._refuse(peer, number, Message(0, query.name), found)
+        def answer(result: Any) -> None:
+            if isinstance(result, errors.RelayError):
+                self._send_error(peer, number, Message(0, query.name), result)
             else:
                 # Sent as JSON, because that is how member info is stored.
-                result = (query.what, msgspec.json.encode(found))
-                self._peers.batcher.send(peer, numbered_record(codec.ANSWER, number, result))
+                content = (query.what, msgspec.json.encode(result))
+                self._peers.batcher.send(peer, numbered_record(codec.ANSWER, number, content))
 
         try:
             self._local_node.ask(query, answer)
         except errors.RelayError as error:
             answer(error)
 
-    def _handle_answer(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, packed = codec.read_number(frame, at, end)
+    def _handle_answer(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, packed = codec.read_number(frame, start, end)
         answer: Any
         if flags & ERROR:
-            answer = codec.error_of(_read(_ERROR, packed))
+            answer = codec.error_of(_decode(_ERROR, packed))
         else:
-            kind, text = _read(_ANSWER, packed)
+            kind, text = _decode(_ANSWER, packed)
             if kind not in ANSWERS:
                 raise RemoteProtocolError(f"an answer to an unknown query {kind!r}")
-            answer = _read(ANSWERS[kind], text)
+            answer = _decode(ANSWERS[kind], text)
             if isinstance(answer, Members):
                 answer = Members(answer.count, tuple(map(with_encoded_info, answer.members)))
         self._queries.answer_received(peer.interest.bit, number, answer)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
-    def _handle_call(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, realm, message, packed = self._origins.read(frame, at, end)
+    def _handle_call(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, realm, message, packed = self._origins.read(frame, start, end)
         self._source.node = peer.interest.bit
-        target = self._target(packed)
+        target = self._decode_target(packed)
         if target.way:
-            _follow(message, target.way)
+            _attach_trace_id(message, target.way)
         self._calls.call_received(peer, number, realm, target, message)
 
-    def _handle_reply(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, _, reply, _ = self._origins.read(frame, at, end)
+    def _handle_reply(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, _, reply, _ = self._origins.read(frame, start, end)
         self._calls.reply_received(peer, number, reply)
 
-    def _handle_call_part(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        number, _, message, _ = self._origins.read(frame, at, end)
+    def _handle_call_part(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        number, _, message, _ = self._origins.read(frame, start, end)
         self._calls.part_received(peer, number, message)
 
     # --- queues ---------------------------------------------------------------------------------------------------
@@ -254,45 +263,45 @@ class InboundDispatcher:
                 message.
         """
 
-        def handle_request(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-            _, realm, message, packed = self._origins.read(frame, at, end)
+        def handle_request(peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+            _, realm, message, packed = self._origins.read(frame, start, end)
             try:
                 on_request(peer.node, realm, packed, message)
             except RemoteProtocolError:
                 raise
             except Exception as error:  # noqa: BLE001 - one request fails, and not the link
-                self._fail(message, error)
+                self._record_failure(message, error)
 
-        def handle_reply(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-            _, _, message, session = self._origins.read(frame, at, end)
+        def handle_reply(peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+            _, _, message, session = self._origins.read(frame, start, end)
             on_reply(peer.node, session.decode("ascii", "replace"), message)
 
-        self._table |= {codec.QUEUE_REQUEST: handle_request, codec.QUEUE_REPLY: handle_reply}
+        self._handlers |= {codec.QUEUE_REQUEST: handle_request, codec.QUEUE_REPLY: handle_reply}
 
     # --- workers of one node ------------------------------------------------------------------------------------------
 
     def share_work(self, op: int, on_record: Callable[[int, int, memoryview], object]) -> None:
         """Register ``on_record(node, number, content)`` as the handler for records of type ``op``."""
 
-        def handle(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-            on_record(peer.node, *codec.read_number(frame, at, end))
+        def handle(peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+            on_record(peer.node, *codec.read_number(frame, start, end))
 
-        self._table[op] = handle
+        self._handlers[op] = handle
 
     # --- interest exchange ------------------------------------------------------------------------------------------
 
-    def _handle_interest(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        version, changes = codec.read_interest(frame, at, end)
+    def _handle_interest(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        version, changes = codec.read_interest(frame, start, end)
         self._peers.interest_received(peer, version, changes, bool(flags & RESET))
 
-    def _handle_interest_ack(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._peers.ack_received(peer, codec.read_interest_ack(frame, at, end), bool(flags & BEGIN))
+    def _handle_interest_ack(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        self._peers.ack_received(peer, codec.read_interest_ack(frame, start, end), bool(flags & BEGIN))
 
-    def _handle_peer_info(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._peers.info_received(peer, codec.read_peer_info(frame, at, end))
+    def _handle_peer_info(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
+        self._peers.info_received(peer, codec.read_peer_info(frame, start, end))
 
 
-def _claim(realm: str, device: Target, message: Message) -> bytes:
+def _repeated_claim_record(realm: str, device: Target, message: Message) -> bytes:
     """Build a record that repeats this node's claim on a device, for a peer that may have missed the claim.
 
     A claim says that the device is connecting to this node (see ``device_claims``).
@@ -300,12 +309,12 @@ def _claim(realm: str, device: Target, message: Message) -> bytes:
     return message_record(realm.encode(), message, encode(Target.for_repeated_claim(device.name, device.device)))
 
 
-def _follow(message: Message, correlation_id: str) -> None:
+def _attach_trace_id(message: Message, correlation_id: str) -> None:
     """Attach the trace ID from the sending node, so that the message can be traced here too."""
     message.fields = {**(message.fields or {}), kinds.FOLLOWED: correlation_id}
 
 
-def _read(decoder: Any, packed: Any) -> Any:
+def _decode(decoder: Any, packed: Any) -> Any:
     try:
         return decoder.decode(packed)
     except (msgspec.DecodeError, RecursionError) as error:

@@ -77,17 +77,18 @@ class LocalInterest:
 
     def set(self, key: Key, bit: int, present: bool) -> bool:
         """Set or clear ``bit`` for ``key``, and return whether that changed anything."""
-        before = self.bits.get(key, 0)
-        return self.put(key, before | bit if present else before & ~bit)
+        flags = self.bits.get(key, 0)
+        return self.put(key, flags | bit if present else flags & ~bit)
 
-    def put(self, key: Key, after: int) -> bool:
+    def put(self, key: Key, flags: int) -> bool:
         """Replace the bits of ``key``, removing it if they are 0. Return whether that changed anything."""
-        if after == self.bits.get(key, 0):
+        if flags == self.bits.get(key, 0):
             return False
-        if after:
-            self.bits[key] = after
+        if flags:
+            self.bits[key] = flags
         else:
             del self.bits[key]
+
         self.version += 1
         self._journal.append(key)
         retained = min(CHANGES_MAX, max(CHANGES_MIN, len(self.bits)))
@@ -101,8 +102,8 @@ class LocalInterest:
 
         The result is a pair: the version reached, and the changes.
         """
-        at = version - self.oldest
-        keys = dict.fromkeys(self._journal[at : at + limit])
+        start = version - self.oldest
+        keys = dict.fromkeys(self._journal[start : start + limit])
         return min(version + limit, self.version), self.now(keys)
 
     def now(self, keys: Iterable[Key]) -> list[Change]:
@@ -151,6 +152,7 @@ class InterestCursor:
             reset = True
             self.sent_version = interest.version
             self._unsent_keys = list(interest.bits)
+
         changes = interest.now(self._unsent_keys[-limit:])
         del self._unsent_keys[-limit:]
         if self._unsent_keys:

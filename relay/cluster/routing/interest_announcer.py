@@ -43,9 +43,9 @@ class InterestAnnouncer:
         self._peers = peers
         self._interest = interest
         self._wheel = wheel
-        self._waiting: deque[VersionWaiter] = deque()
-        self._users: set[Key] = set()
-        self._expected: Counter[Key] = Counter()
+        self._waiters: deque[VersionWaiter] = deque()
+        self._users_with_sessions: set[Key] = set()
+        self._expected_users: Counter[Key] = Counter()
 
     # --- IDirectory -------------------------------------------------------------------------------------------------
 
@@ -56,8 +56,11 @@ class InterestAnnouncer:
     def user_interest(self, realm: str, user: str, interested: bool) -> None:
         """Record that a user's first session started, or the last one ended."""
         key = (USER, realm, user)
-        (self._users.add if interested else self._users.discard)(key)
-        self.set(key, HERE, interested or key in self._expected)
+        if interested:
+            self._users_with_sessions.add(key)
+        else:
+            self._users_with_sessions.discard(key)
+        self.set(key, HERE, interested or key in self._expected_users)
 
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:
         """Record the number and policy of a procedure's local providers."""
@@ -82,9 +85,10 @@ class InterestAnnouncer:
         if self._peers.min_acked_version() >= version:
             function()
             return
-        waiting = VersionWaiter(version, function)
-        self._waiting.append(waiting)
-        self._wheel.add(waiting, self._peers.options.ack_wait_s)
+
+        waiter = VersionWaiter(version, function)
+        self._waiters.append(waiter)
+        self._wheel.add(waiter, self._peers.options.ack_wait_s)
 
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers in advance, before a new session of that user starts.
@@ -93,27 +97,28 @@ class InterestAnnouncer:
         ``release`` is a function that the caller must call when it no longer needs the announcement.
         """
         key = (USER, realm, user)
-        self._expected[key] += 1
+        self._expected_users[key] += 1
         self.set(key, HERE, True)
 
-        def begin() -> None:
+        def acknowledged() -> None:
             function(release)
 
         def release() -> None:
-            self._expected[key] -= 1
-            if not self._expected[key]:
-                del self._expected[key]
-                self.set(key, HERE, key in self._users)
+            self._expected_users[key] -= 1
+            if not self._expected_users[key]:
+                del self._expected_users[key]
+                self.set(key, HERE, key in self._users_with_sessions)
 
-        self.when_acked(begin)
+        self.when_acked(acknowledged)
 
     def check_acks(self) -> None:
         """Run each waiting callback once all reachable peers have acknowledged its version."""
-        waiting = self._waiting
-        if not waiting:
+        waiters = self._waiters
+        if not waiters:
             return
-        version = self._peers.min_acked_version()
-        while waiting and (waiting[0].version <= version or waiting[0].function is None):
-            each = waiting.popleft()
-            each.cancel()
-            each.expire()
+
+        acked_version = self._peers.min_acked_version()
+        while waiters and (waiters[0].version <= acked_version or waiters[0].function is None):
+            waiter = waiters.popleft()
+            waiter.cancel()
+            waiter.expire()

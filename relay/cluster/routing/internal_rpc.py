@@ -81,11 +81,11 @@ class InternalRpc:
         self._peers = exchange.peers
         self._local_id = process_id(exchange.delivery.node)
         self._request_op, self._response_op = ops
-        self._buffers_early = early
+        self._buffers_until_linked = early
         self._handlers: dict[str, tuple[msgspec.msgpack.Decoder[Any], Handler]] = {}
         # Start at a random number: responses to an earlier incarnation of this process may still arrive.
         self._pending: RequestTable[_RpcRequest] = RequestTable(int.from_bytes(os.urandom(4)))
-        self._early: dict[int, list[bytes]] = {}
+        self._buffered_records: dict[int, list[bytes]] = {}
         exchange.arrivals.share_work(self._request_op, self._request_received)
         exchange.arrivals.share_work(self._response_op, self._response_received)
 
@@ -102,7 +102,7 @@ class InternalRpc:
         elif self._send(process, numbered_record(self._request_op, number, (method, content))):
             self._pending[number] = _RpcRequest(process, result_type, done)
         else:
-            done(None, self._unavailable("not_done"))
+            done(None, self._unavailable_error("not_done"))
         return number
 
     def notify(self, process: int, method: str, content: object) -> None:
@@ -118,20 +118,20 @@ class InternalRpc:
     def abandon(self, number: int) -> None:
         """Stop waiting for a response, and fail the request if it is still pending."""
         if number in self._pending:
-            self._finish(number, None, self._unavailable("unknown"))
+            self._finish(number, None, self._unavailable_error("unknown"))
 
     def process_lost(self, process: int) -> None:
         """Fail the pending requests to a lost process, which may have executed them."""
         for request in self._pending.pop_lost(process):
-            request.done(None, self._unavailable("unknown"))
+            request.done(None, self._unavailable_error("unknown"))
 
     def process_ready(self, process: int) -> None:
         """Send the records that were buffered for a process that is now linked."""
-        for record in self._early.pop(process, ()):
+        for record in self._buffered_records.pop(process, ()):
             self._send(process, record)
 
-    def _unavailable(self, outcome: errors.Outcome) -> RelayError:
-        if self._buffers_early:
+    def _unavailable_error(self, outcome: errors.Outcome) -> RelayError:
+        if self._buffers_until_linked:
             return errors.Unavailable("the node's first worker cannot be reached now", outcome=outcome)
         return errors.Unavailable("another node does not answer", outcome=outcome)
 
@@ -146,10 +146,14 @@ class InternalRpc:
         peer = peers.by_node.get(self.node_of(process))
         if peer is not None and peer.interest.bit & peers.usable:
             peers.batcher.send(peer, record)
-        elif self._buffers_early and len(self._early.setdefault(process, [])) < EARLY_MAX:
-            self._early[process].append(record)
-        else:
+            return True
+        if not self._buffers_until_linked:
             return False
+
+        buffered = self._buffered_records.setdefault(process, [])
+        if len(buffered) >= EARLY_MAX:
+            return False
+        buffered.append(record)
         return True
 
     def _request_received(self, node: int, number: int, content: memoryview) -> None:
@@ -174,10 +178,10 @@ class InternalRpc:
             answer(None, errors.InternalError())
 
     def _response_received(self, node: int, number: int, content: memoryview) -> None:
-        packed, row = _decode(_RESPONSE, content)
+        packed, encoded_error = _decode(_RESPONSE, content)
         request = self._pending.get(number)
         if request is not None:
-            error = None if row is None else error_of(row)
+            error = None if encoded_error is None else error_of(encoded_error)
             # Decode first: if that fails, the link is closed and the request must still be there for ``process_lost``.
             result = _decode(_decoder(request.result_type), packed) if error is None else None
             del self._pending[number]

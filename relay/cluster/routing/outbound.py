@@ -32,6 +32,7 @@ from relay.cluster.routing.remote_presence import RemotePresence
 from relay.cluster.routing.startup_sync import StartupSync
 from relay.interfaces import ILocalNode, IRemoteNodes
 from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey
+from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode
 from relay.wire.internode import DeliveryTally, Done, NodeInfo, Target
@@ -53,27 +54,29 @@ class RemoteNodes:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         local_node: ILocalNode,
         peers: PeerNodes,
         announcements: InterestAnnouncer,
         directory: InterestDirectory,
-        mirror: RemotePresence,
+        presence: RemotePresence,
         wheel: TimerWheel,
         random: Callable[[], float],
     ) -> None:
         self.node = node
-        self.members = mirror.members
+        self.members = presence.members
         self.was_paused = peers.was_paused
         self.when_told = announcements.when_acked
         self.meeting = StartupSync(
             peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)
         )
+
         self.providers = ProviderSelector(node, directory, peers, random)
         self.choose = self.providers.choose
         self.candidates = self.providers.candidates
         self.policy = self.providers.policy
         self.prevails = self.providers.prevails
+
         self.claims = DeviceClaims(
             node,
             lambda realm, target, done: self.tell(realm, target, NOTHING, None, done),
@@ -82,16 +85,17 @@ class RemoteNodes:
         )
         self.calls = RemoteCalls(local_node, peers.batcher, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
-        self.comparisons = PresenceResync(peers, self.queries, mirror)
+        self.comparisons = PresenceResync(peers, self.queries, presence)
         self.others = partial(_describe_peers, peers, self.comparisons)
         self.backpressure = PeerBackpressure(peers.batcher, peers.options.queue_bytes_max, wheel)
+
         self._peers = peers
         self._batcher = peers.batcher
         self._announcements = announcements
         self._directory = directory
-        self._presence = mirror
+        self._presence = presence
         self._wheel = wheel
-        self._realms: dict[str, bytes] = {}
+        self._encoded_realms: dict[str, bytes] = {}
 
     # --- messages -------------------------------------------------------------------------------------------------
 
@@ -100,20 +104,20 @@ class RemoteNodes:
         table = self._directory.realms.get(realm)
         if table is None:
             return 0
-        nodes = table.members.find(event.name) & self._peers.usable
-        return self._send(nodes, realm, event, mark.encode(), sender, done, EVENT) if nodes else 0
+        node_mask = table.members.find(event.name) & self._peers.usable
+        return self._send(node_mask, realm, event, mark.encode(), sender, done, EVENT) if node_mask else 0
 
     def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
         if target.what == internode.WATCHERS:
-            nodes = self._directory.watchers(realm, message.name) & self._peers.usable
+            node_mask = self._directory.watchers(realm, message.name) & self._peers.usable
         elif target.what == internode.SESSION:
             # Include the node in the session's ID: a migrating session is on both, and each handles its own part.
-            nodes = self._directory.sessions.get(target.name) & self._peers.usable
-            nodes |= self._peers.owner(target.name)
+            node_mask = self._directory.sessions.get(target.name) & self._peers.usable
+            node_mask |= self._peers.owner(target.name)
         else:
-            nodes = self.find(realm, target)
-        return self._send(nodes, realm, message, encode(target), sender, done) if nodes else 0
+            node_mask = self.find(realm, target)
+        return self._send(node_mask, realm, message, encode(target), sender, done) if node_mask else 0
 
     @property
     def grouped(self) -> bool:
@@ -126,30 +130,36 @@ class RemoteNodes:
         The result maps each subscription to the nodes that have subscribers, each given as a one-bit mask.
         """
         table = self._directory.realms.get(realm)
-        result: dict[str, tuple[int, ...]] = {}
-        for group, bit in () if table is None else table.groups.match(name):
-            if bit & self._peers.usable:
-                result[group] = (*result.get(group, ()), bit)
-        return result
+        if table is None:
+            return {}
 
-    def find(self, realm: str, target: Target, passed: int = 0) -> int:
+        nodes_by_group: dict[str, tuple[NodeMask, ...]] = {}
+        for group, bit in table.groups.match(name):
+            if bit & self._peers.usable:
+                nodes_by_group[group] = (*nodes_by_group.get(group, ()), bit)
+        return nodes_by_group
+
+    def find(self, realm: str, target: Target, passed: NodeMask = 0) -> NodeMask:
         """Return the bitmask of the nodes that host ``target``, excluding those in ``passed``."""
-        nodes = self._peers.usable & ~passed
+        node_mask = self._peers.usable & ~passed
         if target.what in (internode.SESSION, internode.COMMANDS):
-            moved = self._directory.sessions.get(target.name) & nodes
-            return moved & -moved or self._peers.owner(target.name) & nodes
+            migrated_mask = self._directory.sessions.get(target.name) & node_mask
+            if migrated_mask:
+                return migrated_mask & -migrated_mask  # the lowest set bit
+            return self._peers.owner(target.name) & node_mask
+
         if target.what in (internode.USER, internode.OLDER):
-            nodes &= self._directory.users(realm, target.name)
+            node_mask &= self._directory.users(realm, target.name)
         elif target.what in internode.TO_NODES or target.node:
-            nodes &= target.node
+            node_mask &= target.node
         elif target.what == internode.CHOSEN:
             table = self._directory.realms.get(realm)
-            nodes &= 0 if table is None else table.members.find(target.name)
-        return nodes
+            node_mask &= 0 if table is None else table.members.find(target.name)
+        return node_mask
 
     def _send(
         self,
-        nodes: int,
+        node_mask: NodeMask,
         realm: str,
         message: Message,
         target: bytes,
@@ -157,38 +167,39 @@ class RemoteNodes:
         done: Done | None,
         op: int = TARGETED,
     ) -> int:
-        name = self._realm(realm)
+        encoded_realm = self._encode_realm(realm)
         number = 0 if done is None else self.queries.next_number()
-        record = message_record(name, message, target, number, op)
+        record = message_record(encoded_realm, message, target, number, op)
         if done is not None:
-            self.queries.begin(number, nodes, lambda found: done(_tally(found)))
-        recipients = self._peers.in_mask(nodes)
-        for each in recipients:
+            self.queries.begin(number, node_mask, lambda query: done(_tally(query)))
+
+        recipients = self._peers.in_mask(node_mask)
+        for peer in recipients:
             # Fast path: a peer with an empty queue needs no backpressure check.
-            if len(record) < each.frame_bytes_max and (
-                not each.busy or self.backpressure.has_room(each, message, record, sender, realm, target)
+            if len(record) < peer.frame_bytes_max and (
+                not peer.busy or self.backpressure.has_room(peer, message, record, sender, realm, target)
             ):
-                self._batcher.send(each, record)
+                self._batcher.send(peer, record)
             else:
-                each.dropped += 1
+                peer.dropped += 1
                 if number:
-                    self._wheel.after(0, partial(self._refuse, each, number, message.kind == PUSH))
+                    self._wheel.after(0, partial(self._report_dropped, peer, number, message.kind == PUSH))
         return len(recipients)
 
-    def _realm(self, realm: str) -> bytes:
-        name = self._realms.get(realm)
-        if name is None:
-            if len(self._realms) >= REALMS_KNOWN_MAX:
-                self._realms.clear()
-            name = self._realms[realm] = realm.encode()
-        return name
+    def _encode_realm(self, realm: str) -> bytes:
+        encoded = self._encoded_realms.get(realm)
+        if encoded is None:
+            if len(self._encoded_realms) >= REALMS_KNOWN_MAX:
+                self._encoded_realms.clear()
+            encoded = self._encoded_realms[realm] = realm.encode()
+        return encoded
 
-    def _refuse(self, peer: PeerNode, number: int, push: bool) -> None:
+    def _report_dropped(self, peer: PeerNode, number: int, is_push: bool) -> None:
         """Account for a message that was dropped instead of being sent to a node.
 
         A push fails with an error. A publication is counted as having no recipients on that node.
         """
-        if push:
+        if is_push:
             error = errors.Unavailable(f"node {peer.node} cannot accept more messages now; try again later")
             self.queries.answer_received(peer.interest.bit, number, error)
         else:
@@ -197,26 +208,26 @@ class RemoteNodes:
     # --- calls ----------------------------------------------------------------------------------------------------
 
     def pull(
-        self, node: int, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
+        self, node: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
     ) -> Callable[..., None]:
         """Send an RPC call to the node whose bit is set in ``node``.
 
         ``on_reply`` is called with each reply, or with None if the node is lost.
         """
-        (peer,) = self._peers.in_mask(node & -node)
+        (peer,) = self._peers.in_mask(node & -node)  # the lowest set bit
         if peer.busy:
             self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
         key = self.providers.key_of(realm, target.name)
-        send_further = self.calls.call(peer, self._realm(realm), key, encode(target), message, on_reply)
+        send_further = self.calls.call(peer, self._encode_realm(realm), key, encode(target), message, on_reply)
         if not message.flags & MORE:
             return send_further
 
-        def slowly(part: Message | None = None) -> None:
+        def send_with_backpressure(part: Message | None = None) -> None:
             if part is not None and peer.busy:
                 self.backpressure.has_room(peer, part, b"", sender)
             send_further(part)
 
-        return slowly
+        return send_with_backpressure
 
     # --- routes for the C fast path -------------------------------------------------------------------------------
 
@@ -225,61 +236,72 @@ class RemoteNodes:
 
         The C fast path uses routes to send messages without calling ``publish``.
         """
-        nodes = self._directory.members(realm, channel) & self._peers.usable
-        return self._route(EVENT, realm, b"", nodes) if nodes else None
+        node_mask = self._directory.members(realm, channel) & self._peers.usable
+        return self._build_route(EVENT, realm, b"", node_mask) if node_mask else None
 
     def push_route(self, realm: str, user: str) -> LinkRoute | None:
         """Return the route that ``tell`` would use for ``user``, or None if the user is on no other node."""
-        nodes = self._directory.users(realm, user) & self._peers.usable
-        return self._route(TARGETED, realm, encode(Target(internode.USER, user)), nodes) if nodes else None
+        node_mask = self._directory.users(realm, user) & self._peers.usable
+        return (
+            self._build_route(TARGETED, realm, encode(Target(internode.USER, user)), node_mask) if node_mask else None
+        )
 
     def call_route(
-        self, node: int, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
+        self,
+        node: NodeMask,
+        realm: str,
+        target: Target,
+        sender: Any,
+        plan: object,
+        fields: Fields | None,
+        is_only: bool,
     ) -> CallRoute:
         """Return the route that ``pull`` would use.
 
         ``plan``, ``fields`` and ``is_only`` are stored unchanged in the result, for use by the C fast path.
         """
         (peer,) = self._peers.in_mask(node)
-        load = node, self.providers.key_of(realm, target.name)
-        send = partial(self._send_calls, peer, load, sender)
+        load_key = node, self.providers.key_of(realm, target.name)
+        send = partial(self._send_calls, peer, load_key, sender)
         return CallRoute(
             PULL,
-            self._realm(realm),
+            self._encode_realm(realm),
             encode(target),
             node,
             ANY_SIZE,
             send,
             self.calls.link_to(peer),
-            load,
+            load_key,
             plan,
             fields,
             is_only,
         )
 
-    def await_counts(self, nodes: int, done: Done) -> int:
+    def await_counts(self, nodes: NodeMask, done: Done) -> int:
         """Prepare to receive delivery counts from ``nodes`` for a record that the caller is about to send.
 
         Return the request number that the caller must put in the record.
         """
         number = self.queries.next_number()
-        self.queries.begin(number, nodes, lambda found: done(_tally(found)))
+        self.queries.begin(number, nodes, lambda query: done(_tally(query)))
         return number
 
-    def _route(self, op: int, realm: str, target: bytes, nodes: int) -> LinkRoute:
-        peers = self._peers.in_mask(nodes)
+    def _build_route(self, op: int, realm: str, target: bytes, node_mask: NodeMask) -> LinkRoute:
+        peers = self._peers.in_mask(node_mask)
         if len(peers) == 1:
-            space, send = self.backpressure.space(peers[0]), partial(self._batcher.send, peers[0])
+            space = self.backpressure.space(peers[0])
+            send = partial(self._batcher.send, peers[0])
         else:
-            space, send = min(map(self.backpressure.space, peers)), partial(self._send_to_all, peers)
-        return LinkRoute(op, self._realm(realm), target, nodes, space, send)
+            space = min(map(self.backpressure.space, peers))
+            send = partial(self._send_to_all, peers)
+        return LinkRoute(op, self._encode_realm(realm), target, node_mask, space, send)
 
     def _send_to_all(self, peers: Sequence[PeerNode], records: bytes, count: int) -> None:
         for peer in peers:
             self._batcher.send(peer, records, count)
 
-    def _send_calls(self, peer: PeerNode, load: LoadKey, sender: Any, records: bytes, count: int) -> None:
-        self.providers.in_flight[load] += count
+    def _send_calls(self, peer: PeerNode, load_key: LoadKey, sender: Any, records: bytes, count: int) -> None:
+        self.providers.in_flight[load_key] += count
         if peer.busy:
             self.backpressure.has_room(peer, NOTHING, b"", sender)
         self._batcher.send(peer, records, count)
@@ -292,48 +314,55 @@ class RemoteNodes:
         If that number is 0, ``done`` is never called. Otherwise ``done`` receives two arguments: a function that
         returns the results, and the number of nodes that did not respond.
         """
-        nodes = self._peers.usable
+        node_mask = self._peers.usable
         if question.what == internode.MEMBERS:
-            nodes &= self._directory.occupied(question.realm, question.name)
-        known = self._presence.cached_members(question.realm, question.name, nodes) if question.watch else {}
-        if not nodes:
-            if known:
+            node_mask &= self._directory.occupied(question.realm, question.name)
+        cached = self._presence.cached_members(question.realm, question.name, node_mask) if question.watch else {}
+        if not node_mask:
+            if cached:
                 # Read the members only when the list is built, because their node may be removed before then.
                 self._wheel.after(0, lambda: done(partial(self._presence.members, question.realm, question.name), 0))
-            return len(known)
+            return len(cached)
+
         number = self.queries.next_number()
         if question.what == internode.MEMBERS:
-            self._query_members(number, nodes, question, done)
+            self._query_members(number, node_mask, question, done)
         else:
-            self.queries.begin(number, nodes, lambda found: done(lambda: list(found.answers.values()), found.unsure))
+            self.queries.begin(
+                number, node_mask, lambda query: done(lambda: list(query.answers.values()), query.unsure)
+            )
+
         record = numbered_record(ASK, number, question)
-        recipients = self._peers.in_mask(nodes)
-        for each in recipients:
-            self._batcher.send(each, record)
+        recipients = self._peers.in_mask(node_mask)
+        for peer in recipients:
+            self._batcher.send(peer, record)
         return len(recipients)
 
     def _query_members(
         self,
         number: int,
-        nodes: int,
+        node_mask: NodeMask,
         question: internode.PresenceQuery,
         done: Callable[[Callable[[], Sequence[Any]], int], object],
     ) -> None:
-        mirror, realm, name = self._presence, question.realm, question.name
+        presence = self._presence
+        realm = question.realm
+        channel = question.name
 
-        def members_received(bit: int, answer: Any) -> None:
-            mirror.replace_members(bit, realm, name, answer)
+        def members_received(bit: NodeMask, answer: Any) -> None:
+            presence.replace_members(bit, realm, channel, answer)
 
-        def answers(found: PendingQuery) -> Sequence[Any]:
-            known = mirror.cached_members(realm, name, sum(found.answers)) if question.watch else {}
-            return [*known.values(), *(mirror.now(bit, realm, name, each) for bit, each in found.answers.items())]
+        def answers(query: PendingQuery) -> Sequence[Any]:
+            cached = presence.cached_members(realm, channel, sum(query.answers)) if question.watch else {}
+            received = [presence.now(bit, realm, channel, members) for bit, members in query.answers.items()]
+            return [*cached.values(), *received]
 
-        def answered(found: PendingQuery) -> None:
-            done(lambda: answers(found), found.unsure)
-            if question.watch and found.waiting:
-                self.comparisons.begin(found.waiting, realm, name)
+        def answered(query: PendingQuery) -> None:
+            done(lambda: answers(query), query.unsure)
+            if question.watch and query.waiting:
+                self.comparisons.begin(query.waiting, realm, channel)
 
-        self.queries.begin(number, nodes, answered, members_received)
+        self.queries.begin(number, node_mask, answered, members_received)
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
@@ -343,14 +372,14 @@ class RemoteNodes:
 
     def knows(self, what: str) -> bool:
         """Return whether all reachable peers support the feature ``what``."""
-        others = self._peers.in_mask(self._peers.usable)
-        return all(each.info is not None and what in each.info.knows for each in others)
+        peers = self._peers.in_mask(self._peers.usable)
+        return all(peer.info is not None and what in peer.info.knows for peer in peers)
 
-    def crowded(self, node: int) -> bool:
+    def crowded(self, node: NodeMask) -> bool:
         """Return whether the queue for ``node`` is more than half full, so that non-urgent sends should wait."""
         return any(
-            self._batcher.waiting_bytes(each) * 2 > self._peers.options.queue_bytes_max
-            for each in self._peers.in_mask(node)
+            self._batcher.waiting_bytes(peer) * 2 > self._peers.options.queue_bytes_max
+            for peer in self._peers.in_mask(node)
         )
 
     def expect(
@@ -361,25 +390,28 @@ class RemoteNodes:
         This announces the user, and ensures that the device has no session elsewhere (see ``device_claims``). It then
         calls ``function`` with an error if the session must not start, or with None.
         """
-        announced: list[Callable[[], None]] = []
-        claimed: list[FinishClaim] = []
+        release_announcement: Callable[[], None] | None = None
+        finish_claim: FinishClaim | None = None
 
-        def both() -> None:
-            if announced and claimed:
+        def continue_if_ready() -> None:
+            if release_announcement is not None and finish_claim is not None:
                 try:
-                    function(claimed[0]())
+                    error = finish_claim()
+                    function(error)
                 finally:
-                    announced[0]()
+                    release_announcement()
 
-        def acked(release: Callable[[], None]) -> None:
-            announced.append(release)
-            both()
+        def on_announced(release: Callable[[], None]) -> None:
+            nonlocal release_announcement
+            release_announcement = release
+            continue_if_ready()
 
-        def on_claimed(release: FinishClaim) -> None:
-            claimed.append(release)
-            both()
+        def on_claimed(finish: FinishClaim) -> None:
+            nonlocal finish_claim
+            finish_claim = finish
+            continue_if_ready()
 
-        self._announcements.expect(realm, user, acked)
+        self._announcements.expect(realm, user, on_announced)
         if device:
             self.claims.begin((realm, user, device), refuse, on_claimed)
         else:
@@ -408,21 +440,21 @@ class RemoteNodes:
 
         The task falls to the lowest-numbered node that has event reporting enabled.
         """
-        others = self._peers.in_mask(self._peers.usable)
-        return not any(each.node < self.node and each.info is not None and each.info.reports for each in others)
+        peers = self._peers.in_mask(self._peers.usable)
+        return not any(peer.node < self.node and peer.info is not None and peer.info.reports for peer in peers)
 
 
-def _describe_peers(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
+def _describe_peers(peers: PeerNodes, resync: PresenceResync) -> list[NodeInfo]:
     """Describe the peers that are connected or were recently lost."""
     return [
         NodeInfo(
-            each.node,
-            each.interest.bit & peers.usable,
-            () if each.info is None else each.info.knows,
-            comparisons.waits_for(each.interest.bit),
+            peer.node,
+            peer.interest.bit & peers.usable,
+            () if peer.info is None else peer.info.knows,
+            resync.waits_for(peer.interest.bit),
         )
-        for each in peers.all
-        if not each.is_expired
+        for peer in peers.all
+        if not peer.is_expired
     ]
 
 

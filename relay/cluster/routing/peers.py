@@ -42,6 +42,7 @@ from relay.cluster.routing.multihop.codec import FORWARDED_HEADER_BYTES_MAX
 from relay.config.cluster import ClusterMessages
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.util.node_ids import NodeId, NodeMask
 
 CHECK_INTERVAL_S: Final = 1.0
 PAUSE_S: Final = 1.5
@@ -123,15 +124,14 @@ class PeerNode:
         "was_unusable",
     )
 
-    def __init__(self, node: int, bit: int) -> None:
+    def __init__(self, node: NodeId, bit: NodeMask) -> None:
         self.node = node
         self.interest = PeerInterest(bit)
         self.up = False  # The transport accepts frames for it.
         self.link = 0  # The number of links to it so far, including the current one.
         self.info: PeerInfo | None = None  # Its introduction.
-        self.interest_cursor: InterestCursor | None = (
-            None  # Our interest as sent to it; None until it asks on this link.
-        )
+        # Our interest as sent to it; None until it asks on this link.
+        self.interest_cursor: InterestCursor | None = None
         self.acked_version = 0  # The version of our interest that it has acknowledged.
         self.last_received_at = 0.0  # When its last frame arrived.
         self.silence = (0.0, 0.0)  # The start and end of the latest period of at least ``SILENCE_S`` without a frame.
@@ -152,7 +152,9 @@ class PeerNode:
     @property
     def is_expired(self) -> bool:
         """Whether the node is lost and all of its interest has been removed."""
-        return not (self.up or self.lost_at is None or self.interest.boot or self.interest.bits or self.interest.stale)
+        if self.up or self.lost_at is None:
+            return False
+        return not (self.interest.boot or self.interest.bits or self.interest.stale)
 
     @property
     def sent_after(self) -> float:
@@ -218,7 +220,7 @@ class PeerNodes:
         observer: PeerObserver,
     ) -> None:
         self.all: list[PeerNode] = []
-        self.usable = 0
+        self.usable: NodeMask = 0
         """Bitmask of the peers that messages can be sent to."""
         self._on_batch: OnBatch = lambda peer, frame: None
         self._observer = observer
@@ -237,8 +239,8 @@ class PeerNodes:
         Such a peer's own link may still be up. It then does not introduce itself again, and recognizes a new link from
         this node only by its number.
         """
-        self._sets: dict[int, tuple[PeerNode, ...]] = {}
-        self._reports = local_info(0).reports
+        self._peers_by_mask: dict[int, tuple[PeerNode, ...]] = {}
+        self._reports_events = local_info(0).reports
         self._sweep_scheduled = False
         self._checks = LoopingCall(self._check_peers)
         self._checks.clock = clock
@@ -255,24 +257,24 @@ class PeerNodes:
         if self._checks.running:
             self._checks.stop()
 
-    def in_mask(self, nodes: int) -> tuple[PeerNode, ...]:
-        """Return the peers in the bitmask ``nodes``."""
-        found = self._sets.get(nodes)
-        if found is None:
-            if len(self._sets) >= CACHED_SETS_MAX:
-                self._sets.clear()
-            found = self._sets[nodes] = tuple(each for each in self.all if each.interest.bit & nodes)
-        return found
+    def in_mask(self, node_mask: NodeMask) -> tuple[PeerNode, ...]:
+        """Return the peers in ``node_mask``."""
+        peers = self._peers_by_mask.get(node_mask)
+        if peers is None:
+            if len(self._peers_by_mask) >= CACHED_SETS_MAX:
+                self._peers_by_mask.clear()
+            peers = self._peers_by_mask[node_mask] = tuple(peer for peer in self.all if peer.interest.bit & node_mask)
+        return peers
 
-    def owner(self, session: str) -> int:
+    def owner(self, session: str) -> NodeMask:
         """Return the peer that issued a session ID, as a one-bit mask.
 
         The peer is identified by the ID's prefix. Return 0 if that peer is unknown or unusable.
         """
         prefix = session.rpartition("-")[0]
-        for each in self.all:
-            if prefix and each.info is not None and each.info.prefix == prefix:
-                return each.interest.bit & self.usable
+        for peer in self.all:
+            if prefix and peer.info is not None and peer.info.prefix == prefix:
+                return peer.interest.bit & self.usable
         return 0
 
     def was_paused(self) -> bool:
@@ -285,49 +287,54 @@ class PeerNodes:
 
     def reset_pauses(self) -> None:
         """Make ``was_paused`` ignore any suspension that happened before this call."""
-        self._checked_at, self._woke_at = math.inf, -math.inf
+        self._checked_at = math.inf
+        self._woke_at = -math.inf
 
     def min_acked_version(self) -> int:
         """Return the version of this node's interest that every usable peer has acknowledged."""
-        return min((each.acked_version for each in self.in_mask(self.usable)), default=self._interest.version)
+        return min((peer.acked_version for peer in self.in_mask(self.usable)), default=self._interest.version)
 
     # --- IRaftReceiver --------------------------------------------------------------------------------------------
 
-    def linked(self, node: int) -> None:
+    def linked(self, node: NodeId) -> None:
         """Introduce this node on a new link to ``node``."""
-        peer = self._get(node)
+        peer = self._get_or_add_peer(node)
         peer.up = True
         peer.link += 1
         peer.fresh = False
         peer.records.clear()
         peer.size = 0
+
         self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link)))
         if peer.info is not None:
             self.info_received(peer, peer.info)
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Handle the loss of the link to ``node``."""
-        peer = self._get(node)
+        peer = self._get_or_add_peer(node)
         peer.up = False
         peer.interest_cursor = None
         peer.acked_version = 0
-        self._lose(peer)
+        self._mark_lost(peer)
 
-    def unreachable(self, node: int) -> None:
+    def unreachable(self, node: NodeId) -> None:
         """Ignore a refused connection.
 
         A node that refuses connections is treated like any other node whose link was lost. It is not forgotten any
         sooner, because its clients may soon reconnect to another node.
         """
 
-    def received(self, node: int, frame: bytes) -> None:
+    def received(self, node: NodeId, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is malformed."""
         if frame[0] != BATCH:
             raise RemoteProtocolError(f"a frame of kind {frame[0]} on a link for messages")
-        peer = self._get(node)
-        before, peer.last_received_at = peer.last_received_at, self._clock.seconds()
-        if peer.last_received_at - before >= SILENCE_S:
-            peer.silence = before, peer.last_received_at
+
+        peer = self._get_or_add_peer(node)
+        previous_at = peer.last_received_at
+        peer.last_received_at = self._clock.seconds()
+        if peer.last_received_at - previous_at >= SILENCE_S:
+            peer.silence = previous_at, peer.last_received_at
+
         if peer.lost_at is not None and peer.interest_cursor is not None:
             self._resume(peer)
         self._on_batch(peer, frame)
@@ -345,15 +352,19 @@ class PeerNodes:
             # requests, and whatever it sent while it had no link. Its INTEREST_ACK follows at once and makes it usable
             # again.
             if self.usable & peer.interest.bit:
-                self._lose(peer)
+                self._mark_lost(peer)
             peer.fresh = False
+
         peer.info = info
         peer.frame_bytes_max = max(info.frame_bytes_max, BATCH_BYTES_MAX)
-        known = peer.interest
-        if known.boot != info.boot:
-            if known.boot:
+        interest = peer.interest
+        if interest.boot != info.boot:
+            if interest.boot:
                 self._observer.peer_expired(peer)
-            known.boot, known.version, known.syncing = info.boot, 0, False
+            interest.boot = info.boot
+            interest.version = 0
+            interest.syncing = False
+
         if peer.up:
             self.batcher.send(peer, plain_record(INTEREST_ACK, peer.interest_ack, BEGIN))
 
@@ -364,6 +375,7 @@ class PeerNodes:
         """
         if not peer.up or ack.link != peer.link:
             return  # It refers to an earlier link.
+
         if begin:
             peer.interest_cursor = InterestCursor(self._interest, ack.boot, ack.version)
             peer.acked_version = peer.interest_cursor.sent_version
@@ -381,16 +393,17 @@ class PeerNodes:
 
     def interest_received(self, peer: PeerNode, version: int, changes: list[Any], reset: bool) -> None:
         """Apply changes to a peer's interest."""
-        known = peer.interest
-        if not known.boot:
+        interest = peer.interest
+        if not interest.boot:
             return  # It was forgotten again meanwhile. Nothing would remove these entries if it never came back.
-        if not (reset or known.version or known.syncing):
+        if not (reset or interest.version or interest.syncing):
             return  # These changes apply to interest that we dropped. A full copy is on its way.
-        self._directory.apply_changes(known, version, changes, reset)
+
+        self._directory.apply_changes(interest, version, changes, reset)
         if version:
             peer.ack_due = True
             self.batcher.flush_later()
-            if known.stale:
+            if interest.stale:
                 self.sweep_later()
             peer.fresh = True
             self._report_if_ready(peer)
@@ -409,23 +422,25 @@ class PeerNodes:
         if now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S:
             self._woke_at = now
         self._checked_at = now if self.all else math.inf
+
         options = self.options
         reports = self._local_info(0).reports
-        if reports != self._reports:
-            self._reports = reports
-            for each in self.all:
-                if each.up:
-                    self.batcher.send(each, plain_record(PEER_INFO, self._local_info(each.link)))
-        for each in self.all:
-            if each.up:
-                self._transport.send(each.node, LANE, ALIVE)
-                each.busy = self._transport.waiting_bytes(each.node, LANE) > 0
-            if each.interest.bit & self.usable and now - each.last_received_at > options.silent_s:
-                self._lose(each)
-            if each.lost_at is not None and now - each.lost_at > options.forget_s and each.interest.boot:
-                self._directory.mark_stale(each.interest)
+        if reports != self._reports_events:
+            self._reports_events = reports
+            for peer in self.all:
+                if peer.up:
+                    self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link)))
+
+        for peer in self.all:
+            if peer.up:
+                self._transport.send(peer.node, LANE, ALIVE)
+                peer.busy = self._transport.waiting_bytes(peer.node, LANE) > 0
+            if peer.interest.bit & self.usable and now - peer.last_received_at > options.silent_s:
+                self._mark_lost(peer)
+            if peer.lost_at is not None and now - peer.lost_at > options.forget_s and peer.interest.boot:
+                self._directory.mark_stale(peer.interest)
                 self.sweep_later()
-                self._observer.peer_expired(each)
+                self._observer.peer_expired(peer)
 
     def _resume(self, peer: PeerNode) -> None:
         """Resume using a peer that was only silent, while its links stayed up."""
@@ -440,7 +455,7 @@ class PeerNodes:
             self.usable |= peer.interest.bit
             self._observer.usable(peer)
 
-    def _lose(self, peer: PeerNode) -> None:
+    def _mark_lost(self, peer: PeerNode) -> None:
         if peer.lost_at is None:
             peer.lost_at = self._clock.seconds()
         if self.usable & peer.interest.bit:
@@ -459,26 +474,33 @@ class PeerNodes:
         self._sweep_scheduled = False
         # Skip peers that are about to resend all of their interest.
         stale = [
-            each.interest
-            for each in self.all
-            if each.interest.stale and (each.interest.version or not each.interest.boot)
+            peer.interest
+            for peer in self.all
+            if peer.interest.stale and (peer.interest.version or not peer.interest.boot)
         ]
-        more = [self._directory.sweep(known) for known in stale]
-        if any(more):
+        has_more = [self._directory.sweep(interest) for interest in stale]
+        if any(has_more):
             self.sweep_later()
 
-    def _get(self, node: int) -> PeerNode:
+    def _get_or_add_peer(self, node: NodeId) -> PeerNode:
         peer = self.by_node.get(node)
-        if peer is None:
-            at = next((at for at, each in enumerate(self.all) if each.is_expired), len(self.all))
-            peer = self.by_node[node] = PeerNode(node, 1 << at)
-            peer.link, peer.info = self._replaced.pop(node, (0, None))
-            if at < len(self.all):
-                old = self.by_node.pop(self.all[at].node)
-                self._replaced[old.node] = old.link, old.info
-                if len(self._replaced) > REPLACED_MAX:
-                    del self._replaced[next(iter(self._replaced))]
-            # Reuse a forgotten peer's bit, so that the list grows only with the number of nodes alive at one time.
-            self.all[at : at + 1] = [peer]
-            self._sets.clear()
+        if peer is not None:
+            return peer
+
+        # Reuse a forgotten peer's bit, so that the list grows only with the number of nodes alive at one time.
+        free_indexes = (index for index, other in enumerate(self.all) if other.is_expired)
+        index = next(free_indexes, len(self.all))
+        peer = self.by_node[node] = PeerNode(node, 1 << index)
+        peer.link, peer.info = self._replaced.pop(node, (0, None))
+
+        if index < len(self.all):
+            expired = self.by_node.pop(self.all[index].node)
+            self._replaced[expired.node] = expired.link, expired.info
+            if len(self._replaced) > REPLACED_MAX:
+                oldest = next(iter(self._replaced))
+                del self._replaced[oldest]
+            self.all[index] = peer
+        else:
+            self.all.append(peer)
+        self._peers_by_mask.clear()
         return peer

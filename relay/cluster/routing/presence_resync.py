@@ -18,51 +18,57 @@ from relay.cluster.routing.codec import ASK, numbered_record
 from relay.cluster.routing.peers import PeerNodes
 from relay.cluster.routing.queries import PendingQueries, PendingQuery
 from relay.cluster.routing.remote_presence import Name, RemotePresence
+from relay.util.node_ids import NodeMask
 from relay.wire import internode
 
 
 class PresenceResync:
     """Tracks the resynchronization queries in flight. Each node is identified by a one-bit mask."""
 
-    def __init__(self, peers: PeerNodes, queries: PendingQueries, mirror: RemotePresence) -> None:
+    def __init__(self, peers: PeerNodes, queries: PendingQueries, presence: RemotePresence) -> None:
         self._peers = peers
         self._queries = queries
-        self._presence = mirror
-        self._open: dict[int, dict[Name, bool]] = {}
+        self._presence = presence
+        self._in_flight: dict[int, dict[Name, bool]] = {}
         """For each node, the channels being queried and whether each needs a follow-up query."""
 
-    def waits_for(self, node: int) -> bool:
+    def waits_for(self, node: NodeMask) -> bool:
         """Return whether a query to ``node`` is pending.
 
         While one is, some of that node's members may be unknown here.
         """
-        return node in self._open
+        return node in self._in_flight
 
-    def begin(self, nodes: int, realm: str, name: str) -> None:
-        """Ask the reachable nodes in ``nodes`` for a channel's members. Do nothing if no local client watches it."""
+    def begin(self, node_mask: NodeMask, realm: str, name: str) -> None:
+        """Ask the reachable nodes in ``node_mask`` for a channel's members, if a local client watches it."""
+        if not self._presence.watches(realm, name):
+            return
+
         peers = self._peers
-        for each in peers.in_mask(nodes & peers.usable) if self._presence.watches(realm, name) else ():
-            bit = each.interest.bit
-            names = self._open.setdefault(bit, {})
-            repeat = names[realm, name] = (realm, name) in names
-            if not repeat:
+        for peer in peers.in_mask(node_mask & peers.usable):
+            bit = peer.interest.bit
+            needs_follow_up = self._in_flight.setdefault(bit, {})
+            is_in_flight = (realm, name) in needs_follow_up
+            needs_follow_up[realm, name] = is_in_flight
+            if not is_in_flight:
                 number = self._queries.next_number()
                 self._queries.begin(number, bit, partial(self._answered, bit, realm, name), expires=False)
                 query = internode.PresenceQuery(internode.MEMBERS, realm, name, peers.options.members_max)
-                peers.batcher.send(each, numbered_record(ASK, number, query))
+                peers.batcher.send(peer, numbered_record(ASK, number, query))
 
     def query_unacked(self, version: int, realm: str, name: str) -> None:
         """Query the nodes that have not yet acknowledged a watch, because they may not have reported joins.
 
         ``version`` is the number of the announcement in which this node told them about the watch.
         """
-        self.begin(sum(each.interest.bit for each in self._peers.all if each.acked_version < version), realm, name)
+        unacked_mask = sum(peer.interest.bit for peer in self._peers.all if peer.acked_version < version)
+        self.begin(unacked_mask, realm, name)
 
-    def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:
-        repeat = self._open[bit].pop((realm, name))
-        if not self._open[bit]:
-            del self._open[bit]
-        if bit in found.answers:
-            self._presence.compare(bit, realm, name, found.answers[bit])
-        if repeat:
+    def _answered(self, bit: NodeMask, realm: str, name: str, query: PendingQuery) -> None:
+        needs_follow_up = self._in_flight[bit].pop((realm, name))
+        if not self._in_flight[bit]:
+            del self._in_flight[bit]
+        if bit in query.answers:
+            self._presence.compare(bit, realm, name, query.answers[bit])
+        if needs_follow_up:
             self.begin(bit, realm, name)

@@ -24,6 +24,7 @@ from relay.cluster.routing.directory import InterestDirectory, RealmDirectory
 from relay.cluster.routing.peers import PeerNodes
 from relay.core.rpc.load_balancing import BOUND, LABELLED, POLICIES, plain_key, variant
 from relay.core.rpc.procedures import width
+from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -31,6 +32,8 @@ LOCAL: Final = 0
 """The value that stands for this node, which has no bit of its own in a bitmask of nodes."""
 ROUND_ROBIN_MAX: Final = 10_000
 """The maximum number of procedures with round-robin state."""
+_POLICY_BITS: Final = 8
+_POLICY_MASK: Final = (1 << _POLICY_BITS) - 1
 
 
 def value_of(providers: int, policy: str) -> int:
@@ -38,19 +41,23 @@ def value_of(providers: int, policy: str) -> int:
 
     The result is 0 if there are no providers.
     """
-    return providers << 8 | POLICIES.index(policy) if providers else 0
+    if not providers:
+        return 0
+    return providers << _POLICY_BITS | POLICIES.index(policy)
 
 
-def policy_of(providers: dict[int, int]) -> str:
+def policy_of(providers: dict[NodeMask, int]) -> str:
     """Unpack the policy from the integers built by ``value_of``. An unknown policy is treated as ``round_robin``."""
-    number = next(iter(providers.values())) & 0xFF
-    return POLICIES[number] if number < len(POLICIES) else "round_robin"
+    index = next(iter(providers.values())) & _POLICY_MASK
+    return POLICIES[index] if index < len(POLICIES) else "round_robin"
 
 
 class ProviderSelector:
     """Chooses among the nodes that provide a procedure. ``node`` is this node's number."""
 
-    def __init__(self, node: int, directory: InterestDirectory, peers: PeerNodes, random: Callable[[], float]) -> None:
+    def __init__(
+        self, node: NodeId, directory: InterestDirectory, peers: PeerNodes, random: Callable[[], float]
+    ) -> None:
         self.in_flight: Counter[tuple[int, str]] = Counter()
         """The number of outgoing calls in flight, by node bit and procedure key."""
         self._node = node
@@ -62,14 +69,14 @@ class ProviderSelector:
     def policy(self, realm: str, name: str) -> str:
         """Return the policy of a procedure's remote providers, or '' if there are none."""
         table = self._directory.realms.get(realm)
-        providers = {} if table is None else self._usable(table, name, 0)
+        providers = {} if table is None else self._usable_providers(table, name, 0)
         return policy_of(providers) if providers else ""
 
     def prevails(self, realm: str, name: str) -> bool:
         """Return whether a node with a higher number than this node provides the procedure whose key is ``name``."""
         table = self._directory.realms.get(realm)
-        providers = 0 if table is None else sum(self._usable(table, name, 0))
-        return any(each.node > self._node for each in self._peers.in_mask(providers))
+        provider_mask = 0 if table is None else sum(self._usable_providers(table, name, 0))
+        return any(peer.node > self._node for peer in self._peers.in_mask(provider_mask))
 
     def key_of(self, realm: str, name: str) -> str:
         """Return the procedure key (the registered name or pattern) that ``in_flight`` uses for a call to ``name``."""
@@ -78,7 +85,7 @@ class ProviderSelector:
             return name
         return self._best_match(table, name, 0)[0]
 
-    def candidates(self, realm: str, name: str) -> int:
+    def candidates(self, realm: str, name: str) -> NodeMask:
         """Return a bitmask of the other nodes that ``choose`` considers for a plain call.
 
         A plain call is one that has neither a label nor an ordering key.
@@ -86,10 +93,15 @@ class ProviderSelector:
         table = self._directory.realms.get(realm)
         if table is None:
             return 0
-        nodes = sum(table.providers.get(name, ())) & self._peers.usable  # fast path: a literal name
-        return nodes or (sum(self._best_match(table, name, 0)[1]) if table.providers else 0)
+        node_mask = sum(table.providers.get(name, ())) & self._peers.usable  # fast path: a literal name
+        if node_mask or not table.providers:
+            return node_mask
+        _, providers = self._best_match(table, name, 0)
+        return sum(providers)
 
-    def choose(self, realm: str, name: str, local: tuple[str, int, int] | None, message: Message, excluded: int) -> int:
+    def choose(
+        self, realm: str, name: str, local: tuple[str, int, int] | None, message: Message, excluded: NodeMask
+    ) -> NodeMask:
         """Return the node to call, as a one-bit mask, or 0 to handle the call locally.
 
         Args:
@@ -100,38 +112,46 @@ class ProviderSelector:
         table = self._directory.realms.get(realm)
         if table is None or not table.providers:
             return LOCAL
-        best, providers = self._best_match(table, name, excluded)
-        if not providers or (local is not None and width(plain_key(local[0])) < width(best)):
+
+        best_key, providers = self._best_match(table, name, excluded)
+        if not providers:
             return LOCAL
+        local_key, local_weight, local_in_flight = local or (None, 0, 0)
+        if local_key is not None and width(plain_key(local_key)) < width(best_key):
+            return LOCAL
+
         if message.fields is not None:
-            best = self._narrow_key(table, best, local, message)
-            providers = self._usable(table, best, excluded)
+            best_key = self._narrow_key(table, best_key, local, message)
+            providers = self._usable_providers(table, best_key, excluded)
             if not providers:
                 return LOCAL
+
         provider_id = message.get(kinds.PROVIDER)
         if provider_id is not None:
             return self._peers.owner(provider_id) & sum(providers)
-        shares = {bit: value >> 8 for bit, value in providers.items()}
-        if local is not None and local[0] == best:
-            shares[LOCAL] = local[1]
+
+        weights = {bit: value >> _POLICY_BITS for bit, value in providers.items()}
+        if local_key == best_key:
+            weights[LOCAL] = local_weight
         policy = policy_of(providers)
-        if len(shares) == 1:
-            return next(iter(shares))
+        if len(weights) == 1:
+            return next(iter(weights))
+
         match policy:
             case "single":
-                return LOCAL if LOCAL in shares else next(iter(shares))
+                return LOCAL if LOCAL in weights else next(iter(weights))
             case "first":
-                return min(shares, key=lambda bit: shares[bit])
+                return min(weights, key=lambda bit: weights[bit])
             case "last":
-                return max(shares, key=lambda bit: shares[bit])
+                return max(weights, key=lambda bit: weights[bit])
             case "random":
-                return self._pick_weighted(shares)
+                return self._pick_weighted(weights)
             case "least_pending":
-                return self._pick_least_loaded(plain_key(best), shares, 0 if local is None else local[2])
+                return self._pick_least_loaded(plain_key(best_key), weights, local_in_flight)
             case "sticky":
-                return self._pick_sticky(shares, message.get(kinds.ORDERING_KEY, ""))
+                return self._pick_sticky(weights, message.get(kinds.ORDERING_KEY, ""))
             case _:
-                return self._next((realm, best), shares)
+                return self._pick_round_robin((realm, best_key), weights)
 
     def _narrow_key(
         self, table: RealmDirectory, best: str, local: tuple[str, int, int] | None, message: Message
@@ -140,64 +160,67 @@ class ProviderSelector:
 
         ``relay.core.rpc.load_balancing.narrowed`` does the same for local providers.
         """
-        key, provider_id = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
-        if key is not None and message.get(kinds.PROVIDER) is None:
-            bound = variant(BOUND, key, best)
-            if self._usable(table, bound, 0) or (local is not None and local[0] == bound):
-                return bound
-        return best if provider_id is None else variant(LABELLED, provider_id, best)
+        ordering_key = message.get(kinds.ORDERING_KEY)
+        label = message.get(kinds.LABEL)
+        if ordering_key is not None and message.get(kinds.PROVIDER) is None:
+            bound_key = variant(BOUND, ordering_key, best)
+            if self._usable_providers(table, bound_key, 0) or (local is not None and local[0] == bound_key):
+                return bound_key
+        return best if label is None else variant(LABELLED, label, best)
 
-    def _best_match(self, table: RealmDirectory, name: str, excluded: int) -> tuple[str, dict[int, int]]:
+    def _best_match(self, table: RealmDirectory, name: str, excluded: NodeMask) -> tuple[str, dict[int, int]]:
         """Return the narrowest matching name or pattern that has remote providers, and their nodes."""
-        providers = self._usable(table, name, excluded)
+        providers = self._usable_providers(table, name, excluded)
         if not providers and len(table.provider_patterns):
-            found = (key for key in table.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
-            for pattern in sorted(found, key=width):
-                providers = self._usable(table, pattern, excluded)
+            matches = (key for key in table.provider_patterns.match(name) if name.startswith(key.partition("\n")[2]))
+            for pattern in sorted(matches, key=width):
+                providers = self._usable_providers(table, pattern, excluded)
                 if providers:
                     return pattern, providers
         return name, providers
 
-    def _usable(self, table: RealmDirectory, name: str, excluded: int) -> dict[int, int]:
-        nodes = self._peers.usable & ~excluded
-        return {bit: value for bit, value in table.providers.get(name, {}).items() if bit & nodes}
+    def _usable_providers(self, table: RealmDirectory, name: str, excluded: NodeMask) -> dict[int, int]:
+        node_mask = self._peers.usable & ~excluded
+        return {bit: value for bit, value in table.providers.get(name, {}).items() if bit & node_mask}
 
     # --- policies -------------------------------------------------------------------------------------------------
 
-    def _pick_weighted(self, shares: dict[int, int]) -> int:
-        at = self._random() * sum(shares.values())
-        for bit, share in shares.items():
-            at -= share
-            if at < 0:
+    def _pick_weighted(self, weights: dict[NodeMask, int]) -> NodeMask:
+        remaining = self._random() * sum(weights.values())
+        for bit, weight in weights.items():
+            remaining -= weight
+            if remaining < 0:
                 return bit
-        return next(iter(shares))
+        return next(iter(weights))
 
-    def _pick_least_loaded(self, name: str, shares: dict[int, int], local: int) -> int:
-        first = self._pick_weighted(shares)
-        second = self._pick_weighted({bit: share for bit, share in shares.items() if bit != first})
+    def _pick_least_loaded(self, name: str, weights: dict[NodeMask, int], local_in_flight: int) -> NodeMask:
+        first = self._pick_weighted(weights)
+        second = self._pick_weighted({bit: weight for bit, weight in weights.items() if bit != first})
 
-        def load(bit: int) -> float:
-            return (self.in_flight[bit, name] if bit else local) / max(shares[bit], 1)
+        def load(bit: NodeMask) -> float:
+            in_flight = self.in_flight[bit, name] if bit else local_in_flight
+            return in_flight / max(weights[bit], 1)
 
         return first if load(first) <= load(second) else second
 
-    def _next(self, key: tuple[str, str], shares: dict[int, int]) -> int:
+    def _pick_round_robin(self, key: tuple[str, str], weights: dict[NodeMask, int]) -> NodeMask:
         """Choose by smooth weighted round robin, as is done among the providers of one node."""
         if len(self._round_robin) >= ROUND_ROBIN_MAX:
             self._round_robin.clear()
-        turns = self._round_robin.setdefault(key, {})
-        for bit, share in shares.items():
-            turns[bit] = turns.get(bit, 0) + share
-        best = max(shares, key=lambda bit: turns[bit])
-        turns[best] -= sum(shares.values())
+        scores = self._round_robin.setdefault(key, {})
+        for bit, weight in weights.items():
+            scores[bit] = scores.get(bit, 0) + weight
+        best = max(weights, key=lambda bit: scores[bit])
+        scores[best] -= sum(weights.values())
         return best
 
-    def _pick_sticky(self, shares: dict[int, int], key: str) -> int:
+    def _pick_sticky(self, weights: dict[NodeMask, int], key: str) -> NodeMask:
         """Choose by weighted rendezvous hashing, so that every caller picks the same node."""
 
-        def score(bit: int) -> float:
+        def score(bit: NodeMask) -> float:
             node = self._peers.in_mask(bit)[0].node if bit else self._node
-            drawn = int.from_bytes(hashlib.blake2b(f"{node}\0{key}".encode(), digest_size=8).digest())
-            return -max(shares[bit], 1) / math.log((drawn + 1) / (2**64 + 1))
+            digest = hashlib.blake2b(f"{node}\0{key}".encode(), digest_size=8).digest()
+            uniform = (int.from_bytes(digest) + 1) / (2**64 + 1)
+            return -max(weights[bit], 1) / math.log(uniform)
 
-        return max(shares, key=score)
+        return max(weights, key=score)

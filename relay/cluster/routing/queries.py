@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from relay.errors import RelayError
+from relay.util.node_ids import NodeMask
 from relay.util.request_table import NEVER, RequestTable, TrackedRequest
 from relay.util.timer_wheel import TimerWheel
 
@@ -35,7 +36,7 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
         unsure: The number of nodes that were lost or too late. They may have acted on the query.
     """
 
-    waiting: int
+    waiting: NodeMask
     done: Callable[[PendingQuery], object]
     on_answer: OnAnswer | None
     deadline: float = NEVER
@@ -45,7 +46,7 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
     error: RelayError | None = None
     answers: dict[int, Any] = msgspec.field(default_factory=dict)
 
-    def lose_node(self, node: int) -> bool:
+    def lose_node(self, node: NodeMask) -> bool:
         """Stop waiting for ``node``, a one-bit mask. Return True if it was the last node that had not answered."""
         if not self.waiting & node:
             return False
@@ -68,8 +69,8 @@ class PendingQueries:
         self.next_number = self._pending.next_number
         self._wheel = wheel
         self._sweep_s = timeout_s / SWEEPS_PER_TIMEOUT
-        self._sweeps = 0
-        self._sweeping = False
+        self._sweep_count = 0
+        self._sweep_scheduled = False
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -77,7 +78,7 @@ class PendingQueries:
     def begin(
         self,
         number: int,
-        nodes: int,
+        nodes: NodeMask,
         done: Callable[[PendingQuery], object],
         on_answer: OnAnswer | None = None,
         expires: bool = True,
@@ -90,13 +91,13 @@ class PendingQueries:
             expires: If False, wait for each node until it answers or is lost.
         """
         # The next sweep may be imminent, so it does not count.
-        deadline = self._sweeps + 1 + SWEEPS_PER_TIMEOUT if expires else NEVER
+        deadline = self._sweep_count + 1 + SWEEPS_PER_TIMEOUT if expires else NEVER
         self._pending[number] = PendingQuery(nodes, done, on_answer, deadline)
-        if not self._sweeping:
-            self._sweeping = True
+        if not self._sweep_scheduled:
+            self._sweep_scheduled = True
             self._wheel.after(self._sweep_s, self._sweep)
 
-    def counts_received(self, bit: int, number: int, addressed: int, reached: int) -> None:
+    def counts_received(self, bit: NodeMask, number: int, addressed: int, reached: int) -> None:
         """Record a node's answer: how many sessions the message addressed there, and how many it reached.
 
         ``bit`` identifies the node, as a one-bit mask.
@@ -107,7 +108,7 @@ class PendingQueries:
             query.reached += reached
             self._stop_waiting(number, query, bit)
 
-    def answer_received(self, bit: int, number: int, answer: Any) -> None:
+    def answer_received(self, bit: NodeMask, number: int, answer: Any) -> None:
         """Record a node's answer, which is a value or a ``RelayError``. ``bit`` identifies the node."""
         query = self._pending.get(number)
         if query is None or not query.waiting & bit:
@@ -120,12 +121,12 @@ class PendingQueries:
                 query.on_answer(bit, answer)
         self._stop_waiting(number, query, bit)
 
-    def node_lost(self, bit: int) -> None:
+    def node_lost(self, bit: NodeMask) -> None:
         """Stop waiting for a lost node. Queries keep waiting for their other nodes."""
         for query in self._pending.pop_lost(bit):
             self._finish(query)
 
-    def _stop_waiting(self, number: int, query: PendingQuery, bit: int) -> None:
+    def _stop_waiting(self, number: int, query: PendingQuery, bit: NodeMask) -> None:
         query.waiting &= ~bit
         if not query.waiting:
             self._finish(self._pending.pop(number))
@@ -135,12 +136,12 @@ class PendingQueries:
         query.done(query)
 
     def _sweep(self) -> None:
-        self._sweeps += 1
+        self._sweep_count += 1
         try:
-            for query in self._pending.pop_expired(self._sweeps):
+            for query in self._pending.pop_expired(self._sweep_count):
                 query.unsure += query.waiting.bit_count()
                 self._finish(query)
         finally:  # A bug in one callback must not stop all later queries from timing out.
-            self._sweeping = bool(self._pending)
-            if self._sweeping:
+            self._sweep_scheduled = bool(self._pending)
+            if self._sweep_scheduled:
                 self._wheel.after(self._sweep_s, self._sweep)

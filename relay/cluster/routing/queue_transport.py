@@ -23,6 +23,7 @@ from relay.cluster.routing.codec import QUEUE_REPLY, QUEUE_REQUEST, encode, mess
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import PeerNode
 from relay.errors import RemoteProtocolError
+from relay.util.node_ids import NodeId
 from relay.wire import kinds
 from relay.wire.internode import QueueRequest
 from relay.wire.message import Message
@@ -69,30 +70,32 @@ class QueueTransport:
     _clients: QueueProxy
     _wheel: TimerWheel
 
-    def __init__(self, node: int, exchange: MessageExchange) -> None:
+    def __init__(self, node: NodeId, exchange: MessageExchange) -> None:
         self._node = node
         self._exchange = exchange
         self._peers = exchange.peers
         self._backlogs: dict[int, _Backlog] = {}
 
-    def attach(self, host: QueueLeader, clients: QueueProxy, wheel: TimerWheel) -> None:
+    def attach(self, leader: QueueLeader, proxy: QueueProxy, wheel: TimerWheel) -> None:
         """Attach the objects that handle incoming queue records.
 
-        ``host`` runs the queues that this node leads. ``clients`` makes queue requests on behalf of this node's
+        ``leader`` runs the queues that this node leads. ``proxy`` makes queue requests on behalf of this node's
         sessions.
         """
-        self._host, self._clients, self._wheel = host, clients, wheel
+        self._host = leader
+        self._clients = proxy
+        self._wheel = wheel
         self._exchange.arrivals.share_queues(self._request_received, self._answer_received)
         self._exchange.follow(self._node_lost, self._node_ready)
 
-    def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
+    def ask(self, node: NodeId, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a local session's request to ``node``. Return False if it could not be sent."""
         if node == self._node:
             self._host.asked(node, realm, ask, message)
             return True
         return self._send(node, message_record(realm.encode(), message, encode(ask), 0, QUEUE_REQUEST))
 
-    def tell(self, node: int, session: str, message: Message) -> None:
+    def tell(self, node: NodeId, session: str, message: Message) -> None:
         """Send an answer or a queue message to a session on ``node``."""
         if node == self._node:
             self._clients.told(node, session, message)
@@ -101,16 +104,18 @@ class QueueTransport:
 
     # --- sending --------------------------------------------------------------------------------------------------
 
-    def _send(self, node: int, record: bytes) -> bool:
+    def _send(self, node: NodeId, record: bytes) -> bool:
         peer = self._usable_peer(node)
         if peer is None:
             return False
+
         backlog = self._backlogs.get(node)
         if backlog is None:
-            if self._has_room(peer):  # fast path
+            if self._has_space(peer):  # fast path
                 self._peers.batcher.send(peer, record)
                 return True
             backlog = self._backlogs[node] = _Backlog()
+
         if backlog.size > BACKLOG_QUEUES * self._peers.options.queue_bytes_max:
             backlog.broken = True
         if not backlog.broken:
@@ -119,11 +124,11 @@ class QueueTransport:
         self._drain(node)
         return not backlog.broken
 
-    def _usable_peer(self, node: int) -> PeerNode | None:
+    def _usable_peer(self, node: NodeId) -> PeerNode | None:
         peer = self._peers.by_node.get(node)
         return peer if peer is not None and peer.interest.bit & self._peers.usable else None
 
-    def _has_room(self, peer: PeerNode) -> bool:
+    def _has_space(self, peer: PeerNode) -> bool:
         """Return whether the link has space for a queue record.
 
         It has space while at most ``queue_bytes_max`` bytes are waiting to be sent. Published events are dropped before
@@ -131,21 +136,24 @@ class QueueTransport:
         """
         return self._peers.batcher.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
 
-    def _drain(self, node: int) -> None:
-        peer, backlog = self._usable_peer(node), self._backlogs.get(node)
+    def _drain(self, node: NodeId) -> None:
+        peer = self._usable_peer(node)
+        backlog = self._backlogs.get(node)
         if peer is None or backlog is None:
             return
-        while backlog.records and self._has_room(peer):
+
+        while backlog.records and self._has_space(peer):
             record = backlog.records.popleft()
             backlog.size -= len(record)
             self._peers.batcher.send(peer, record)
+
         if not backlog.records and not backlog.broken:
             del self._backlogs[node]
         elif not backlog.retry_scheduled:
             backlog.retry_scheduled = True
             self._wheel.after(0, partial(self._retry, node, backlog))
 
-    def _retry(self, node: int, backlog: _Backlog) -> None:
+    def _retry(self, node: NodeId, backlog: _Backlog) -> None:
         backlog.retry_scheduled = False
         if backlog.broken and self._backlogs.get(node) is backlog:
             self._node_lost(node)
@@ -153,14 +161,14 @@ class QueueTransport:
 
     # --- receiving ------------------------------------------------------------------------------------------------
 
-    def _request_received(self, node: int, realm: str, packed: bytes, message: Message) -> None:
+    def _request_received(self, node: NodeId, realm: str, packed: bytes, message: Message) -> None:
         try:
-            ask = _REQUEST.decode(packed)
+            request = _REQUEST.decode(packed)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"a request for a queue that cannot be read: {error}") from None
-        self._host.asked(node, realm, ask, message)
+        self._host.asked(node, realm, request, message)
 
-    def _answer_received(self, node: int, session: str, message: Message) -> None:
+    def _answer_received(self, node: NodeId, session: str, message: Message) -> None:
         if session == NO_SESSION and message.kind == kinds.UNCONSUME:
             self._report_loss(node)
         else:
@@ -168,17 +176,19 @@ class QueueTransport:
 
     # --- node loss ------------------------------------------------------------------------------------------------
 
-    def _node_lost(self, node: int) -> None:
-        known = self._peers.by_node
-        self._backlogs = {each: backlog for each, backlog in self._backlogs.items() if each != node and each in known}
-        if node in known and known[node].up:  # Otherwise it learns of the loss from the next link.
+    def _node_lost(self, node: NodeId) -> None:
+        peers = self._peers.by_node
+        self._backlogs = {
+            other: backlog for other, backlog in self._backlogs.items() if other != node and other in peers
+        }
+        if node in peers and peers[node].up:  # Otherwise it learns of the loss from the next link.
             self._backlogs[node] = _Backlog(RESET)
         self._report_loss(node)
 
-    def _report_loss(self, node: int) -> None:
+    def _report_loss(self, node: NodeId) -> None:
         self._clients.lost(node)
         self._host.lost(node)
 
-    def _node_ready(self, node: int) -> None:
+    def _node_ready(self, node: NodeId) -> None:
         self._drain(node)
         self._clients.schedule_check()

@@ -26,6 +26,7 @@ from relay.core.hub import error_message
 from relay.errors import RelayError
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import ANY_SIZE, LinkRoute, LoadKey, NodeLink, OnReply, OutgoingCall, ReplyPath
+from relay.util.node_ids import NodeMask
 from relay.util.request_table import RequestTable
 from relay.wire import kinds
 from relay.wire.internode import MessageOrigin, Target
@@ -54,7 +55,7 @@ class PeerLink(NodeLink):
     def send_further(self, call: OutgoingCall, part: Message | None) -> None:
         """Send the next part of an outgoing call, or cancel it if ``part`` is None."""
         if part is None:
-            _end(self.outgoing.pop(call.number))
+            _finish_call(self.outgoing.pop(call.number))
             part = Message(kinds.CANCEL)
         self._batcher.send(self.peer, message_record(NO_REALM, part, b"", call.number, CALL_PART))
 
@@ -103,13 +104,16 @@ class RemoteCalls:
             self._links[link.node] = link
         return link
 
-    def node_lost(self, bit: int) -> None:
+    def node_lost(self, bit: NodeMask) -> None:
         """Fail the calls to a lost node, and cancel the calls from it."""
         for call in self._outgoing.pop_lost(bit):
-            _end(call)(None)
+            on_reply = _finish_call(call)
+            on_reply(None)
+
         for link in [link for link in self._links.values() if link.node == bit]:
             for number in list(link.incoming):
-                link.incoming.pop(number, _ignore)()  # Cancelling one call may have ended others.
+                cancel = link.incoming.pop(number, _ignore)  # Cancelling one call may have ended others.
+                cancel()
 
     # --- outgoing calls -------------------------------------------------------------------------------------------
 
@@ -117,7 +121,8 @@ class RemoteCalls:
         self, peer: PeerNode, realm: bytes, procedure: str, target: bytes, message: Message, on_reply: OnReply
     ) -> OutgoingCall:
         """Send a call to ``peer``. ``on_reply`` receives each reply, or None if the node is lost."""
-        link, number = self.link_to(peer), self._outgoing.next_number()
+        link = self.link_to(peer)
+        number = self._outgoing.next_number()
         record = message_record(realm, message, target, number, PULL)
         call = self._outgoing[number] = OutgoingCall(link.node, link, number, (link.node, procedure), on_reply)
         self._in_flight[call.load] += 1
@@ -130,7 +135,8 @@ class RemoteCalls:
         if call is None or call.node != peer.interest.bit:
             return
         if reply.kind != kinds.REPLY or not reply.flags & kinds.MORE:
-            _end(self._outgoing.pop(number))(reply)
+            on_reply = _finish_call(self._outgoing.pop(number))
+            on_reply(reply)
         else:
             assert call.on_reply is not None
             call.on_reply(reply)
@@ -162,7 +168,7 @@ class RemoteCalls:
             receiver()
 
 
-def _end(call: OutgoingCall) -> OnReply:
+def _finish_call(call: OutgoingCall) -> OnReply:
     """Subtract a finished call from the count of calls in flight, and return its reply callback."""
     in_flight = call.link.in_flight
     in_flight[call.load] -= 1

@@ -76,44 +76,45 @@ class RemoteHistory:
             be missed: the read would not include it, and worker 0 would not yet know that it must forward it.
     """
 
-    def __init__(self, kind: str, work: InternalRpc, version: Callable[[], int]) -> None:
+    def __init__(self, kind: str, rpc: InternalRpc, version: Callable[[], int]) -> None:
         self._kind = kind
-        self._work = work
+        self._rpc = rpc
         self._version = version
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
         pieces = list(split_batch(batch))
-        left = len(pieces)
+        pending_count = len(pieces)
 
         def stored(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
-            nonlocal left
+            nonlocal pending_count
             record_results(piece, result, error)
-            left -= 1
-            if not left:
+            pending_count -= 1
+            if not pending_count:
                 done(batch)
 
         for piece in pieces:
-            self._work.request(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
+            self._rpc.request(0, f"{self._kind} append", rows_of(piece), list[Stored], partial(stored, piece))
 
     def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
         request = self._version(), query
-        self._work.request(0, f"{self._kind} read", request, PageRow, lambda row, error: done(page_of(row, error)))
+        self._rpc.request(0, f"{self._kind} read", request, PageRow, lambda row, error: done(page_of(row, error)))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
-        self._work.request(0, f"{self._kind} purge", (realm, channel), None, lambda _, error: done(error))
+        self._rpc.request(0, f"{self._kind} purge", (realm, channel), None, lambda _, error: done(error))
 
 
 def split_batch(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppend]]:
     """Split ``batch`` into pieces that each fit in one request."""
     start = size = 0
-    for at, each in enumerate(batch):
-        if size and size + len(each.frame) > PIECE_BYTES:
-            yield batch[start:at]
-            start, size = at, 0
-        size += len(each.frame)
+    for index, append in enumerate(batch):
+        if size and size + len(append.frame) > PIECE_BYTES:
+            yield batch[start:index]
+            start = index
+            size = 0
+        size += len(append.frame)
     yield batch[start:]
 
 
@@ -121,18 +122,18 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
     """Convert appends to their wire form."""
     return [
         (
-            each.realm,
-            each.channel,
-            each.frame,
-            each.at_ms,
-            each.retention,
-            each.expires_ms,
-            each.key,
-            each.key_until_ms,
-            each.retained,
-            each.digest,
+            append.realm,
+            append.channel,
+            append.frame,
+            append.at_ms,
+            append.retention,
+            append.expires_ms,
+            append.key,
+            append.key_until_ms,
+            append.retained,
+            append.digest,
         )
-        for each in piece
+        for append in piece
     ]
 
 
@@ -141,17 +142,22 @@ def record_results(piece: Sequence[HistoryAppend], result: list[Stored] | None, 
 
     ``result`` holds one result for each append. If it is None, the whole request failed with ``error``.
     """
-    for at, each in enumerate(piece):
+    for index, append in enumerate(piece):
         if result is None:
-            each.error = error
+            append.error = error
         else:
-            each.offset, each.epoch, each.repeated, why = result[at]
-            each.error = error_of(why)
+            append.offset, append.epoch, append.repeated, encoded_error = result[index]
+            append.error = error_of(encoded_error)
 
 
 def page_of(row: PageRow | None, error: RelayError | None) -> HistoryResult:
     """Convert the response to a read into a ``HistoryResult``."""
-    return HistoryResult("", 1, 0, error=error) if row is None else HistoryResult(*row[:5], error_of(row[5]), *row[6:])
+    if row is None:
+        return HistoryResult(epoch="", first=1, last=0, error=error)
+    row = PageRow(*row)  # A response from this process was never decoded, so it is a plain tuple.
+    return HistoryResult(
+        row.epoch, row.first, row.last, row.publications, row.retained, error_of(row.error), row.forgotten, row.stale
+    )
 
 
 @implementer(ISharedHistory)
@@ -160,7 +166,7 @@ class HistoryServer:
 
     Args:
         fan_out: Delivers a stored batch to all subscribers. The publisher gets its response afterwards.
-        when_known: Calls a function once another process's subscription changes have arrived, up to a given
+        when_synced: Calls a function once another process's subscription changes have arrived, up to a given
             version number.
     """
 
@@ -168,11 +174,11 @@ class HistoryServer:
         self,
         store: HistoryStore,
         fan_out: Callable[[Sequence[HistoryAppend], Callable[[], None]], object],
-        when_known: Callable[[int, int, Callable[[], None]], object],
+        when_synced: Callable[[int, int, Callable[[], None]], object],
     ) -> None:
         self._store = store
         self._fan_out = fan_out
-        self._when_synced = when_known
+        self._when_synced = when_synced
         self.read = store.read
         self.purge = store.purge
 
@@ -180,38 +186,39 @@ class HistoryServer:
         """Store publications."""
 
         def stored(batch: Sequence[HistoryAppend]) -> None:
-            self._fan_out([each for each in batch if each.error is None and not each.repeated], lambda: done(batch))
+            new_appends = [append for append in batch if append.error is None and not append.repeated]
+            self._fan_out(new_appends, lambda: done(batch))
 
         self._store.append(batch, stored)
 
-    def serve(self, kind: str, work: InternalRpc) -> None:
+    def serve(self, kind: str, rpc: InternalRpc) -> None:
         """Register the RPC handlers through which other workers use this history."""
-        work.register(f"{kind} append", list[Row], self.handle_append)
-        work.register(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
-        work.register(f"{kind} purge", tuple[str, str], self.handle_purge)
+        rpc.register(f"{kind} append", list[Row], self.handle_append)
+        rpc.register(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
+        rpc.register(f"{kind} purge", tuple[str, str], self.handle_purge)
 
     def handle_append(self, process: int, rows: list[Row], answer: Answer) -> None:
         """Handle an append request from another process."""
 
         def done(batch: Sequence[HistoryAppend]) -> None:
-            answer([(each.offset, each.epoch, each.repeated, error_row(each.error)) for each in batch], None)
+            answer([(append.offset, append.epoch, append.repeated, error_row(append.error)) for append in batch], None)
 
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 
-    def handle_read(self, process: int, query: tuple[int, HistoryQuery], answer: Answer) -> None:
+    def handle_read(self, process: int, request: tuple[int, HistoryQuery], answer: Answer) -> None:
         """Handle a read request from another process.
 
         The read waits until the subscription changes that the requester made before it have arrived.
         """
-        version, part = query
+        version, query = request
 
-        def found(page: HistoryResult) -> None:
-            why = error_row(page.error)
-            row = page.epoch, page.first, page.last, page.publications, page.retained, why, page.forgotten
+        def send_page(page: HistoryResult) -> None:
+            error = error_row(page.error)
+            row = page.epoch, page.first, page.last, page.publications, page.retained, error, page.forgotten
             answer((*row, True) if page.stale else row, None)
 
-        part = msgspec.structs.replace(part, bytes_max=min(part.bytes_max or READ_BYTES_MAX, READ_BYTES_MAX))
-        self._when_synced(process, version, lambda: self._store.read(part, found))
+        query = msgspec.structs.replace(query, bytes_max=min(query.bytes_max or READ_BYTES_MAX, READ_BYTES_MAX))
+        self._when_synced(process, version, lambda: self._store.read(query, send_page))
 
     def handle_purge(self, process: int, names: tuple[str, str], answer: Answer) -> None:
         """Handle a purge request from another process."""

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from relay.errors import BadBody
+from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.binary import stamp
 from relay.wire.handshake import Member, Members, read, write
@@ -39,12 +40,12 @@ class RemoteMembers:
 
     __slots__ = ("members", "unlisted")
 
-    def __init__(self, found: Members | None = None) -> None:
+    def __init__(self, reported: Members | None = None) -> None:
         self.members: dict[str, Member] = {}
         self.unlisted = 0
-        if found is not None:
-            self.members = {each.key: each for each in found.members}
-            self.unlisted = found.count - len(self.members)
+        if reported is not None:
+            self.members = {member.key: member for member in reported.members}
+            self.unlisted = reported.count - len(self.members)
 
     @property
     def member_list(self) -> Members:
@@ -58,42 +59,46 @@ class RemotePresence:
     def __init__(self, members_max: int, deliver: Callable[[str, Message], object]) -> None:
         self._members_max = members_max
         self._deliver = deliver
-        self._count = 0
-        self._names: set[Name] = set()
-        self._patterns: dict[str, PatternTable[str]] = {}
+        self._member_count = 0
+        self._watched_names: set[Name] = set()
+        self._watched_patterns: dict[str, PatternTable[str]] = {}
         self._cache: dict[Name, dict[int, RemoteMembers]] = {}
 
     def __len__(self) -> int:
-        return self._count
+        return self._member_count
 
     # --- watches --------------------------------------------------------------------------------------------------
 
     def watch(self, realm: str, name: str, watched: bool) -> None:
         """Record whether a channel or pattern is watched locally, and evict members that are no longer needed."""
         if not is_pattern(name):
-            (self._names.add if watched else self._names.discard)((realm, name))
-            unwatched = [] if watched else [(realm, name)]
+            if watched:
+                self._watched_names.add((realm, name))
+                return
+            self._watched_names.discard((realm, name))
+            unwatched = [(realm, name)]
         elif watched:
-            self._patterns.setdefault(realm, PatternTable()).add(name, name)
+            self._watched_patterns.setdefault(realm, PatternTable()).add(name, name)
             return
         else:
-            self._patterns[realm].remove(name, name)
-            if not len(self._patterns[realm]):
-                del self._patterns[realm]
-            unwatched = [each for each in self._cache if each[0] == realm]
-        for each in unwatched:
-            if each in self._cache and not self.watches(*each):
-                for seen in self._cache.pop(each).values():
-                    self._count -= len(seen.members)
+            self._watched_patterns[realm].remove(name, name)
+            if not len(self._watched_patterns[realm]):
+                del self._watched_patterns[realm]
+            unwatched = [channel_key for channel_key in self._cache if channel_key[0] == realm]
+
+        for channel_key in unwatched:
+            if channel_key in self._cache and not self.watches(*channel_key):
+                for cached in self._cache.pop(channel_key).values():
+                    self._member_count -= len(cached.members)
 
     def watches(self, realm: str, name: str) -> bool:
         """Return whether a channel is watched locally, by name or by pattern."""
-        patterns = self._patterns.get(realm)
-        return (realm, name) in self._names or (patterns is not None and bool(patterns.match(name)))
+        patterns = self._watched_patterns.get(realm)
+        return (realm, name) in self._watched_names or (patterns is not None and bool(patterns.match(name)))
 
     # --- updates and lookups --------------------------------------------------------------------------------------
 
-    def apply_event(self, node: int, realm: str, message: Message, moved: bool = False) -> bool:
+    def apply_event(self, node: NodeMask, realm: str, message: Message, moved: bool = False) -> bool:
         """Apply a ``joined`` or ``left`` event from ``node``, and return whether to pass it on to watchers.
 
         The event is not passed on if the member is also listed on another node, as happens while its session migrates.
@@ -103,97 +108,108 @@ class RemotePresence:
             member = with_encoded_info(read(message, Member))
         except BadBody:
             return True
-        name = (realm, message.name)
-        if not self.watches(*name):
-            return True
-        seen = self._cache.setdefault(name, {}).setdefault(node, RemoteMembers())
-        known = message.kind == kinds.JOINED or member.key in seen.members
-        if message.kind == kinds.JOINED:
-            self._put(seen, member)
-        elif known:
-            del seen.members[member.key]
-            self._count -= 1
-        elif seen.unlisted:
-            seen.unlisted -= 1
-        return (known or not moved) and not self._has_migrated(node, realm, message.name, member.key)
 
-    def replace_members(self, node: int, realm: str, name: str, found: Members) -> None:
+        channel_key = (realm, message.name)
+        if not self.watches(*channel_key):
+            return True
+
+        cached = self._cache.setdefault(channel_key, {}).setdefault(node, RemoteMembers())
+        is_listed = message.kind == kinds.JOINED or member.key in cached.members
+        if message.kind == kinds.JOINED:
+            self._store_member(cached, member)
+        elif is_listed:
+            del cached.members[member.key]
+            self._member_count -= 1
+        elif cached.unlisted:
+            cached.unlisted -= 1
+
+        if moved and not is_listed:
+            return False
+        return not self._has_migrated(node, realm, message.name, member.key)
+
+    def replace_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
         """Replace the cached members of a channel on ``node`` with the list that it returned."""
         if self.watches(realm, name):
-            nodes = self._cache.setdefault((realm, name), {})
-            before = nodes.pop(node, None)
-            self._count -= 0 if before is None else len(before.members)
-            seen = nodes[node] = RemoteMembers()
-            seen.unlisted = found.count - len(found.members)
-            for member in found.members:
-                self._put(seen, member)
+            members_by_node = self._cache.setdefault((realm, name), {})
+            previous = members_by_node.pop(node, None)
+            if previous is not None:
+                self._member_count -= len(previous.members)
 
-    def now(self, node: int, realm: str, name: str, found: Members) -> Members:
-        """Return the list ``found`` from ``node``, updated with the events received since."""
-        seen = self._cache.get((realm, name), {}).get(node)
-        return found if seen is None else seen.member_list
+            cached = members_by_node[node] = RemoteMembers()
+            cached.unlisted = reported.count - len(reported.members)
+            for member in reported.members:
+                self._store_member(cached, member)
 
-    def cached_members(self, realm: str, name: str, answered: int) -> dict[int, Members]:
+    def now(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:
+        """Return the list ``reported`` from ``node``, updated with the events received since."""
+        cached = self._cache.get((realm, name), {}).get(node)
+        return reported if cached is None else cached.member_list
+
+    def cached_members(self, realm: str, name: str, answered: NodeMask) -> dict[int, Members]:
         """Return a channel's cached members by node, excluding the nodes in the bitmask ``answered``."""
-        nodes = self._cache.get((realm, name), {})
+        members_by_node = self._cache.get((realm, name), {})
         return {
-            bit: seen.member_list
-            for bit, seen in nodes.items()
-            if not bit & answered and (seen.members or seen.unlisted)
+            bit: cached.member_list
+            for bit, cached in members_by_node.items()
+            if not bit & answered and (cached.members or cached.unlisted)
         }
 
     def members(self, realm: str, name: str) -> list[Members]:
         """Return a channel's cached members on all other nodes."""
         return list(self.cached_members(realm, name, 0).values())
 
-    def _put(self, seen: RemoteMembers, member: Member) -> None:
-        if member.key in seen.members:
-            seen.members[member.key] = member
-        elif self._count < self._members_max:
-            self._count += 1
-            seen.members[member.key] = member
+    def _store_member(self, cached: RemoteMembers, member: Member) -> None:
+        if member.key in cached.members:
+            cached.members[member.key] = member
+        elif self._member_count < self._members_max:
+            self._member_count += 1
+            cached.members[member.key] = member
         else:
-            seen.unlisted += 1
+            cached.unlisted += 1
 
     # --- lost and returning nodes -----------------------------------------------------------------------------------
 
-    def channels_on(self, node: int) -> Iterator[Name]:
+    def channels_on(self, node: NodeMask) -> Iterator[Name]:
         """Yield the channels to resynchronize when ``node`` returns."""
-        yield from self._names
-        yield from (name for name, nodes in self._cache.items() if node in nodes and name not in self._names)
+        yield from self._watched_names
+        yield from (
+            name
+            for name, members_by_node in self._cache.items()
+            if node in members_by_node and name not in self._watched_names
+        )
 
-    def compare(self, node: int, realm: str, name: str, found: Members) -> None:
+    def compare(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
         """Store a fresh list from ``node``, and generate events for the differences."""
-        before = self._cache.get((realm, name), {}).get(node, RemoteMembers()).members
-        after = {each.key: each for each in found.members}
-        for key in before.keys() - after.keys():
+        old_members = self._cache.get((realm, name), {}).get(node, RemoteMembers()).members
+        new_members = {member.key: member for member in reported.members}
+        for key in old_members.keys() - new_members.keys():
             if not self._has_migrated(node, realm, name, key):
-                self._emit(kinds.LEFT, realm, name, before[key])
-        for key in after.keys() - before.keys():
+                self._emit_event(kinds.LEFT, realm, name, old_members[key])
+        for key in new_members.keys() - old_members.keys():
             if not self._has_migrated(node, realm, name, key):
-                self._emit(kinds.JOINED, realm, name, after[key])
-        self.replace_members(node, realm, name, found)
+                self._emit_event(kinds.JOINED, realm, name, new_members[key])
+        self.replace_members(node, realm, name, reported)
 
-    def node_lost(self, node: int) -> None:
+    def node_lost(self, node: NodeMask) -> None:
         """Remove the members of a lost node, and generate their ``left`` events."""
-        for (realm, name), nodes in list(self._cache.items()):
-            seen = nodes.pop(node, None)
-            if seen is None:
+        for (realm, name), members_by_node in list(self._cache.items()):
+            cached = members_by_node.pop(node, None)
+            if cached is None:
                 continue
-            self._count -= len(seen.members)
-            if not nodes:
+            self._member_count -= len(cached.members)
+            if not members_by_node:
                 del self._cache[realm, name]
-            for key, member in seen.members.items():
+            for key, member in cached.members.items():
                 if not self._has_migrated(node, realm, name, key):
-                    self._emit(kinds.LEFT, realm, name, member)
+                    self._emit_event(kinds.LEFT, realm, name, member)
 
-    def _has_migrated(self, node: int, realm: str, name: str, key: str) -> bool:
+    def _has_migrated(self, node: NodeMask, realm: str, name: str, key: str) -> bool:
         """Return whether the member is also on a node other than ``node``, because its session migrated."""
-        nodes = self._cache.get((realm, name), {})
-        return any(key in seen.members for other, seen in nodes.items() if other != node)
+        members_by_node = self._cache.get((realm, name), {})
+        return any(key in cached.members for other, cached in members_by_node.items() if other != node)
 
-    def _emit(self, kind: int, realm: str, name: str, member: Member) -> None:
+    def _emit_event(self, kind: int, realm: str, name: str, member: Member) -> None:
         message = write(kind, member, 0, name)
-        bare = Sender(realm, member.user, member.session, member.device)
-        message.sender = Sender(realm, member.user, member.session, member.device, stamp(bare), stamp_json(bare))
+        sender = Sender(realm, member.user, member.session, member.device)
+        message.sender = Sender(realm, member.user, member.session, member.device, stamp(sender), stamp_json(sender))
         self._deliver(realm, message)

@@ -56,17 +56,17 @@ class ShardedBitmaskDict(Generic[K]):
         The bits in the mask ``mask`` (by default, all bits) are cleared, and then ``bits`` are set.
         """
         shards = self._shards
-        part = shards[hash(key) % len(shards)]
-        before = part.get(key, 0)
+        shard = shards[hash(key) % len(shards)]
+        before = shard.get(key, 0)
         after = before & ~mask | bits
         if after:
-            part[key] = after
+            shard[key] = after
             if not before:
                 self._size += 1
                 if self._size > UNSHARDED_MAX and len(shards) == 1:
                     self._split()
         elif before:
-            del part[key]
+            del shard[key]
             self._size -= 1
         return before
 
@@ -77,11 +77,12 @@ class ShardedBitmaskDict(Generic[K]):
         return key
 
     def items(self) -> Iterator[tuple[K, int]]:
-        return chain.from_iterable(part.items() for part in self._shards)
+        return chain.from_iterable(shard.items() for shard in self._shards)
 
     def copy(self) -> ShardedBitmaskDict[K]:
         other: ShardedBitmaskDict[K] = ShardedBitmaskDict()
-        other._shards, other._size = [part.copy() for part in self._shards], self._size
+        other._shards = [shard.copy() for shard in self._shards]
+        other._size = self._size
         return other
 
     def _split(self) -> None:

@@ -56,8 +56,8 @@ class StartupSync:
         self._send_barrier = send_barrier
         self._barrier_sent = False
         self._polled_at_s = self._waited_s = self._silent_s = 0.0
-        self._waiting: list[Callable[[], object]] = []
-        self._next: IDelayedCall | None = None
+        self._callbacks: list[Callable[[], object]] = []
+        self._poll_call: IDelayedCall | None = None
 
     def begin(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
         """Wait until messages can be exchanged with every node in ``expected()``.
@@ -70,38 +70,43 @@ class StartupSync:
 
     def after(self, function: Callable[[], object]) -> None:
         """Call ``function`` when the wait ends. Use this only while ``over`` is False."""
-        self._waiting.append(function)
+        self._callbacks.append(function)
 
     def stop(self) -> None:
         """Stop polling."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        if self._poll_call is not None and self._poll_call.active():
+            self._poll_call.cancel()
 
     def _poll(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
-        known, now_s = self._peers.by_node, self._clock.seconds()
-        missing = [node for node in expected() if node not in known or known[node].was_unusable]
-        active = any(node in known and known[node].last_received_at >= self._polled_at_s for node in missing)
-        step_s, self._polled_at_s = min(now_s - self._polled_at_s, LATE_S), now_s
-        self._waited_s += step_s
-        self._silent_s = 0.0 if active else self._silent_s + step_s
+        peers = self._peers.by_node
+        missing = [node for node in expected() if node not in peers or peers[node].was_unusable]
+        is_receiving = any(node in peers and peers[node].last_received_at >= self._polled_at_s for node in missing)
+
+        now_s = self._clock.seconds()
+        elapsed_s = min(now_s - self._polled_at_s, LATE_S)
+        self._polled_at_s = now_s
+        self._waited_s += elapsed_s
+        self._silent_s = 0.0 if is_receiving else self._silent_s + elapsed_s
         if self._silent_s >= within_s or self._waited_s >= within_s * SLOW_TIMES:
             if missing:
                 log.warn(
                     "serving clients without nodes that do not answer (cluster.messages.meeting_s): {nodes}",
                     nodes=", ".join(map(str, missing)),
                 )
-            self._end()
+            self._finish()
             return
-        self._next = self._clock.callLater(POLL_S, self._poll, expected, within_s)
+
+        self._poll_call = self._clock.callLater(POLL_S, self._poll, expected, within_s)
         if not missing and not self._barrier_sent:
             self._barrier_sent = True
-            if not self._send_barrier(self._end):
-                self._end()
+            peer_count = self._send_barrier(self._finish)
+            if not peer_count:
+                self._finish()
 
-    def _end(self, answers: object = None) -> None:
+    def _finish(self, answers: object = None) -> None:
         self.stop()
         self.over = True
         self._peers.reset_pauses()  # start-up blocks the process at times, and early connections are held anyway
-        waiting, self._waiting = self._waiting, []
+        waiting, self._callbacks = self._callbacks, []
         for function in waiting:
             self._clock.callLater(0, function)

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -34,6 +34,7 @@ from zope.interface import implementer
 from relay.cluster.routing.codec import BATCH, CIRCUIT_TABLE, FORWARDED, LANE, WORKER_TABLE, frame_of, plain_record
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.util.node_ids import NodeId
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
 
 POLL_INTERVAL_S: Final = 1.0
@@ -44,6 +45,8 @@ SILENT_S: Final = 5.0
 NUMBERS: Final = 1 << 32
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
+_PRIMARY: Final = 1
+"""The node number of worker 0 on the links between local workers."""
 _FORWARDED: Final = Struct("<BIBBQQI")
 _ROWS: Final = msgspec.msgpack.Decoder(list[tuple[int, int, int]])
 
@@ -51,24 +54,35 @@ Table = dict[int, tuple[int, int]]
 """Maps each process to ``(number, queued bytes)``. The number changes whenever a frame may have been lost."""
 
 
-def forwarded_frame(source: int, to: int, number: int, frame: bytes | memoryview) -> bytes:
+class _Circuit(NamedTuple):
+    """A virtual link to one ``incarnation`` of a remote process, over one link to its node."""
+
+    number: int
+    link_number: int
+    incarnation: int
+
+
+def forwarded_frame(source: int, destination: int, number: int, frame: bytes | memoryview) -> bytes:
     """Wrap ``frame`` for forwarding from one process to another."""
-    return _FORWARDED.pack(BATCH, _FORWARDED.size - CONTENT_AT + len(frame), FORWARDED, 0, source, to, number) + frame
+    return (
+        _FORWARDED.pack(BATCH, _FORWARDED.size - CONTENT_AT + len(frame), FORWARDED, 0, source, destination, number)
+        + frame
+    )
 
 
 def read_forwarded(frame: bytes) -> tuple[int, int, int, memoryview]:
     """Return the source, destination, number and payload of a FORWARDED frame. Raises ``RemoteProtocolError``."""
     if len(frame) <= _FORWARDED.size:
         raise RemoteProtocolError("a frame for another process ends inside its header")
-    *_, source, to, number = _FORWARDED.unpack_from(frame)
-    return source, to, number, memoryview(frame)[_FORWARDED.size :]
+    *_, source, destination, number = _FORWARDED.unpack_from(frame)
+    return source, destination, number, memoryview(frame)[_FORWARDED.size :]
 
 
 def _table_frame(op: int, table: Table) -> bytes:
     return frame_of([plain_record(op, [(process, *row) for process, row in table.items()])])
 
 
-def _table(frame: bytes) -> Table:
+def _decode_table(frame: bytes) -> Table:
     try:
         return {process: (number, waiting) for process, number, waiting in _ROWS.decode(memoryview(frame)[CONTENT_AT:])}
     except msgspec.DecodeError as error:
@@ -86,11 +100,11 @@ class ReceiverCallbacks:
         self.unlinked = unlinked
         self.received = received
 
-    def unreachable(self, node: int) -> None:
+    def unreachable(self, node: NodeId) -> None:
         """Do nothing; the loss of the link has already been reported."""
 
 
-def _compare(upper: IRaftReceiver, before: Table, after: Table) -> None:
+def _report_circuit_changes(upper: IRaftReceiver, before: Table, after: Table) -> None:
     """Notify ``upper`` of each virtual link that has ended or started."""
     for process, (circuit, _) in before.items():
         if process not in after or after[process][0] != circuit:
@@ -110,29 +124,25 @@ class PrimaryWorkerTransport:
         first: The number from which virtual links are numbered. It must be different after each restart.
     """
 
-    def __init__(self, node: int, outer: IRaftTransport, clock: IReactorTime, first: int) -> None:
+    def __init__(self, node: NodeId, outer: IRaftTransport, clock: IReactorTime, first: int) -> None:
         self.nodes = ReceiverCallbacks(self._linked, self._unlinked, self._received)
-        self.workers = ReceiverCallbacks(self._worker_linked, self._worker_unlinked, self._from_worker)
+        self.workers = ReceiverCallbacks(self._worker_linked, self._worker_unlinked, self._worker_frame_received)
         self._node = node
-        self._outer = outer
+        self._node_links = outer
         self._clock = clock
-        self._count = first
+        self._last_number = first
         self._upper: IRaftReceiver = ReceiverCallbacks(_noop, _noop, _noop)
-        self._inner: IRaftTransport | None = None
-        self._links: dict[int, int] = {}
+        self._worker_links: IRaftTransport | None = None
+        self._link_numbers: dict[int, int] = {}
         """The linked nodes, each with a number that identifies its current link."""
         self._peer_workers: dict[int, tuple[float, Table]] = {}
         self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
-        self._circuits: dict[int, tuple[int, int, int]] = {}
-        """The virtual link to each remote process.
-
-        Each value holds the number of the virtual link, the number of the link to the process's node, and the
-        incarnation of the process.
-        """
+        self._circuits: dict[NodeId, _Circuit] = {}
+        """The virtual link to each remote process."""
         self._circuit_table: Table = {}
         self._local_workers: Table = {}
-        self._next: IDelayedCall | None = None
+        self._poll_call: IDelayedCall | None = None
         self._poll_scheduled = False
         self._reported_at_s = 0.0
 
@@ -146,82 +156,87 @@ class PrimaryWorkerTransport:
 
         On that transport, worker 1 has the node number 2, worker 2 has the number 3, and so on.
         """
-        self._inner = inner
+        self._worker_links = inner
         return self.workers
 
     def stop(self) -> None:
         """Stop polling."""
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
+        if self._poll_call is not None:
+            self._poll_call.cancel()
+            self._poll_call = None
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
-    def send(self, node: int, lane: int, frame: bytes) -> bool:
+    def send(self, node: NodeId, lane: int, frame: bytes) -> bool:
         """Queue a frame for a process."""
         worker = worker_of(node)
         if not worker:
-            return self._outer.send(node, lane, frame)
+            return self._node_links.send(node, lane, frame)
         if node_of(node) == self._node:
-            return self._inner is not None and self._inner.send(worker + 1, lane, frame)
+            return self._worker_links is not None and self._worker_links.send(worker + 1, lane, frame)
+
         circuit = self._circuits.get(node)
-        return circuit is not None and self._outer.send(
-            node_of(node), lane, forwarded_frame(self._node, node, circuit[2], frame)
-        )
+        if circuit is None:
+            return False
+        return self._node_links.send(node_of(node), lane, forwarded_frame(self._node, node, circuit.incarnation, frame))
 
-    def waiting_bytes(self, node: int, lane: int) -> int:
+    def waiting_bytes(self, node: NodeId, lane: int) -> int:
         """Return the last known number of bytes queued along the circuit to a process."""
-        worker, node = worker_of(node), node_of(node)
+        worker = worker_of(node)
+        node = node_of(node)
         if node == self._node:
-            return 0 if self._inner is None else self._inner.waiting_bytes(worker + 1, lane)
-        is_listed = worker and node in self._peer_workers
-        remote_bytes = self._peer_workers[node][1].get(worker, (0, 0))[1] if is_listed else 0
-        return self._outer.waiting_bytes(node, lane) + remote_bytes
+            return 0 if self._worker_links is None else self._worker_links.waiting_bytes(worker + 1, lane)
 
-    def drop(self, node: int) -> None:
+        remote_bytes = 0
+        if worker and node in self._peer_workers:
+            _, workers = self._peer_workers[node]
+            _, remote_bytes = workers.get(worker, (0, 0))
+        return self._node_links.waiting_bytes(node, lane) + remote_bytes
+
+    def drop(self, node: NodeId) -> None:
         """End the link to a node."""
-        self._outer.drop(node)
+        self._node_links.drop(node)
 
     # --- other nodes ------------------------------------------------------------------------------------------------
 
-    def _linked(self, node: int) -> None:
-        self._links[node] = self._number()
-        if self._inner is not None:
-            self._outer.send(node, LANE, _table_frame(WORKER_TABLE, self._local_workers))
+    def _linked(self, node: NodeId) -> None:
+        self._link_numbers[node] = self._next_number()
+        if self._worker_links is not None:
+            self._node_links.send(node, LANE, _table_frame(WORKER_TABLE, self._local_workers))
         self._upper.linked(node)
         self._update_circuits()
 
-    def _unlinked(self, node: int) -> None:
-        self._links.pop(node, None)
+    def _unlinked(self, node: NodeId) -> None:
+        self._link_numbers.pop(node, None)
         self._upper.unlinked(node)
         self._update_circuits()
 
-    def _received(self, node: int, frame: bytes) -> None:
+    def _received(self, node: NodeId, frame: bytes) -> None:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
         if op == WORKER_TABLE:
-            workers = {worker: row for worker, row in _table(frame).items() if 0 < worker < WORKERS_MAX}
+            workers = {worker: row for worker, row in _decode_table(frame).items() if 0 < worker < WORKERS_MAX}
             self._peer_workers[node] = self._clock.seconds(), workers
             self._update_circuits()
         elif op != FORWARDED:
             self._upper.received(node, frame)
         else:
-            source, to, incarnation, content = read_forwarded(frame)
-            worker = worker_of(to)
+            source, destination, incarnation, content = read_forwarded(frame)
+            worker = worker_of(destination)
             if node_of(source) != node or worker_of(source) >= WORKERS_MAX:
                 raise RemoteProtocolError(f"node {node} sent a frame for a process of node {node_of(source)}")
             if not worker:
                 self._upper.received(source, bytes(content))
-            elif self._inner is not None and self._incarnations.get(worker) == incarnation:
-                if not self._inner.send(worker + 1, LANE, frame):
-                    self._incarnations[worker] = self._number()
+            elif self._worker_links is not None and self._incarnations.get(worker) == incarnation:
+                if not self._worker_links.send(worker + 1, LANE, frame):
+                    self._incarnations[worker] = self._next_number()
                 self._poll_soon()
 
     # --- this node's workers ----------------------------------------------------------------------------------------
 
     def _worker_linked(self, number: int) -> None:
-        assert self._inner is not None
-        self._incarnations[number - 1] = self._number()
-        self._inner.send(number, LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
+        assert self._worker_links is not None
+        self._incarnations[number - 1] = self._next_number()
+        self._worker_links.send(number, LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
         self._upper.linked(process_of(self._node, number - 1))
         self._poll_soon()
 
@@ -230,49 +245,61 @@ class PrimaryWorkerTransport:
         self._upper.unlinked(process_of(self._node, number - 1))
         self._poll_soon()
 
-    def _from_worker(self, number: int, frame: bytes) -> None:
+    def _worker_frame_received(self, number: int, frame: bytes) -> None:
         source = process_of(self._node, number - 1)
         if len(frame) <= OP_AT or frame[OP_AT] != FORWARDED:
             self._upper.received(source, frame)
             return
-        _, to, requested_circuit, content = read_forwarded(frame)
-        circuit, link, incarnation = self._circuits.get(to, (-1, 0, 0))
-        if circuit != requested_circuit:
+
+        _, destination, requested_circuit, content = read_forwarded(frame)
+        circuit = self._circuits.get(destination)
+        if circuit is None or circuit.number != requested_circuit:
             return
-        if not self._outer.send(node_of(to), LANE, forwarded_frame(source, to, incarnation, content)):
-            self._circuits[to] = self._number(), link, incarnation
+
+        forwarded = forwarded_frame(source, destination, circuit.incarnation, content)
+        if not self._node_links.send(node_of(destination), LANE, forwarded):
+            self._circuits[destination] = circuit._replace(number=self._next_number())
         self._poll_soon()
 
     # --- reachability reports ---------------------------------------------------------------------------------------
 
-    def _number(self) -> int:
-        self._count = (self._count + 1) % NUMBERS
-        return self._count
+    def _next_number(self) -> int:
+        self._last_number = (self._last_number + 1) % NUMBERS
+        return self._last_number
 
     def _poll_soon(self) -> None:
-        if not self._poll_scheduled and self._next is not None:
+        if not self._poll_scheduled and self._poll_call is not None:
             self._poll_scheduled = True
-            self._next.reset(BUSY_S)
+            self._poll_call.reset(BUSY_S)
 
     def _poll(self) -> None:
         """Send changed tables, and repeat the list of workers to other nodes once a second."""
         self._poll_scheduled = False
-        self._next = self._clock.callLater(POLL_INTERVAL_S, self._poll)
-        now_s, inner = self._clock.seconds(), self._inner
-        self._peer_workers = {node: each for node, each in self._peer_workers.items() if now_s - each[0] < SILENT_S}
+        self._poll_call = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+
+        now_s = self._clock.seconds()
+        worker_links = self._worker_links
+        self._peer_workers = {
+            node: (received_at_s, table)
+            for node, (received_at_s, table) in self._peer_workers.items()
+            if now_s - received_at_s < SILENT_S
+        }
         self._update_circuits()
-        if inner is None:
+        if worker_links is None:
             return
+
         workers = {
-            worker: (incarnation, inner.waiting_bytes(worker + 1, LANE))
+            worker: (incarnation, worker_links.waiting_bytes(worker + 1, LANE))
             for worker, incarnation in self._incarnations.items()
         }
         if workers != self._local_workers or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
-            self._local_workers, self._reported_at_s = workers, now_s
-            for node in self._links:
-                self._outer.send(node, LANE, _table_frame(WORKER_TABLE, workers))
+            self._local_workers = workers
+            self._reported_at_s = now_s
+            for node in self._link_numbers:
+                self._node_links.send(node, LANE, _table_frame(WORKER_TABLE, workers))
             for worker in self._incarnations:  # resent in case a worker's queue was full last time
-                inner.send(worker + 1, LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
+                worker_links.send(worker + 1, LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
+
         if any(waiting for _, waiting in (*workers.values(), *self._circuit_table.values())):
             self._poll_soon()
 
@@ -282,25 +309,31 @@ class PrimaryWorkerTransport:
         A virtual link ends when the link to its node is replaced, or when its destination process restarts.
         """
         circuits = {}
-        for node, link in self._links.items():
-            for worker, (incarnation, _) in {0: (0, 0), **self._peer_workers.get(node, (0.0, {}))[1]}.items():
-                known = self._circuits.get(process_of(node, worker))
-                unchanged = known is not None and known[1:] == (link, incarnation)
-                circuits[process_of(node, worker)] = (
-                    known if known and unchanged else (self._number(), link, incarnation)
-                )
-        before, self._circuits = self._circuit_table, circuits
+        for node, link_number in self._link_numbers.items():
+            _, secondary_workers = self._peer_workers.get(node, (0.0, {}))
+            workers = {0: (0, 0), **secondary_workers}
+            for worker, (incarnation, _) in workers.items():
+                process = process_of(node, worker)
+                circuit = self._circuits.get(process)
+                if circuit is None or circuit.link_number != link_number or circuit.incarnation != incarnation:
+                    circuit = _Circuit(self._next_number(), link_number, incarnation)
+                circuits[process] = circuit
+        self._circuits = circuits
+
+        old_table = self._circuit_table
         self._circuit_table = {
-            process: (circuit, self.waiting_bytes(process, LANE)) for process, (circuit, *_) in circuits.items()
+            process: (circuit.number, self.waiting_bytes(process, LANE)) for process, circuit in circuits.items()
         }
-        if self._circuit_table == before:
+        if self._circuit_table == old_table:
             return
+
         for worker in self._incarnations:
             self.send(process_of(self._node, worker), LANE, _table_frame(CIRCUIT_TABLE, self._circuit_table))
-        workers = (
-            {each: row for each, row in table.items() if worker_of(each)} for table in (before, self._circuit_table)
-        )
-        _compare(self._upper, *workers)
+        _report_circuit_changes(self._upper, _secondary_workers(old_table), _secondary_workers(self._circuit_table))
+
+
+def _secondary_workers(table: Table) -> Table:
+    return {process: row for process, row in table.items() if worker_of(process)}
 
 
 @implementer(IRaftTransport)
@@ -312,12 +345,12 @@ class SecondaryWorkerTransport:
             this object's ``workers`` attribute the receiver of that transport.
     """
 
-    def __init__(self, node: int, inner: IRaftTransport) -> None:
+    def __init__(self, node: NodeId, inner: IRaftTransport) -> None:
         self.workers = ReceiverCallbacks(self._linked, self._unlinked, self._received)
         self._node = node
-        self._inner = inner
+        self._worker_links = inner
         self._upper: IRaftReceiver = ReceiverCallbacks(_noop, _noop, _noop)
-        self._up = False
+        self._is_linked_to_primary = False
         self._circuits: Table = {}
 
     def start(self, upper: IRaftReceiver) -> None:
@@ -328,33 +361,37 @@ class SecondaryWorkerTransport:
         """Return the process numbers of worker 0 and of every remote process that worker 0 can reach."""
         return [self._node, *self._circuits]
 
-    def send(self, node: int, lane: int, frame: bytes) -> bool:
+    def send(self, node: NodeId, lane: int, frame: bytes) -> bool:
         """Queue a frame for a process."""
         if node_of(node) == self._node:
-            return self._inner.send(worker_of(node) + 1, lane, frame)
+            return self._worker_links.send(worker_of(node) + 1, lane, frame)
         circuit = self._circuits.get(node)
-        return circuit is not None and self._inner.send(1, lane, forwarded_frame(0, node, circuit[0], frame))
+        if circuit is None:
+            return False
+        circuit_number, _ = circuit
+        return self._worker_links.send(_PRIMARY, lane, forwarded_frame(0, node, circuit_number, frame))
 
-    def waiting_bytes(self, node: int, lane: int) -> int:
+    def waiting_bytes(self, node: NodeId, lane: int) -> int:
         """Return the last known number of bytes queued along the circuit to a process."""
         if node_of(node) == self._node:
-            return self._inner.waiting_bytes(worker_of(node) + 1, lane)
-        return self._inner.waiting_bytes(1, lane) + self._circuits.get(node, (0, 0))[1]
+            return self._worker_links.waiting_bytes(worker_of(node) + 1, lane)
+        _, forwarded_bytes = self._circuits.get(node, (0, 0))
+        return self._worker_links.waiting_bytes(_PRIMARY, lane) + forwarded_bytes
 
-    def drop(self, node: int) -> None:
+    def drop(self, node: NodeId) -> None:
         """Do nothing, because worker 0 owns the links to other nodes."""
 
     def _linked(self, number: int) -> None:
         self._upper.linked(process_of(self._node, number - 1))
-        if number == 1:
-            self._up = True
-            _compare(self._upper, {}, self._circuits)
+        if number == _PRIMARY:
+            self._is_linked_to_primary = True
+            _report_circuit_changes(self._upper, {}, self._circuits)
 
     def _unlinked(self, number: int) -> None:
         self._upper.unlinked(process_of(self._node, number - 1))
-        if number == 1 and self._up:
-            self._up = False
-            _compare(self._upper, self._circuits, {})
+        if number == _PRIMARY and self._is_linked_to_primary:
+            self._is_linked_to_primary = False
+            _report_circuit_changes(self._upper, self._circuits, {})
 
     def _received(self, number: int, frame: bytes) -> None:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
@@ -362,9 +399,10 @@ class SecondaryWorkerTransport:
             source, _, _, content = read_forwarded(frame)
             self._upper.received(source, bytes(content))
         elif op == CIRCUIT_TABLE:
-            before, self._circuits = self._circuits, _table(frame)
-            if self._up:
-                _compare(self._upper, before, self._circuits)
+            before = self._circuits
+            self._circuits = _decode_table(frame)
+            if self._is_linked_to_primary:
+                _report_circuit_changes(self._upper, before, self._circuits)
         else:
             self._upper.received(process_of(self._node, number - 1), frame)
 

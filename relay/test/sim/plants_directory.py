@@ -10,8 +10,8 @@ PLANTS = (
     (
         "journal-skips-one",
         "cluster.routing.interest",
-        "at = version - self.oldest\n",
-        "at = version - self.oldest + (version % 16 == 0)\n",
+        "start = version - self.oldest\n",
+        "start = version - self.oldest + (version % 16 == 0)\n",
     ),
     (
         "nothing-new-not-told",
@@ -28,29 +28,29 @@ PLANTS = (
     (
         "watchers-follow-members",
         "cluster.routing.directory",
-        "            if changed & WATCHED:\n",
-        "            if changed & WATCHED and changed & HERE:\n",
+        "            if changed_flags & WATCHED:\n",
+        "            if changed_flags & WATCHED and changed_flags & HERE:\n",
     ),
     (
         "expected-user-withdrawn",
         "cluster.routing.interest_announcer",
-        "self.set(key, HERE, interested or key in self._expected)",
+        "self.set(key, HERE, interested or key in self._expected_users)",
         "self.set(key, HERE, interested)",
     ),
     (
         "lost-though-moved",
         "cluster.routing.remote_presence",
         "                if not self._has_migrated(node, realm, name, key):\n"
-        "                    self._emit(kinds.LEFT, realm, name, member)",
-        "                if True:\n                    self._emit(kinds.LEFT, realm, name, member)",
+        "                    self._emit_event(kinds.LEFT, realm, name, member)",
+        "                if True:\n                    self._emit_event(kinds.LEFT, realm, name, member)",
     ),
     (
         "compared-and-not-kept",
         "cluster.routing.remote_presence",
-        "        self.replace_members(node, realm, name, found)\n",
+        "        self.replace_members(node, realm, name, reported)\n",
         "",
     ),
-    ("unknown-mover-leaves", "cluster.routing.remote_presence", "return (known or not moved) and not", "return not"),
+    ("unknown-mover-leaves", "cluster.routing.remote_presence", "if moved and not is_listed:", "if False:"),
     (
         "claims-not-repeated",
         "cluster.routing.exchange",
@@ -60,13 +60,13 @@ PLANTS = (
     (
         "push-to-one-place",
         "cluster.routing.outbound",
-        "            nodes = self._directory.sessions.get(target.name) & self._peers.usable\n",
-        "            nodes = self.find(realm, target)\n",
+        "            node_mask = self._directory.sessions.get(target.name) & self._peers.usable\n",
+        "            node_mask = self.find(realm, target)\n",
     ),
     (
         "silent-members-not-listed",
         "cluster.routing.outbound",
-        "known = mirror.cached_members(realm, name, sum(found.answers)) if question.watch else {}",
-        "known = {}",
+        "cached = presence.cached_members(realm, channel, sum(query.answers)) if question.watch else {}",
+        "cached = {}",
     ),
 )

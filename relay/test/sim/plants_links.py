@@ -5,14 +5,14 @@ PLANTS = (
     (
         "new-life-not-forgotten",
         "cluster.routing.peers",
-        "            if known.boot:\n                self._observer.peer_expired(peer)\n",
+        "            if interest.boot:\n                self._observer.peer_expired(peer)\n",
         "",
     ),
     (
         "new-life-keeps-version",
         "cluster.routing.peers",
-        "known.boot, known.version, known.syncing = info.boot, 0, False",
-        "known.boot, known.syncing = info.boot, False",
+        "            interest.version = 0\n",
+        "",
     ),
     (
         "link-up-says-no-heard",
@@ -29,7 +29,7 @@ PLANTS = (
     (
         "changes-of-given-up-taken",
         "cluster.routing.peers",
-        "if not (reset or known.version or known.syncing):",
+        "if not (reset or interest.version or interest.syncing):",
         "if False:",
     ),
     (

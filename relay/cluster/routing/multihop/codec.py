@@ -120,17 +120,17 @@ def forwarded_frame(
 ) -> bytes:
     """Wrap ``frame`` for forwarding along ``path``."""
     length = _FORWARDED.size - OP_AT + 8 * len(path) + len(frame)
-    head = _FORWARDED.pack(BATCH, length, FORWARDED, flags, boot, circuit_id, number, len(path))
-    return b"".join((head, pack(f"<{len(path)}Q", *path), frame))
+    header = _FORWARDED.pack(BATCH, length, FORWARDED, flags, boot, circuit_id, number, len(path))
+    return b"".join((header, pack(f"<{len(path)}Q", *path), frame))
 
 
 def read_forwarded(frame: bytes) -> ForwardedHeader:
     """Decode the header of a forwarded frame. Raises ``RemoteProtocolError``."""
     try:
-        _, _, _, flags, boot, circuit_id, number, count = _FORWARDED.unpack_from(frame)
-        path = unpack_from(f"<{count}Q", frame, _FORWARDED.size)
+        _, _, _, flags, boot, circuit_id, number, node_count = _FORWARDED.unpack_from(frame)
+        path = unpack_from(f"<{node_count}Q", frame, _FORWARDED.size)
     except struct_error:
         raise RemoteProtocolError("a forwarded frame ends inside its header") from None
-    if not 2 <= count <= HOPS_MAX + 1 or len(set(path)) != count:
+    if not 2 <= node_count <= HOPS_MAX + 1 or len(set(path)) != node_count:
         raise RemoteProtocolError(f"a path has 2 to {HOPS_MAX + 1} different nodes, not {path}")
-    return ForwardedHeader(flags, boot, circuit_id, number, path, _FORWARDED.size + 8 * count)
+    return ForwardedHeader(flags, boot, circuit_id, number, path, _FORWARDED.size + 8 * node_count)

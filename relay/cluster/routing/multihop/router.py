@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from zope.interface import implementer
@@ -41,6 +41,7 @@ from relay.cluster.routing.multihop.shortest_paths import (
 )
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.messages.routes")
 
@@ -66,7 +67,7 @@ class MultiHopRouter:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         boot: int,
         links: IRaftTransport,
         clock: IReactorTime,
@@ -74,7 +75,7 @@ class MultiHopRouter:
         address: Callable[[int], str],
         forwarded_bytes_max: int,
         role: int = 0,
-        on_paths: Callable[[dict[int, PathAdvertisement]], object] = lambda known: None,
+        on_paths: Callable[[dict[int, PathAdvertisement]], object] = lambda paths: None,
     ) -> None:
         self.peers: dict[int, HopPeer] = {}
         self.forwarded = 0  # frames forwarded for other nodes
@@ -90,9 +91,9 @@ class MultiHopRouter:
         self._upper: Any = None
         self._last_circuit_id = 0
         self._routes: dict[int, list[HopRoute]] = {}
-        self._paths: list[PathAdvertisement] = []
-        self._version = 1
-        self._recompute_call: Any = None
+        self._advertised_paths: list[PathAdvertisement] = []
+        self._paths_version = 1
+        self._recompute_call: IDelayedCall | None = None
         self._poller = LoopingCall(self._poll)
         self._poller.clock = clock
 
@@ -108,15 +109,17 @@ class MultiHopRouter:
         if self._recompute_call is not None and self._recompute_call.active():
             self._recompute_call.cancel()
 
-    def route(self, node: int) -> HopRoute:
+    def route(self, node: NodeId) -> HopRoute:
         """Return the current route to ``node``. It has no hops if the node is unreachable."""
         peer = self.peers.get(node) or HopPeer()
-        matching = (each for each in self._routes.get(node, ()) if each.hops == peer.hops)
-        return next(matching, HopRoute(peer.cost_us if peer.hops else 0, peer.hops))
+        for route in self._routes.get(node, ()):
+            if route.hops == peer.hops:
+                return route
+        return HopRoute(peer.cost_us if peer.hops else 0, peer.hops)
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
 
-    def send(self, node: int, lane: int, frame: bytes) -> bool:
+    def send(self, node: NodeId, lane: int, frame: bytes) -> bool:
         """Queue ``frame``. Return False if there is no route or its first link is full."""
         peer = self.peers.get(node)
         if peer is None or not peer.hops:
@@ -124,23 +127,25 @@ class MultiHopRouter:
         hops = peer.hops
         if hops[0] == node:
             return self._links.send(node, lane, frame)
+
         frame = codec.forwarded_frame(self._boot, peer.circuit_id, peer.sent, (self._node, *hops), frame)
         accepted = self._links.send(hops[0], lane, frame)
-        peer.sent += accepted
+        if accepted:
+            peer.sent += 1
         return accepted
 
-    def waiting_bytes(self, node: int, lane: int) -> int:
+    def waiting_bytes(self, node: NodeId, lane: int) -> int:
         """Return the number of bytes queued on the first link of the route to ``node``."""
         peer = self.peers.get(node)
         return self._links.waiting_bytes(peer.hops[0], lane) if peer is not None and peer.hops else 0
 
-    def drop(self, node: int) -> None:
+    def drop(self, node: NodeId) -> None:
         """End the link to a node and stop dialling it."""
         self._links.drop(node)
 
     # --- IRaftReceiver ----------------------------------------------------------------------------------------------
 
-    def linked(self, node: int) -> None:
+    def linked(self, node: NodeId) -> None:
         """Switch to the direct link to ``node``, which has come up."""
         peer = self.peers.setdefault(node, HopPeer())
         peer.direct_up = True
@@ -149,7 +154,7 @@ class MultiHopRouter:
         self._switch_path(node, peer, (node,))
         self._schedule_recompute()
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Handle the loss of the direct link to ``node``. Every virtual link that used it is ended."""
         self.peers.setdefault(node, HopPeer()).direct_up = False
         for other, peer in list(self.peers.items()):
@@ -157,102 +162,131 @@ class MultiHopRouter:
                 self._switch_path(other, peer, ())
         self._schedule_recompute()
 
-    def unreachable(self, node: int) -> None:
+    def unreachable(self, node: NodeId) -> None:
         """Pass on the report that ``node`` does not accept connections."""
         self._upper.unreachable(node)
 
-    def received(self, node: int, frame: bytes) -> None:
+    def received(self, node: NodeId, frame: bytes) -> None:
         """Handle a frame from the direct link with ``node``. Raises ``RemoteProtocolError``."""
-        peer = self.peers.get(node) or self.peers.setdefault(node, HopPeer())
+        peer = self.peers.get(node)
+        if peer is None:
+            peer = self.peers[node] = HopPeer()
         peer.received_data = True
+
         op = frame[OP_AT] if len(frame) > OP_AT else 0
         if not PROBE <= op <= codec.FORWARDED:  # fast path: messages
             if peer.accepts_direct:
                 self._upper.received(node, frame)
         elif op == codec.FORWARDED:
-            self._forward(node, codec.read_forwarded(frame), frame)
+            self._forwarded_frame_received(node, codec.read_forwarded(frame), frame)
         elif op == PROBE:
-            self._probed(node, peer, codec.read(codec.PROBES, frame))
+            self._probe_received(node, peer, codec.read(codec.PROBES, frame))
         elif op == codec.ECHO:
-            took_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
-            if 0 <= took_s < FORGET_POLLS * POLL_INTERVAL_S:  # otherwise the clock was changed in the meantime
+            round_trip_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
+            if 0 <= round_trip_s < FORGET_POLLS * POLL_INTERVAL_S:  # otherwise the clock was changed in the meantime
                 if not peer.samples:
                     self._schedule_recompute()
-                peer.samples.append(max(1, round(took_s * 1e6)))
+                peer.samples.append(max(1, round(round_trip_s * 1e6)))
         else:
-            peer.paths = {each.node: each for each in codec.read(codec.PATH_LISTS, frame)}
+            peer.paths = {path.node: path for path in codec.read(codec.PATH_LISTS, frame)}
             self._schedule_recompute()
 
     # --- incoming frames --------------------------------------------------------------------------------------------
 
-    def _probed(self, node: int, peer: HopPeer, probe: LinkProbe) -> None:
+    def _probe_received(self, node: NodeId, peer: HopPeer, probe: LinkProbe) -> None:
         self._links.send(node, LANE, codec.control_frame(codec.ECHO, probe.at_s))
         if peer.direct_up and not peer.samples and probe.begins:
-            self._probe(node, peer, begins=False)  # the first probe may have arrived before the link back was up
-        peer.unheard_polls = 0 if probe.receiving else peer.unheard_polls or SUSPECT_POLLS
+            self._send_probe(node, peer, begins=False)  # the first probe may have arrived before the link back was up
+
+        if probe.receiving:
+            peer.unheard_polls = 0
+        elif not peer.unheard_polls:
+            peer.unheard_polls = SUSPECT_POLLS
         if peer.role != probe.role:
             peer.role = probe.role
             self._schedule_recompute()
-        if not probe.way or (probe.boot == peer.boot and probe.way <= peer.peer_circuit_id):
+
+        is_known_circuit = probe.boot == peer.boot and probe.way <= peer.peer_circuit_id
+        if not probe.way or is_known_circuit:
             return
         if probe.begins:
-            peer.boot, peer.peer_circuit_id, peer.accepts_direct, peer.next = probe.boot, probe.way, True, -1
+            peer.boot = probe.boot
+            peer.peer_circuit_id = probe.way
+            peer.accepts_direct = True
+            peer.next = -1
         else:  # a delayed frame from the peer's previous process has displaced this circuit
-            self._links.send(
-                node, LANE, codec.forwarded_frame(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN)
-            )
+            self._report_broken_circuit(node, probe.boot, probe.way, (self._node, node))
 
-    def _forward(self, source: int, head: ForwardedHeader, frame: bytes) -> None:
-        path = head.path
-        at = path.index(self._node) if self._node in path else 0
-        if not at or path[at - 1] != source:
+    def _report_broken_circuit(self, next_hop: NodeId, boot: int, circuit_id: int, path: tuple[NodeId, ...]) -> None:
+        report = codec.forwarded_frame(boot, circuit_id, number=0, path=path, frame=b"", flags=codec.BROKEN)
+        self._links.send(next_hop, LANE, report)
+
+    def _forwarded_frame_received(self, source: int, header: ForwardedHeader, frame: bytes) -> None:
+        path = header.path
+        position = path.index(self._node) if self._node in path else 0
+        if not position or path[position - 1] != source:
             raise RemoteProtocolError(f"node {source} forwarded a frame with the invalid path {path}")
-        if at < len(path) - 1:
-            has_room = self._links.waiting_bytes(path[at + 1], LANE) < self._forwarded_bytes_max
-            accepted = has_room and self._links.send(path[at + 1], LANE, frame)
-            self.forwarded += accepted
-            self.forward_drops += not accepted
+
+        if position < len(path) - 1:
+            next_hop = path[position + 1]
+            has_space = self._links.waiting_bytes(next_hop, LANE) < self._forwarded_bytes_max
+            if has_space and self._links.send(next_hop, LANE, frame):
+                self.forwarded += 1
+            else:
+                self.forward_drops += 1
             return
+
         origin = path[0]
         peer = self.peers.setdefault(origin, HopPeer())
-        if head.flags & codec.BROKEN:
-            if (head.boot, head.circuit_id) == (self._boot, peer.circuit_id) and peer.hops:
+        if header.flags & codec.BROKEN:
+            if (header.boot, header.circuit_id) == (self._boot, peer.circuit_id) and peer.hops:
                 self._switch_path(origin, peer, peer.hops)
             return
-        if head.boot == peer.boot and head.circuit_id < peer.peer_circuit_id:
+
+        if header.boot == peer.boot and header.circuit_id < peer.peer_circuit_id:
             return
-        if head.number == 0:
-            peer.boot, peer.peer_circuit_id, peer.accepts_direct, peer.next = head.boot, head.circuit_id, False, 0
-        if (head.boot, head.circuit_id, head.number) == (peer.boot, peer.peer_circuit_id, peer.next):
+        if header.number == 0:  # the first frame of a new circuit
+            peer.boot = header.boot
+            peer.peer_circuit_id = header.circuit_id
+            peer.accepts_direct = False
+            peer.next = 0
+
+        if (header.boot, header.circuit_id, header.number) == (peer.boot, peer.peer_circuit_id, peer.next):
             peer.next += 1
-            if head.payload_offset < len(frame):
-                self._upper.received(origin, frame[head.payload_offset :])
+            if header.payload_offset < len(frame):
+                self._upper.received(origin, frame[header.payload_offset :])
         elif not peer.gap_reported:
             peer.gap_reported = True
-            self._links.send(
-                source, LANE, codec.forwarded_frame(head.boot, head.circuit_id, 0, path[::-1], b"", codec.BROKEN)
-            )
+            self._report_broken_circuit(source, header.boot, header.circuit_id, path[::-1])
 
     # --- path selection ---------------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
         for node, peer in list(self.peers.items()):
             peer.silent_polls = 0 if peer.received_data else peer.silent_polls + 1
-            peer.unheard_polls += peer.unheard_polls > 0
-            peer.down = peer.down + 1 if node in self._routes and not peer.direct_up else 0
+            if peer.unheard_polls:
+                peer.unheard_polls += 1
+            is_only_reachable_indirectly = node in self._routes and not peer.direct_up
+            peer.down = peer.down + 1 if is_only_reachable_indirectly else 0
             peer.received_data = peer.gap_reported = False
+
             if peer.direct_up:
-                self._probe(node, peer, begins=False)
+                self._send_probe(node, peer, begins=False)
             elif not peer.hops and not peer.down and peer.silent_polls > FORGET_POLLS:
                 del self.peers[node]
                 if not peer.circuit_id:  # it was seen but never reached, so its loss has not been reported yet
                     self._upper.unlinked(node)
         self._recompute()
 
-    def _probe(self, node: int, peer: HopPeer, *, begins: bool) -> None:
+    def _send_probe(self, node: NodeId, peer: HopPeer, *, begins: bool) -> None:
         circuit_id = peer.circuit_id if peer.hops == (node,) else 0
         probe = LinkProbe(
-            self._boot, circuit_id, begins, peer.silent_polls < SUSPECT_POLLS, self._role, self._clock.seconds()
+            boot=self._boot,
+            way=circuit_id,
+            begins=begins,
+            receiving=peer.silent_polls < SUSPECT_POLLS,
+            role=self._role,
+            at_s=self._clock.seconds(),
         )
         self._links.send(node, LANE, codec.control_frame(PROBE, probe))
 
@@ -269,47 +303,59 @@ class MultiHopRouter:
             for node, peer in linked.items()
             if peer.samples
         }
-        self._on_paths({path.node: path for path in advertised if not path.via and path.node != self._node} | direct)
-        offered = self._routes = routes(self._node, self.peers)
-        for node in offered.keys() - self.peers.keys():
+        peers_of_peers = {path.node: path for path in advertised if not path.via and path.node != self._node}
+        self._on_paths(peers_of_peers | direct)
+
+        self._routes = routes(self._node, self.peers)
+        for node in self._routes.keys() - self.peers.keys():
             self.peers[node] = HopPeer()
+
         paths = []
         for node, peer in sorted(self.peers.items()):
-            waits = not peer.direct_up and not peer.hops and peer.down < DIRECT_WAIT_POLLS and self.address(node)
-            if node in offered and not waits and not peer.is_working(SILENT_POLLS):
-                hops = choose_path(peer.hops, offered[node])
-            else:
-                hops = (node,) if peer.direct_up else ()
+            hops = self._choose_hops(node, peer)
             if hops != peer.hops:
                 if len(hops) > 1 and self.address(node):
                     log.warn("no direct link to node {node}: messages go through node {via}", node=node, via=hops[0])
                 self._switch_path(node, peer, hops)
+
             if node in direct:
                 paths.append(direct[node])
             elif len(hops) == 2 and self.address(node):
                 paths.append(PathAdvertisement(node, hops[0], self.route(node).cost_us))
         self._advertise(paths)
 
+    def _choose_hops(self, node: NodeId, peer: HopPeer) -> tuple[NodeId, ...]:
+        is_unreachable = not peer.direct_up and not peer.hops
+        awaits_direct_link = is_unreachable and peer.down < DIRECT_WAIT_POLLS and self.address(node)
+        if node in self._routes and not awaits_direct_link and not peer.is_working(SILENT_POLLS):
+            return choose_path(peer.hops, self._routes[node])
+        return (node,) if peer.direct_up else ()
+
     def _advertise(self, paths: list[PathAdvertisement]) -> None:
-        if differ(self._paths, paths):
-            self._paths = paths
-            self._version += 1
+        if differ(self._advertised_paths, paths):
+            self._advertised_paths = paths
+            self._paths_version += 1
+
         outdated = [
-            (node, peer) for node, peer in self.peers.items() if peer.direct_up and peer.sent_version != self._version
+            (node, peer)
+            for node, peer in self.peers.items()
+            if peer.direct_up and peer.sent_version != self._paths_version
         ]
-        frame = codec.control_frame(codec.PATHS, self._paths) if outdated else b""
+        frame = codec.control_frame(codec.PATHS, self._advertised_paths) if outdated else b""
         for node, peer in outdated:
             if self._links.send(node, LANE, frame):
-                peer.sent_version = self._version
+                peer.sent_version = self._paths_version
 
-    def _switch_path(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
+    def _switch_path(self, node: NodeId, peer: HopPeer, hops: tuple[int, ...]) -> None:
         """End the current virtual link to ``node``, and start a new one along ``hops`` unless ``hops`` is empty."""
         if peer.hops:
             peer.hops = ()
             self._upper.unlinked(node)
         if hops:
             self._last_circuit_id += 1
-            peer.hops, peer.circuit_id, peer.sent = hops, self._last_circuit_id, 0
+            peer.hops = hops
+            peer.circuit_id = self._last_circuit_id
+            peer.sent = 0
             if len(hops) == 1:
-                self._probe(node, peer, begins=True)
+                self._send_probe(node, peer, begins=True)
             self._upper.linked(node)

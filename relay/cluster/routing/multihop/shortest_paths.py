@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from relay.cluster.routing.multihop.codec import PathAdvertisement
+from relay.util.node_ids import NodeId
 
 SAMPLES: Final = 10
 """The number of round-trip samples per link.
@@ -106,36 +107,44 @@ class HopPeer:
         return self.direct_up and (not self.samples or max(self.silent_polls, self.unheard_polls) < polls_max)
 
 
-def routes(local_node: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
+def routes(local_node: NodeId, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
     """Return all paths through other nodes, grouped by destination."""
-    result: dict[int, list[HopRoute]] = {}
-    for first, peer in peers.items():
+    routes_by_node: dict[int, list[HopRoute]] = {}
+    for first_hop, peer in peers.items():
         if not peer.is_working(SUSPECT_POLLS):
             continue
         cost_us = peer.cost_us + HOP_US
         for node, path in peer.paths.items():
-            if len({local_node, first, node, path.via}) == 4:
-                hops = (first, path.via, node) if path.via else (first, node)
-                result.setdefault(node, []).append(HopRoute(cost_us + path.cost_us, hops))
-    return result
+            is_loop_free = len({local_node, first_hop, node, path.via}) == 4
+            if is_loop_free:
+                hops = (first_hop, path.via, node) if path.via else (first_hop, node)
+                routes_by_node.setdefault(node, []).append(HopRoute(cost_us + path.cost_us, hops))
+    return routes_by_node
 
 
-def choose_path(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
+def choose_path(current: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
     """Choose a path from ``offered``.
 
-    The current path, ``present``, is kept unless it is no longer offered or another path is much cheaper.
+    The ``current`` path is kept unless it is no longer offered or another path is much cheaper.
     """
     best = min(offered)
-    cost_us = next((each.cost_us for each in offered if each.hops == present), None)
-    if cost_us is None or (best.cost_us * 2 < cost_us and cost_us - best.cost_us > BETTER_US):
+    current_cost_us = next((route.cost_us for route in offered if route.hops == current), None)
+    if current_cost_us is None:
         return best.hops
-    return present
+
+    is_much_cheaper = best.cost_us * 2 < current_cost_us and current_cost_us - best.cost_us > BETTER_US
+    return best.hops if is_much_cheaper else current
 
 
-def differ(advertised: list[PathAdvertisement], now: list[PathAdvertisement]) -> bool:
+def differ(advertised: list[PathAdvertisement], current: list[PathAdvertisement]) -> bool:
     """Return whether the paths have changed enough to advertise again, ignoring small changes in round-trip time."""
-    return len(advertised) != len(now) or any(
-        (old.node, old.via, old.role, old.address) != (new.node, new.via, new.role, new.address)
-        or abs(old.cost_us - new.cost_us) > max(old.cost_us // 4, BETTER_US // 4)
-        for old, new in zip(advertised, now, strict=True)
-    )
+    if len(advertised) != len(current):
+        return True
+
+    for old, new in zip(advertised, current, strict=True):
+        if (old.node, old.via, old.role, old.address) != (new.node, new.via, new.role, new.address):
+            return True
+        tolerance_us = max(old.cost_us, BETTER_US) // 4
+        if abs(old.cost_us - new.cost_us) > tolerance_us:
+            return True
+    return False

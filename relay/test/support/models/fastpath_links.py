@@ -39,7 +39,7 @@ class Linked:
             return handle(*args)
 
         vars(transport)["send"] = sent
-        table = self.exchange.arrivals._table
+        table = self.exchange.arrivals._handlers
         for op in (codec.EVENT, codec.TARGETED, codec.PULL, codec.REPLY):
             table[op] = partial(counted, table[op])
 
