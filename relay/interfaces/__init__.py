@@ -32,6 +32,7 @@ from relay.interfaces.raft import ICandidacy as ICandidacy
 from relay.interfaces.raft import IElections as IElections
 from relay.interfaces.raft import IFileBackedStateMachine as IFileBackedStateMachine
 from relay.interfaces.raft import IFileReplicaMachine as IFileReplicaMachine
+from relay.interfaces.raft import INodeTransport as INodeTransport
 from relay.interfaces.raft import IRaftGroup as IRaftGroup
 from relay.interfaces.raft import IRaftReceiver as IRaftReceiver
 from relay.interfaces.raft import IRaftTransport as IRaftTransport

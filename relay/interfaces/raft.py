@@ -214,8 +214,8 @@ class IRaftReceiver(Interface):
         """
 
 
-class IRaftTransport(Interface):
-    """Sends Raft frames to other nodes, in priority classes called lanes.
+class INodeTransport(Interface):
+    """Sends frames to other nodes, in priority classes called lanes.
 
     While a link is up, the frames of one lane arrive whole, in order and at most once. A lower lane number means a
     higher priority, so a frame overtakes the unsent frames in lanes with higher numbers. If a frame is lost, so are all
@@ -234,6 +234,10 @@ class IRaftTransport(Interface):
 
     def drop(node: int) -> None:
         """Close the link to a node that was removed from the cluster, and stop reconnecting to it."""
+
+
+IRaftTransport = INodeTransport
+"""The name of ``INodeTransport`` up to version 0.3."""
 
 
 class ICandidacy(Interface):

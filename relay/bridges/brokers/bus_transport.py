@@ -36,7 +36,7 @@ from zope.interface import implementer
 
 from relay.bridges.brokers.interfaces import ALL
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 
 HEARTBEAT, BYE, STATE, PART, LAST = range(1, 6)
 _HEAD: Final = Struct(">BQIIIIQQ")
@@ -80,9 +80,9 @@ class BusPeer:
         self.ack_due = False  # whether ``received`` still needs to be acknowledged
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class BusTransport:
-    """Implements ``IRaftTransport`` on top of an unreliable bus.
+    """Implements ``INodeTransport`` on top of an unreliable bus.
 
     Args:
         node: A non-zero number, chosen at random for each run of the process.
@@ -166,7 +166,7 @@ class BusTransport:
             link.gap_round = round_
             self._transmit(link, STATE, link.sent)
 
-    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+    # --- INodeTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
         link = self._links.get(node)

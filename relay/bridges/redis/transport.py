@@ -1,4 +1,4 @@
-"""Carries messages between nodes over Redis pub/sub, implementing ``IRaftTransport`` for ``relay.cluster.routing``.
+"""Carries messages between nodes over Redis pub/sub, implementing ``INodeTransport`` for ``relay.cluster.routing``.
 
 ::
 
@@ -38,7 +38,7 @@ from zope.interface import implementer
 
 from relay.bridges.redis.connection import RedisConnection
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.log_throttle import LogThrottle
 
 log = Logger(namespace="relay.bridges.redis_links")
@@ -122,9 +122,9 @@ class RedisSubscription:
         self._on_subscribed(False)
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class RedisTransport:
-    """Implements ``IRaftTransport`` with Redis pub/sub.
+    """Implements ``INodeTransport`` with Redis pub/sub.
 
     Args:
         node: A unique number, chosen at random for each run of the process.
@@ -197,7 +197,7 @@ class RedisTransport:
                 lambda failure: log.failure("closing the connection to redis", failure=failure)
             )
 
-    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+    # --- INodeTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
         """Publish ``frame`` to ``node``. Return False if there is no link or the send buffer is full."""

@@ -1,4 +1,4 @@
-"""Maintains TCP links to all other nodes, implementing :class:`relay.interfaces.IRaftTransport`.
+"""Maintains TCP links to all other nodes, implementing :class:`relay.interfaces.INodeTransport`.
 
 Each node dials every other node. A node sends on the links that it dialled, and receives on the links that it accepted.
 Two nodes that dial each other at the same time therefore never create a redundant connection. When a link is lost, the
@@ -56,7 +56,7 @@ from relay.cluster.links.handshake import (
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.link_log import LinkLog
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.wire.secure import KEY_BYTES
 
@@ -86,7 +86,7 @@ class LinkOptions:
     repeat_s: float = 60.0
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class TcpTransport:
     """Dials and accepts links, and passes incoming frames to ``receiver``.
 
@@ -171,7 +171,7 @@ class TcpTransport:
             if self._poller.running:
                 dialer.dial()
 
-    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+    # --- INodeTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
         """Queue ``frame``. Return False if there is no link or the queue for ``lane`` is full."""

@@ -28,7 +28,7 @@ from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.requests import Outcome
 from relay.cluster.raft.types import Message
 from relay.errors import InternalError
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 
 log = Logger(namespace="relay.cluster.turn")
 
@@ -50,7 +50,7 @@ class ReadyBatcher:
         self,
         node: int,
         stores: RaftStores,
-        transport: IRaftTransport,
+        transport: INodeTransport,
         options: GroupOptions,
         at_turn_end: Callable[[Callable[[], object]], object],
         random_below: Callable[[int], int],

@@ -36,7 +36,7 @@ from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.manager import GroupSnapshots
 from relay.cluster.multiraft.startup import audit, begin
 from relay.errors import Conflict, RemoteProtocolError, Unavailable
-from relay.interfaces import IRaftReceiver, IRaftTransport, IStateMachine
+from relay.interfaces import INodeTransport, IRaftReceiver, IStateMachine
 
 
 @implementer(IRaftReceiver)
@@ -54,7 +54,7 @@ class MultiRaft:
         node: int,
         *,
         stores: RaftStores,
-        transport: IRaftTransport,
+        transport: INodeTransport,
         clock: IReactorTime,
         at_turn_end: Callable[[Callable[[], object]], object],
         random_below: Callable[[int], int],

@@ -40,7 +40,7 @@ from relay.cluster.links.frames import (
 )
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, Message, entries_size
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 
 
 def combine(first: Message, second: Message, bytes_max: int) -> Message | None:
@@ -133,7 +133,7 @@ class PeerBatch:
         """Add the last heartbeat of an idle group that is about to stop sending heartbeats."""
         self._heartbeats.append(heartbeat)
 
-    def flush(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
+    def flush(self, transport: INodeTransport, node: int, frame_bytes_max: int) -> list[int]:
         """Send the batch, and return the numbers of the groups whose appends could not be sent."""
         lost: list[int] = []
         send = transport.send
@@ -150,13 +150,13 @@ class PeerBatch:
         self.sent_this_tick = True
         return lost
 
-    def live(self, transport: IRaftTransport, node: int) -> None:
+    def live(self, transport: INodeTransport, node: int) -> None:
         """Send a keepalive, unless a frame was sent since the previous call."""
         if not self.sent_this_tick:
             transport.send(node, URGENT, NOTHING)
         self.sent_this_tick = False
 
-    def _flush_appends(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
+    def _flush_appends(self, transport: INodeTransport, node: int, frame_bytes_max: int) -> list[int]:
         groups = self._appends.latest
         parts = self._appends.take()
         if sum(map(len, parts)) <= frame_bytes_max:  # fast path
@@ -177,7 +177,7 @@ class PeerBatches:
 
     __slots__ = ("_dirty", "_frame_bytes_max", "_message_bytes_max", "_transport", "nodes")
 
-    def __init__(self, transport: IRaftTransport, frame_bytes_max: int, message_bytes_max: int) -> None:
+    def __init__(self, transport: INodeTransport, frame_bytes_max: int, message_bytes_max: int) -> None:
         self.nodes: dict[int, PeerBatch] = {}
         self._transport = transport
         self._frame_bytes_max = frame_bytes_max

@@ -23,7 +23,7 @@ from relay.cluster.routing.codec import (
     plain_record,
 )
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 
 if TYPE_CHECKING:
     from relay.cluster.routing.peers import PeerNode
@@ -41,7 +41,7 @@ class RecordBatcher:
     def __init__(
         self,
         peers: Sequence[PeerNode],
-        transport: IRaftTransport,
+        transport: INodeTransport,
         interest: LocalInterest,
         clock: IReactorTime,
         at_turn_end: Callable[[Callable[[], None]], object],

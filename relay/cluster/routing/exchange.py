@@ -16,7 +16,7 @@ from relay.cluster.routing.interest_announcer import InterestAnnouncer
 from relay.cluster.routing.outbound import NOTHING, RemoteNodes
 from relay.cluster.routing.peers import MessageOptions, PeerNode, PeerNodes
 from relay.cluster.routing.remote_presence import RemotePresence
-from relay.interfaces import ILocalNode, IRaftTransport
+from relay.interfaces import ILocalNode, INodeTransport
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode
@@ -60,7 +60,7 @@ class MessageExchange:
         boot: int,
         prefix: str,
         local_node: ILocalNode,
-        transport: IRaftTransport,
+        transport: INodeTransport,
         clock: IReactorTime,
         wheel: TimerWheel,
         at_turn_end: Callable[[Callable[[], None]], object],

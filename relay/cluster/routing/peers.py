@@ -41,7 +41,7 @@ from relay.cluster.routing.interest import InterestCursor, LocalInterest
 from relay.cluster.routing.multihop.codec import FORWARDED_HEADER_BYTES_MAX
 from relay.config.cluster import ClusterMessages
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.node_ids import NodeId, NodeMask
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -210,7 +210,7 @@ class PeerNodes:
 
     def __init__(
         self,
-        transport: IRaftTransport,
+        transport: INodeTransport,
         interest: LocalInterest,
         directory: InterestDirectory,
         clock: IReactorTime,

@@ -33,7 +33,7 @@ from zope.interface import implementer
 
 from relay.cluster.routing.codec import BATCH, CIRCUIT_TABLE, FORWARDED, LANE, WORKER_TABLE, frame_of, plain_record
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.node_ids import NodeId
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
 
@@ -114,7 +114,7 @@ def _report_circuit_changes(upper: IRaftReceiver, before: Table, after: Table) -
             upper.linked(process)
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class PrimaryWorkerTransport:
     """The transport of worker 0, or of a node's only process. It forwards frames between workers and other nodes.
 
@@ -124,7 +124,7 @@ class PrimaryWorkerTransport:
         first: The number from which virtual links are numbered. It must be different after each restart.
     """
 
-    def __init__(self, node: NodeId, outer: IRaftTransport, clock: IReactorTime, first: int) -> None:
+    def __init__(self, node: NodeId, outer: INodeTransport, clock: IReactorTime, first: int) -> None:
         self.nodes = ReceiverCallbacks(self._linked, self._unlinked, self._received)
         self.workers = ReceiverCallbacks(self._worker_linked, self._worker_unlinked, self._worker_frame_received)
         self._node = node
@@ -132,7 +132,7 @@ class PrimaryWorkerTransport:
         self._clock = clock
         self._last_number = first
         self._upper: IRaftReceiver = ReceiverCallbacks(_noop, _noop, _noop)
-        self._worker_links: IRaftTransport | None = None
+        self._worker_links: INodeTransport | None = None
         self._link_numbers: dict[int, int] = {}
         """The linked nodes, each with a number that identifies its current link."""
         self._peer_workers: dict[int, tuple[float, Table]] = {}
@@ -151,7 +151,7 @@ class PrimaryWorkerTransport:
         self._upper = upper
         self._poll()
 
-    def join(self, inner: IRaftTransport) -> IRaftReceiver:
+    def join(self, inner: INodeTransport) -> IRaftReceiver:
         """Attach ``inner``, the transport to the local workers, and return the object that must be its receiver.
 
         On that transport, worker 1 has the node number 2, worker 2 has the number 3, and so on.
@@ -165,7 +165,7 @@ class PrimaryWorkerTransport:
             self._poll_call.cancel()
             self._poll_call = None
 
-    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+    # --- INodeTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: NodeId, lane: int, frame: bytes) -> bool:
         """Queue a frame for a process."""
@@ -336,7 +336,7 @@ def _secondary_workers(table: Table) -> Table:
     return {process: row for process, row in table.items() if worker_of(process)}
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class SecondaryWorkerTransport:
     """The transport of a worker other than worker 0. It reaches other nodes through worker 0.
 
@@ -345,7 +345,7 @@ class SecondaryWorkerTransport:
             this object's ``workers`` attribute the receiver of that transport.
     """
 
-    def __init__(self, node: NodeId, inner: IRaftTransport) -> None:
+    def __init__(self, node: NodeId, inner: INodeTransport) -> None:
         self.workers = ReceiverCallbacks(self._linked, self._unlinked, self._received)
         self._node = node
         self._worker_links = inner

@@ -10,7 +10,7 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import MessageOptions
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
-from relay.interfaces import IRaftTransport, ISharedTables
+from relay.interfaces import INodeTransport, ISharedTables
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 
@@ -32,7 +32,7 @@ class NodeConnector:
         node: NodeServices,
         number: int,
         boot: int,
-        links: IRaftTransport,
+        links: INodeTransport,
         options: MessageOptions,
         shared_tables: ISharedTables | None = None,
         features: tuple[str, ...] = (),

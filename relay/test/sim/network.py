@@ -1,6 +1,6 @@
 """Simulated links between nodes, and their faults.
 
-A link honours the ``IRaftTransport`` contract: while it is up, the frames of each lane (priority class) arrive once and
+A link honours the ``INodeTransport`` contract: while it is up, the frames of each lane (priority class) arrive once and
 in order. A partition holds frames back in one or both directions; when it ends, they arrive late or the link is reset.
 A reset drops the frames in flight. Each end notices it separately, and the link reconnects after a while.
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from zope.interface import implementer
 
 from relay.cluster.links.frames import LANES
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 
 if TYPE_CHECKING:
     from relay.test.sim.node import Node
@@ -46,7 +46,7 @@ class Direction:
         self.last_s = [0.0] * LANES
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class SimTransport:
     """The Raft transport of one incarnation of a node."""
 

@@ -40,7 +40,7 @@ from relay.cluster.routing.multihop.shortest_paths import (
     routes,
 )
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.messages.routes")
@@ -53,7 +53,7 @@ DIRECT_WAIT_POLLS: Final = 3
 FORGET_POLLS: Final = 60
 
 
-@implementer(IRaftTransport, IRaftReceiver)
+@implementer(INodeTransport, IRaftReceiver)
 class MultiHopRouter:
     """Wraps the transport ``links`` so that nodes without a direct link are still reachable.
 
@@ -69,7 +69,7 @@ class MultiHopRouter:
         self,
         node: NodeId,
         boot: int,
-        links: IRaftTransport,
+        links: INodeTransport,
         clock: IReactorTime,
         *,
         address: Callable[[int], str],
@@ -117,7 +117,7 @@ class MultiHopRouter:
                 return route
         return HopRoute(peer.cost_us if peer.hops else 0, peer.hops)
 
-    # --- IRaftTransport ---------------------------------------------------------------------------------------------
+    # --- INodeTransport ---------------------------------------------------------------------------------------------
 
     def send(self, node: NodeId, lane: int, frame: bytes) -> bool:
         """Queue ``frame``. Return False if there is no route or its first link is full."""

@@ -8,7 +8,7 @@ from twisted.internet.defer import inlineCallbacks
 from zope.interface.verify import verifyObject
 
 from relay.bridges.redis.connection import RedisCredentials
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 from relay.test.support.scenarios.redis_links import ROOM, LinksTestCase
 
 
@@ -19,7 +19,7 @@ class RedisLinkTests(LinksTestCase):
     def test_frames_arrive_whole_and_in_order(self):
         """Nodes find each other; frames arrive whole, in order, at the one that they are for."""
         (a, at_a), (b, at_b), (_, at_c) = (self.node(number) for number in (1, 2, 3))
-        verifyObject(IRaftTransport, a)
+        verifyObject(INodeTransport, a)
         yield self.until(lambda: at_a.up == {2, 3} and at_b.up == {1, 3} and at_c.up == {1, 2})
         frames = [bytes([number]) * number * 10 for number in range(1, 100)]
         self.assertTrue(all(a.send(2, 0, frame) for frame in frames))

@@ -20,7 +20,7 @@ from relay.cluster.multiraft.options import GroupOptions
 from relay.cluster.multiraft.startup import prepare
 from relay.cluster.raft.types import Entry
 from relay.errors import RelayError
-from relay.interfaces import IRaftTransport, IStateMachine
+from relay.interfaces import INodeTransport, IStateMachine
 from relay.store.snapshots import SnapshotStore
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite, LogOptions
@@ -72,7 +72,7 @@ class ListMachine:
         self.leaders.append((leader, term, leading))
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class MemoryTransport:
     """One node's end of the in-memory links."""
 

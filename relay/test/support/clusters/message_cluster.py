@@ -14,12 +14,12 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import MessageOptions
 from relay.config import Config
 from relay.core.internode.inbound import LocalNode
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 from relay.test.support.fixtures.core import Core, Guest
 from relay.wire import kinds
 
 
-@implementer(IRaftTransport)
+@implementer(INodeTransport)
 class MemoryTransport:
     """Carries one node's frames to the others. They arrive in the next reactor iteration."""
 

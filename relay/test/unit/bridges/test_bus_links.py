@@ -17,7 +17,7 @@ from relay.bridges.brokers.interfaces import ALL, ConnectionParams
 from relay.bridges.brokers.nats_protocol import LINE_BYTES_MAX, NatsMessage, NatsProtocol
 from relay.config.bridges import Bus
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftTransport
+from relay.interfaces import INodeTransport
 
 SILENT_S = 10.0
 ROOM = 1 << 20
@@ -92,7 +92,7 @@ class World:
 
 
 class LinkTests(SynchronousTestCase):
-    """The promise of ``IRaftTransport``, and more: nothing is lost while a link stands."""
+    """The promise of ``INodeTransport``, and more: nothing is lost while a link stands."""
 
     def chaos(self, seed: int, silences: bool) -> World:
         """Two nodes send while the broker does what it likes."""
@@ -141,7 +141,7 @@ class LinkTests(SynchronousTestCase):
         """It is not sent anything again, however long it takes."""
         world = World()
         one = world.ends[1]
-        verifyObject(IRaftTransport, one.links)
+        verifyObject(INodeTransport, one.links)
         one.send(2, b"once")
         for _ in range(10):
             one.links.poll()

@@ -10,7 +10,7 @@ from zope.interface.verify import verifyObject
 from relay.cluster.links import frames
 from relay.cluster.links.frames import BULK, Heartbeat, decode_heartbeats
 from relay.errors import BadBody, Conflict, DeadlineExceeded, Full, RelayError, Unavailable
-from relay.interfaces import IRaftGroup, IRaftReceiver, IRaftTransport, IStateMachine
+from relay.interfaces import INodeTransport, IRaftGroup, IRaftReceiver, IStateMachine
 from relay.test.support.clusters.group_cluster import GroupCluster, ListMachine, Member, others
 
 
@@ -22,7 +22,7 @@ class InterfaceTests(SynchronousTestCase):
         member = GroupCluster(1)[1]
         verifyObject(IRaftReceiver, member.groups)
         verifyObject(IRaftGroup, member.group())
-        verifyObject(IRaftTransport, member.transport)
+        verifyObject(INodeTransport, member.transport)
         verifyObject(IStateMachine, ListMachine())
 
 

@@ -11,7 +11,7 @@ from relay.cluster.routing.codec import EVENT, TARGETED
 from relay.config import Config
 from relay.config.auth import Auth, Permit
 from relay.core.permissions import permissions_for
-from relay.interfaces import IDirectory, ILocalNode, IRaftReceiver, IRaftTransport, IRemoteNodes
+from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiver, IRemoteNodes
 from relay.test.support.clusters.admin_requests import Desks
 from relay.test.support.clusters.message_cases import KEPT, MessageTestCase
 from relay.test.support.fixtures.core import Guest
@@ -30,7 +30,7 @@ class PublishTests(MessageTestCase):
         verifyObject(IDirectory, messages.announcements)
         verifyObject(ILocalNode, messages.local_node)
         verifyObject(IRaftReceiver, messages.peers)
-        verifyObject(IRaftTransport, self.all.transports[1])
+        verifyObject(INodeTransport, self.all.transports[1])
 
     def test_only_nodes_with_members(self):
         """A publication is one frame to each node with members or a pattern that matches, and none to the others."""

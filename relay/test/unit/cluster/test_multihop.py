@@ -17,14 +17,14 @@ from relay.cluster.routing.codec import frame_of, plain_record, records_of
 from relay.cluster.routing.multihop import codec
 from relay.cluster.routing.multihop.router import FORGET_POLLS, MultiHopRouter
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 
 STEP_S = 0.01
 ROOM = 10_000
 Pair = tuple[int, int]
 
 
-@implementer(IRaftTransport, IRaftReceiver)
+@implementer(INodeTransport, IRaftReceiver)
 class Node:
     """What is under and above the routes of one node. It numbers what it sends on each way; ``got``: by sender."""
 
@@ -143,7 +143,7 @@ class Ways(SynchronousTestCase):
     def test_nothing_is_forwarded_while_links_are_up(self):
         """While links stand nothing is passed on, and each node knows the round trips."""
         world = World(3)
-        self.assertTrue(verifyObject(IRaftTransport, world.nodes[1].routes))
+        self.assertTrue(verifyObject(INodeTransport, world.nodes[1].routes))
         world.delay_s[1, 2] = 0.05
         world.run(15)
         self.assertTrue(world.reaches(1, 2))

@@ -26,7 +26,7 @@ from relay.cluster.links.link import LENGTH, Deframer, IncomingLink
 from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import STABLE_S, WAITING_MAX, AcceptFactory, LinkOptions, TcpTransport
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IRaftReceiver, IRaftTransport
+from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.test.support.fixtures.links import Receiver, anybody, framed, hello_of, lines_said, side
 from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, ephemeral_public
 from relay.wire.secure_records import StreamOpener, StreamSealer
@@ -75,7 +75,7 @@ class TransportTests(SynchronousTestCase):
         self.transport.add(2, "tcp:h2:7400")
         self.transport.start()
         self.addCleanup(self.transport.stop)
-        verifyObject(IRaftTransport, self.transport)
+        verifyObject(INodeTransport, self.transport)
         verifyObject(IRaftReceiver, self.receiver)
 
     def random_bytes(self, size: int) -> bytes:
