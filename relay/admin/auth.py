@@ -62,7 +62,7 @@ TICKET_INVALID: Final = "the ticket has expired or was already used; get a new o
 UNKNOWN: Final = "unknown API key (api.keys)"
 TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
-_TICKET: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
+_TICKET_PATTERN: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
 SOURCE: Final = "api"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key or certificate."""
 KEY_ENDED: Final = "the API key was changed or removed (api.keys)"
@@ -88,12 +88,12 @@ class TemporaryKey:
     """A key issued at run time and held only in memory.
 
     Attributes:
-        end: The timer that expires the key.
+        expiry_timer: The timer that expires the key.
         single_use: Whether the key is a ticket, valid for a single request.
     """
 
     caller: Caller
-    end: TimerCall
+    expiry_timer: TimerCall
     single_use: bool
 
 
@@ -122,23 +122,24 @@ class ApiKeyAuthenticator:
         wall: Callable[[], float] = time.time,
     ) -> None:
         self._wall = wall
-        self._identify = identify
+        self._verify_token = identify
         self._on_rejected = on_rejected
         self._wheel = wheel
         self._unconfigured = unconfigured
-        self._waiting = 0
+        self._delayed_rejections = 0
         self._issued: dict[bytes, TemporaryKey] = {}
         self.configure(config)
 
     def configure(self, config: Api) -> None:
         """Apply a new configuration. A temporary key gets the new permissions of the key for which it was issued."""
         self._config = config
-        keys = [caller_for(f"key {each.name}", each, each.hash.encode()) for each in config.keys]
+        keys = [caller_for(f"key {key.name}", key, key.hash.encode()) for key in config.keys]
         certificates = [
-            caller_for(f"certificate {each.name}", each, b"certificate " + each.name.encode())
-            for each in config.certificates
+            caller_for(f"certificate {certificate.name}", certificate, b"certificate " + certificate.name.encode())
+            for certificate in config.certificates
         ]
-        self._callers_by_source = {each.source: each for each in (*keys, *certificates)}
+        self._callers_by_source = {caller.source: caller for caller in (*keys, *certificates)}
+
         local_role = config.this_machine
         if local_role == "auto":
             local_role = "publish" if self._unconfigured else "nobody"
@@ -147,7 +148,8 @@ class ApiKeyAuthenticator:
             self._callers_by_source[THIS_MACHINE] = Caller(
                 name="a program", realm="default", permissions=PERMISSIONS[self._local_role], source=THIS_MACHINE
             )
-        self._sources = {source_of(each) for each in self._callers_by_source.values()}
+
+        self._sources = {source_of(caller) for caller in self._callers_by_source.values()}
 
     def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller`` that is valid on this node only.
@@ -157,16 +159,18 @@ class ApiKeyAuthenticator:
             once: Make the key a ticket, which is valid for a single request. A ticket can be used to log in.
         """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
-        name = hash_of(key).encode()
+        key_hash = hash_of(key).encode()
         self._evict_oldest(caller, once)
+
         now = self._wall()
         lifetime_s = self._config.login_s if lifetime_s is None else lifetime_s
         if caller.expires_at is not None:
             lifetime_s = max(0.0, min(lifetime_s, caller.expires_at - now))
         if not once:  # a ticket's lifetime limits only when it can be used, not the stream that it opens
             caller = attrs.evolve(caller, expires_at=now + lifetime_s)
-        end = self._wheel.after(lifetime_s, lambda: self._issued.pop(name))
-        self._issued[name] = TemporaryKey(caller, end, once)
+
+        expiry_timer = self._wheel.after(lifetime_s, lambda: self._issued.pop(key_hash))
+        self._issued[key_hash] = TemporaryKey(caller, expiry_timer, once)
         return key
 
     def _evict_oldest(self, caller: Caller, once: bool) -> None:
@@ -177,11 +181,12 @@ class ApiKeyAuthenticator:
         """
         if len(self._issued) < self._config.logins_max:
             return
-        same = [name for name, each in self._issued.items() if each.single_use == once]
-        while len(same) >= self._config.logins_max:
-            oldest = next((name for name in same if self._issued[name].caller.name == caller.name), same[0])
-            same.remove(oldest)
-            self._issued.pop(oldest).end.cancel()
+        same_kind = [key_hash for key_hash, issued in self._issued.items() if issued.single_use == once]
+        while len(same_kind) >= self._config.logins_max:
+            own_keys = (key_hash for key_hash in same_kind if self._issued[key_hash].caller.name == caller.name)
+            oldest = next(own_keys, same_kind[0])
+            same_kind.remove(oldest)
+            self._issued.pop(oldest).expiry_timer.cancel()
 
     def login(self, caller: Caller, request: Request) -> str:
         """Return an expiring key for ``caller`` to store.
@@ -189,25 +194,29 @@ class ApiKeyAuthenticator:
         If the caller authenticated with a temporary key or a token, return that same credential, so that logging in
         again cannot extend its lifetime.
         """
-        _, sent = _split_authorization(request.get(b"authorization") or b"")
-        expires = _hash_of_bytes(sent) in self._issued or sent.count(b".") == TOKEN_DOTS
-        return sent.decode("latin-1") if expires else self.issue(caller)
+        _, credential = _split_authorization(request.get(b"authorization") or b"")
+        is_temporary = _hash_of_bytes(credential) in self._issued or credential.count(b".") == TOKEN_DOTS
+        return credential.decode("latin-1") if is_temporary else self.issue(caller)
 
-    def _temporary_caller(
-        self, name: bytes, address: str, client: bool, only_once: bool = False
+    def _identify_by_temporary_key(
+        self, key_hash: bytes, address: str, client: bool, tickets_only: bool = False
     ) -> Caller | Awaitable[Caller] | None:
         """Identify the holder of a temporary key, with the current permissions of the original credential."""
-        issued = self._issued.get(name)
-        if issued is None or (only_once and not issued.single_use):
+        issued = self._issued.get(key_hash)
+        if issued is None or (tickets_only and not issued.single_use):
             return None
         if issued.single_use:
-            issued.end.cancel()
-            del self._issued[name]
-        before = issued.caller
-        if before.token:
-            return self._identify_by_token(before.token, address, client, before.expires_at)
-        known = self._callers_by_source.get(before.source) if before.source else before
-        return None if known is None else attrs.evolve(known, address=address, expires_at=before.expires_at)
+            issued.expiry_timer.cancel()
+            del self._issued[key_hash]
+
+        original = issued.caller
+        if original.token:
+            return self._identify_by_token(original.token, address, client, original.expires_at)
+
+        current = self._callers_by_source.get(original.source) if original.source else original
+        if current is None:
+            return None
+        return attrs.evolve(current, address=address, expires_at=original.expires_at)
 
     def review(self, identity: Identity) -> Identity:
         """Check an identity that ``session_identity`` created.
@@ -229,7 +238,7 @@ class ApiKeyAuthenticator:
                     reply = await self._next_while_valid(caller, replies)
                 except StopAsyncIteration:
                     return
-                await self._verify(caller)
+                await self._revalidate(caller)
                 yield reply
 
     async def _next_while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> T:
@@ -242,29 +251,29 @@ class ApiKeyAuthenticator:
             try:
                 while True:
                     await self._sleep(STREAM_CHECK_S)
-                    await self._verify(caller)
+                    await self._revalidate(caller)
             except RelayError as error:
-                failed.append(error)
-                waiting.cancel()
+                auth_errors.append(error)
+                pending_reply.cancel()
 
-        failed: list[RelayError] = []
-        waiting = Deferred.fromCoroutine(next_reply())
-        watching = Deferred.fromCoroutine(watch()).addErrback(lambda failure: failure.trap(CancelledError))
+        auth_errors: list[RelayError] = []
+        pending_reply = Deferred.fromCoroutine(next_reply())
+        watcher = Deferred.fromCoroutine(watch()).addErrback(lambda failure: failure.trap(CancelledError))
         try:
-            return await waiting
+            return await pending_reply
         except CancelledError:
-            if failed:
-                raise failed[0] from None
+            if auth_errors:
+                raise auth_errors[0] from None
             raise
         finally:
-            if not failed:
-                watching.cancel()
+            if not auth_errors:
+                watcher.cancel()
 
-    async def _verify(self, caller: Caller) -> None:
+    async def _revalidate(self, caller: Caller) -> None:
         """Raise ``RelayError`` unless the caller's credentials still give it the same access."""
         if caller.token:
-            found = self._identify(caller.token)
-            identity = found if isinstance(found, Identity) else await found
+            result = self._verify_token(caller.token)
+            identity = result if isinstance(result, Identity) else await result
             if (
                 _permissions_of(identity) != caller.permissions
                 or identity.permissions.permit != caller.name_permissions.permit
@@ -298,15 +307,18 @@ class ApiKeyAuthenticator:
         if scheme == b"bearer" and key.count(b".") == TOKEN_DOTS:
             return key.decode("ascii", "replace")
         if scheme or TICKET in request.query:
-            found = self.caller(request, client=True)
-            return _as_subscriber(found) if isinstance(found, Caller) else self._await_subscriber(found)
-        known = self._identify_by_certificate(request) if request.client.certificate else None
-        if known is None and request.caller.local:
-            known = self._callers_by_source.get(THIS_MACHINE)
-        return _as_subscriber(known) if known is not None and "read" in known.permissions else ""
+            result = self.caller(request, client=True)
+            return _as_subscriber(result) if isinstance(result, Caller) else self._await_subscriber(result)
 
-    async def _await_subscriber(self, found: Awaitable[Caller]) -> Identity | str:
-        return _as_subscriber(await found)
+        caller = self._identify_by_certificate(request) if request.client.certificate else None
+        if caller is None and request.caller.local:
+            caller = self._callers_by_source.get(THIS_MACHINE)
+        if caller is None or "read" not in caller.permissions:
+            return ""
+        return _as_subscriber(caller)
+
+    async def _await_subscriber(self, pending_caller: Awaitable[Caller]) -> Identity | str:
+        return _as_subscriber(await pending_caller)
 
     def caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
         """Identify the caller of ``request``.
@@ -317,24 +329,29 @@ class ApiKeyAuthenticator:
         Raises:
             HttpError: If authentication fails. For an invalid key, the error is delayed.
         """
-        before = request.known.authenticated
-        if before is not None and before[0] is self._callers_by_source:
-            assert isinstance(before[1], Caller)
-            return before[1]
+        cached = request.known.authenticated
+        if cached is not None:
+            callers_when_cached, cached_caller = cached
+            if callers_when_cached is self._callers_by_source:
+                assert isinstance(cached_caller, Caller)
+                return cached_caller
+
         authorization = request.get(b"authorization")
         if authorization is None:
             return self._identify_without_key(request, client)
+
         scheme, key = _split_authorization(authorization)
-        name = _hash_of_bytes(key)
-        known = self._callers_by_source.get(name)
-        if known is not None and scheme == b"bearer":
-            return self._remember(request, known)
+        key_hash = _hash_of_bytes(key)
+        key_holder = self._callers_by_source.get(key_hash)
+        if key_holder is not None and scheme == b"bearer":
+            return self._cache_caller(request, key_holder)
+
         address = request.caller.address
         if scheme != b"bearer":
             return self._refuse(address)
         if key.count(b".") == TOKEN_DOTS:
             return self._identify_by_token(key.decode("ascii", "replace"), address, client)
-        return self._temporary_caller(name, address, client) or self._refuse(address)
+        return self._identify_by_temporary_key(key_hash, address, client) or self._refuse(address)
 
     def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
         """Identify the caller of a request that may come from a client library for Centrifugo's API.
@@ -349,8 +366,11 @@ class ApiKeyAuthenticator:
                 key = dict(parse_qsl(request.query)).get("api_key", "").encode()
         if not key:
             return self.caller(request)
-        known, address = self._callers_by_source.get(_hash_of_bytes(key)), request.caller.address
-        return self._refuse(address) if known is None else attrs.evolve(known, address=address)
+
+        key_holder = self._callers_by_source.get(_hash_of_bytes(key))
+        if key_holder is None:
+            return self._refuse(request.caller.address)
+        return attrs.evolve(key_holder, address=request.caller.address)
 
     async def _identify_by_token(self, token: str, address: str, client: bool, until: float | None = None) -> Caller:
         """Identify a caller by a client token that carries an API role.
@@ -358,15 +378,17 @@ class ApiKeyAuthenticator:
         If ``until`` is given, the caller's access expires at that time instead of at the token's expiry time.
         """
         try:
-            found = self._identify(token)
-            identity = found if isinstance(found, Identity) else await found
+            result = self._verify_token(token)
+            identity = result if isinstance(result, Identity) else await result
             check_login(identity)
         except RelayError as error:
             return await self._refuse(address, str(error))
+
         permissions = _permissions_of(identity)
         if not permissions and not client:
             reason = "the token has no API role (role_claim of auth.jwt); it needs read, publish, operate or admin"
             raise HttpError(HTTPStatus.FORBIDDEN, reason)
+
         name = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
             name=name,
@@ -383,51 +405,61 @@ class ApiKeyAuthenticator:
 
         Browsers also send the certificate with requests made by other sites, so cross-origin requests are rejected.
         """
-        known = self._callers_by_source.get(b"certificate " + request.client.certificate.encode())
-        origin, host = (request.all(each).decode("latin-1") for each in (b"origin", b"host"))
-        if known is None or (not same_host(origin, host) if origin else is_cross_origin(request)):
+        caller = self._callers_by_source.get(b"certificate " + request.client.certificate.encode())
+        if caller is None:
             return None
-        return attrs.evolve(known, address=request.caller.address)
+
+        origin = request.all(b"origin").decode("latin-1")
+        host = request.all(b"host").decode("latin-1")
+        is_same_origin = same_host(origin, host) if origin else not is_cross_origin(request)
+        if not is_same_origin:
+            return None
+        return attrs.evolve(caller, address=request.caller.address)
 
     def _identify_without_key(self, request: Request, client: bool) -> Caller | Awaitable[Caller]:
-        caller = request.caller
-        ticket = _TICKET.search(request.query) if TICKET in request.query else None
+        peer = request.caller
+        ticket = _TICKET_PATTERN.search(request.query) if TICKET in request.query else None
         if ticket is not None:
-            known = self._temporary_caller(hash_of(ticket[1]).encode(), caller.address, client, only_once=True)
-            return known or self._refuse(caller.address, TICKET_INVALID)
-        certified = self._identify_by_certificate(request) if request.client.certificate else None
-        if certified is not None:
-            return certified
-        if self._local_role is None or not caller.local:
+            ticket_holder = self._identify_by_temporary_key(
+                hash_of(ticket[1]).encode(), peer.address, client, tickets_only=True
+            )
+            return ticket_holder or self._refuse(peer.address, TICKET_INVALID)
+
+        certificate_holder = self._identify_by_certificate(request) if request.client.certificate else None
+        if certificate_holder is not None:
+            return certificate_holder
+
+        if self._local_role is None or not peer.local:
             reason = "an API key is needed (Authorization: Bearer KEY); create one with `relay key api`"
-            if caller.local:
+            if peer.local:
                 reason += ". To allow local programs without a key, set api.this_machine"
             raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
-        return self._remember(request, self._callers_by_source[THIS_MACHINE])
+        return self._cache_caller(request, self._callers_by_source[THIS_MACHINE])
 
-    def _remember(self, request: Request, known: Caller) -> Caller:
+    def _cache_caller(self, request: Request, configured: Caller) -> Caller:
         """Cache the caller on the connection, for later requests that have the same headers.
 
         The cached value is discarded when the configured keys change.
         """
-        found = attrs.evolve(known, address=request.caller.address)
-        request.known.authenticated = self._callers_by_source, found
-        return found
+        caller = attrs.evolve(configured, address=request.caller.address)
+        request.known.authenticated = self._callers_by_source, caller
+        return caller
 
     async def _refuse(self, address: str, reason: str = UNKNOWN) -> Caller:
         """Reject an invalid key after a delay."""
         self._on_rejected(address, reason)
-        if self._waiting >= WRONG_KEYS_MAX:
+        if self._delayed_rejections >= WRONG_KEYS_MAX:
             raise HttpError(
                 HTTPStatus.TOO_MANY_REQUESTS,
                 "too many requests with invalid API keys; try again in a second",
                 [(b"Retry-After", b"1")],
             )
-        self._waiting += 1
+
+        self._delayed_rejections += 1
         try:
             await self._sleep(WRONG_KEY_S)
         finally:
-            self._waiting -= 1
+            self._delayed_rejections -= 1
         raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
 
 
@@ -481,12 +513,15 @@ def _permissions_of(identity: Identity) -> frozenset[Permission]:
     The role comes from a token claim and may be of any type, including an unhashable one. It is therefore compared with
     each known role instead of being looked up in a dict.
     """
-    return next((found for role, found in PERMISSIONS.items() if role == identity.role), frozenset())
+    for role, permissions in PERMISSIONS.items():
+        if role == identity.role:
+            return permissions
+    return frozenset()
 
 
 def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
     """Build the caller for an API key or certificate in the configuration."""
-    name_permissions = Permissions(_permit(config.names))
+    name_permissions = Permissions(_permit_for_names(config.names))
     return Caller(
         name=name,
         realm=config.realm,
@@ -507,7 +542,7 @@ def _hash_of_bytes(key: bytes) -> bytes:
     return b"sha256$" + sha256(key).hexdigest().encode()
 
 
-def _permit(names: tuple[str, ...]) -> Permit:
+def _permit_for_names(names: tuple[str, ...]) -> Permit:
     """Return permissions that allow an API key every action on ``names``."""
     if "**" in names:
         return EVERYTHING

@@ -109,9 +109,9 @@ class AdminDispatcher:
         self._remote: RemoteDispatcher | None = None
         self._handlers: dict[str, Callable[[Any, Caller], Any]] = {}
 
-    def join(self, others: RemoteDispatcher) -> None:
-        """Use ``others`` for operations that involve other nodes."""
-        self._remote = others
+    def join(self, remote: RemoteDispatcher) -> None:
+        """Use ``remote`` for operations that involve other nodes."""
+        self._remote = remote
 
     def register(
         self, operation: Operation[RequestT, ReplyT], function: Callable[[RequestT, Caller], ReplyT | Awaitable[ReplyT]]
@@ -136,9 +136,9 @@ class AdminDispatcher:
 
         Raises the same errors as ``execute``.
         """
-        _check(operation, request, caller)
-        found: AsyncGenerator[ReplyT, None] = self._handlers[operation.name](request, caller)
-        return found
+        _check_permissions(operation, request, caller)
+        replies: AsyncGenerator[ReplyT, None] = self._handlers[operation.name](request, caller)
+        return replies
 
     async def execute(self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller) -> ReplyT:
         """Run an operation and return its reply.
@@ -148,19 +148,21 @@ class AdminDispatcher:
             RelayError: If the operation fails.
         """
         try:
-            _check(operation, request, caller)
+            _check_permissions(operation, request, caller)
             if operation.follows:
                 raise errors.Unsupported(f"{operation.name} is a stream; request it over HTTP or from a client")
+
             handler = self._handlers[operation.name]
             if caller.forwarded or self._remote is None or self._remote.is_local(operation, request):
-                found = handler(request, caller)
+                result = handler(request, caller)
             else:
-                found = self._remote.execute(operation, request, caller, handler)
+                result = self._remote.execute(operation, request, caller, handler)
             # Test for the reply type, because testing a struct against ``Awaitable`` adds 10% to the cost.
-            reply: ReplyT = found if isinstance(found, operation.reply) else await found
+            reply: ReplyT = result if isinstance(result, operation.reply) else await result
         except errors.RelayError as error:
             self._audit(operation, request, caller, f"{error.label}: {error}")
             raise
+
         self._audit(operation, request, caller, "done")
         return reply
 
@@ -173,10 +175,12 @@ class AdminDispatcher:
         operation = OPERATIONS.get(name)
         if operation is None:
             raise errors.NotFound(f"there is no operation {name!r}")
+
         try:
             parsed = msgspec.convert(request, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(f"{name}: {error}") from None
+
         reply: Reply = await self.execute(operation, parsed, Caller(name="the node", realm=realm))
         return reply
 
@@ -190,13 +194,13 @@ class AdminDispatcher:
             self._log(operation, request, caller, outcome)
 
     def _log(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
-        others = 0
+        suppressed: int | None = 0
         if operation.permission == "publish":
             # There can be thousands of these per second, so the log is rate-limited.
-            due = self._throttle.check(f"{caller.name} {operation.name} {outcome}")
-            if due is None:
+            suppressed = self._throttle.check(f"{caller.name} {operation.name} {outcome}")
+            if suppressed is None:
                 return
-            others = due
+
         log.info(
             "{who} from {address}{way}: {operation} {request}: {outcome}{more}",
             who=caller.name,
@@ -205,17 +209,17 @@ class AdminDispatcher:
             way=", via another node" if caller.forwarded else "",
             request=msgspec.json.encode(request.redacted()).decode()[:REQUEST_CHARS_MAX],
             outcome=outcome,
-            more=f" ({others} more like it)" if others else "",
+            more=f" ({suppressed} more like it)" if suppressed else "",
         )
 
 
-def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:
+def _check_permissions(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:
     """Raise ``Denied`` unless the caller has the permissions that the operation and the request require."""
     if operation.permission not in caller.permissions:
         raise errors.Denied(f"{operation.name} needs {_permission_hint(operation.permission)}")
-    more = request.extra_permission()
-    if more is not None and more not in caller.permissions:
-        raise errors.Denied(f"{operation.name} with this request needs {_permission_hint(more)}")
+    extra_permission = request.extra_permission()
+    if extra_permission is not None and extra_permission not in caller.permissions:
+        raise errors.Denied(f"{operation.name} with this request needs {_permission_hint(extra_permission)}")
 
 
 def _permission_hint(permission: Permission) -> str:

@@ -36,12 +36,12 @@ ADMIN_PROCEDURES: Final = ("$admin.**",)
 """The admin procedures. The dispatcher checks the key's role for each call to one of them."""
 CLUSTER_PROCEDURES: Final = ("$raft.**", "$backup.**", "$config.**")
 """These procedures do not check roles, so only node-wide ``admin`` keys may call them."""
-_KEY: Final = re.compile(rf"{PREFIX}[\w-]{{43}}")
+_KEY_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}")
 
 
 def looks_like_key(token: str) -> bool:
     """Return whether ``token`` has the format of the keys that ``relay key api`` creates."""
-    return _KEY.fullmatch(token) is not None
+    return _KEY_PATTERN.fullmatch(token) is not None
 
 
 def rejection(listener: str) -> Unauthenticated:
@@ -66,7 +66,7 @@ class ApiKeySessions:
             caller = caller_for(f"key {key.name}", key, key.hash.encode())
             for listener in key.session_listeners:
                 source = source_name(SOURCE, source_of(caller), key.names, listener)
-                identity = session_identity(caller, "", _permit(caller, key.names))
+                identity = session_identity(caller, "", _session_permit(caller, key.names))
                 self._identities[key.hash, listener] = attrs.evolve(identity, source=source)
                 self._callers[source] = caller
 
@@ -78,9 +78,12 @@ class ApiKeySessions:
         Raises:
             Unauthenticated: If the key is not valid for the realm that the hello names.
         """
-        identity = self._identities.get((hash_of(hello.token), listener)) if hello.token.startswith(PREFIX) else None
+        if not hello.token.startswith(PREFIX):
+            return None
+        identity = self._identities.get((hash_of(hello.token), listener))
         if identity is None:
             return None
+
         realm = self._callers[identity.source].realm
         if realm and hello.realm not in ("", realm):
             raise Unauthenticated("the API key is not valid for this realm (api.keys)")
@@ -104,12 +107,16 @@ class ApiKeySessions:
         return caller if identity.realm == "default" else attrs.evolve(caller, realm=identity.realm)
 
 
-def _permit(caller: Caller, names: tuple[str, ...]) -> Permit:
+def _session_permit(caller: Caller, names: tuple[str, ...]) -> Permit:
     """Translate an API key's role and names into the permissions of a session."""
-    allowed: dict[str, tuple[str, ...]] = {action: names for each in caller.permissions for action in ACTIONS[each]}
+    allowed: dict[str, tuple[str, ...]] = {}
+    for permission in caller.permissions:
+        allowed.update(dict.fromkeys(ACTIONS[permission], names))
+
     calls = allowed.get("call", ())
     if "read" in caller.permissions:
         calls += ADMIN_PROCEDURES
     if "admin" in caller.permissions and caller.node_wide:
         calls += CLUSTER_PROCEDURES
-    return Permit(**(allowed | {"call": calls}))
+    allowed["call"] = calls
+    return Permit(**allowed)

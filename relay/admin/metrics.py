@@ -10,7 +10,8 @@ import gzip
 import resource
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry
@@ -70,17 +71,17 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield all of the node's metric families."""
         metrics = self._admission.metrics
-        yield from self._frames(metrics)
-        yield from self._sessions(metrics)
-        yield from self._work(metrics)
-        yield from self._webhooks(metrics)
-        yield from self._history(metrics)
-        yield from self._queues(metrics)
-        yield from self._stores()
-        yield from self._process()
+        yield from self._collect_frames(metrics)
+        yield from self._collect_sessions(metrics)
+        yield from self._collect_handlers(metrics)
+        yield from self._collect_webhooks(metrics)
+        yield from self._collect_history(metrics)
+        yield from self._collect_queues(metrics)
+        yield from self._collect_stores()
+        yield from self._collect_process()
 
-    def _frames(self, metrics: Metrics) -> Iterator[Metric]:
-        for name, text, row in (
+    def _collect_frames(self, metrics: Metrics) -> Iterator[Metric]:
+        for name, text, counts in (
             ("relay_frames_in", "Frames received, by kind.", metrics.frames_in),
             ("relay_frames_out", "Frames sent, by kind.", metrics.frames_out),
             ("relay_body_bytes_in", "Message body bytes received, by kind.", metrics.bytes_in),
@@ -88,9 +89,10 @@ class NodeCollector(Collector):
         ):
             family = CounterMetricFamily(name, text, labels=["kind"])
             for kind, label in kinds.KINDS.items():
-                family.add_metric([label], row[kind])
-            family.add_metric(["unknown"], sum(n for kind, n in enumerate(row) if kind not in kinds.KINDS))
+                family.add_metric([label], counts[kind])
+            family.add_metric(["unknown"], sum(count for kind, count in enumerate(counts) if kind not in kinds.KINDS))
             yield family
+
         paths = CounterMetricFamily(
             "relay_messages_routed",
             "Calls, replies, pushes and publications from clients, by path: fast, or the reason for the Python path.",
@@ -99,6 +101,7 @@ class NodeCollector(Collector):
         for path, count in count_paths(self._admission.lane, metrics).items():
             paths.add_metric([path], count)
         yield paths
+
         yield CounterMetricFamily(
             "relay_deliveries", "Messages delivered to sessions, counting each recipient.", value=metrics.delivered
         )
@@ -112,22 +115,23 @@ class NodeCollector(Collector):
             value=metrics.unwritten,
         )
 
-    def _sessions(self, metrics: Metrics) -> Iterator[Metric]:
+    def _collect_sessions(self, metrics: Metrics) -> Iterator[Metric]:
         admission = self._admission
         hub = admission.hub
-        live: dict[tuple[str, str], int] = {}
-        queued = 0
+        session_counts: dict[tuple[str, str], int] = {}
+        queued_bytes = 0
         for connection in admission.connections:
             peer = connection.peer
             if connection.session is not None:
                 labels = (peer.transport, peer.dialect)
-                live[labels] = live.get(labels, 0) + 1
-            queued += peer.queued_bytes()
+                session_counts[labels] = session_counts.get(labels, 0) + 1
+            queued_bytes += peer.queued_bytes()
+
         sessions = GaugeMetricFamily(
             "relay_sessions", "Connected sessions, by transport and protocol.", labels=["transport", "dialect"]
         )
-        for pair, count in sorted(live.items()):
-            sessions.add_metric(pair, count)
+        for labels, count in sorted(session_counts.items()):
+            sessions.add_metric(labels, count)
         yield sessions
         yield GaugeMetricFamily(
             "relay_sessions_detached", "Disconnected sessions that can be resumed.", value=admission.sessions.detached
@@ -135,7 +139,8 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily(
             "relay_connections", "Open connections, with or without a session.", len(admission.connections)
         )
-        yield GaugeMetricFamily("relay_queue_bytes", "Bytes in connections' send buffers.", value=queued)
+        yield GaugeMetricFamily("relay_queue_bytes", "Bytes in connections' send buffers.", value=queued_bytes)
+
         users = GaugeMetricFamily("relay_users", "Users with a session, by realm.", labels=["realm"])
         channels = GaugeMetricFamily("relay_channels", "Channels and patterns with subscribers.", labels=["realm"])
         procedures = GaugeMetricFamily("relay_procedures", "Procedures with a provider.", labels=["realm"])
@@ -144,16 +149,15 @@ class NodeCollector(Collector):
             channels.add_metric([name], len(realm.channels))
             procedures.add_metric([name], len(realm.procedures))
         yield from (users, channels, procedures)
-        for text, row, name, label in (
-            ("Connections accepted, by listener.", metrics.accepted, "relay_accepted", "listener"),
-            ("Connections and handshakes refused.", metrics.refused, "relay_refused", "reason"),
-            ("Connections closed, by reason.", metrics.closes, "relay_closes", "reason"),
-            ("Requests answered with an error.", metrics.errors, "relay_errors", "error"),
+
+        for name, text, label, values in (
+            ("relay_accepted", "Connections accepted, by listener.", "listener", metrics.accepted),
+            ("relay_refused", "Connections and handshakes refused.", "reason", metrics.refused),
+            ("relay_closes", "Connections closed, by reason.", "reason", metrics.closes),
+            ("relay_errors", "Requests answered with an error.", "error", metrics.errors),
         ):
-            family = CounterMetricFamily(name, text, labels=[label])
-            for key, count in sorted(row.items()):
-                family.add_metric([key], count)
-            yield family
+            yield _labelled_counter(name, text, label, values)
+
         dropped = CounterMetricFamily(
             "relay_dropped", "Connections closed before a protocol was detected.", labels=["listener", "reason"]
         )
@@ -161,50 +165,47 @@ class NodeCollector(Collector):
             for reason, count in counts.items():
                 dropped.add_metric([listener, reason], count)
         yield dropped
+
         yield CounterMetricFamily("relay_sessions_started", "Sessions started.", value=metrics.sessions_started)
         yield CounterMetricFamily("relay_sessions_ended", "Sessions ended.", value=metrics.sessions_ended)
         yield CounterMetricFamily("relay_sessions_resumed", "Sessions resumed.", value=metrics.resumed)
 
-    def _work(self, metrics: Metrics) -> Iterator[Metric]:
+    def _collect_handlers(self, metrics: Metrics) -> Iterator[Metric]:
         yield CounterMetricFamily(
             "relay_pull_deadlines", "Calls that exceeded their deadline.", value=metrics.deadlines
         )
         yield CounterMetricFamily("relay_held_frames", "Frames that waited for a hook or a store.", value=metrics.held)
-        for text, row, name, label in (
-            ("Handler invocations, by route.", metrics.handler_calls, "relay_handler_calls", "route"),
-            ("Time spent in handlers, by route.", metrics.handler_seconds, "relay_handler_seconds", "route"),
-            ("Time spent in hooks.", metrics.hook_seconds, "relay_hook_seconds", "hook"),
-            ("Hook invocations that failed.", metrics.hook_errors, "relay_hook_errors", "hook"),
+
+        for name, text, label, values in (
+            ("relay_handler_calls", "Handler invocations, by route.", "route", metrics.handler_calls),
+            ("relay_handler_seconds", "Time spent in handlers, by route.", "route", metrics.handler_seconds),
+            ("relay_hook_seconds", "Time spent in hooks.", "hook", metrics.hook_seconds),
+            ("relay_hook_errors", "Hook invocations that failed.", "hook", metrics.hook_errors),
         ):
-            family = CounterMetricFamily(name, text, labels=[label])
-            for key, count in sorted(row.items()):
-                family.add_metric([key], count)
-            yield family
+            yield _labelled_counter(name, text, label, values)
+
         yield GaugeMetricFamily("relay_event_loop_lag_seconds", "Most recent event loop lag.", value=metrics.lag_s)
         yield GaugeMetricFamily(
             "relay_event_loop_lag_max_seconds", "Highest event loop lag since start-up.", value=metrics.lag_s_max
         )
 
-    def _history(self, metrics: Metrics) -> Iterator[Metric]:
+    def _collect_history(self, metrics: Metrics) -> Iterator[Metric]:
         waiting = self._admission.router.histories.waiting_bytes
         yield GaugeMetricFamily(
             "relay_history_waiting_bytes", "Bytes of publications waiting to be stored.", value=waiting
         )
-        recovered = CounterMetricFamily(
-            "relay_recoveries", "Subscriptions to channels with history, by recovery result.", labels=["recovered"]
-        )
-        for result, count in sorted(metrics.recovered.items()):
-            recovered.add_metric([result], count)
-        yield recovered
-        table = self._admission.router.last_values
+        text = "Subscriptions to channels with history, by recovery result."
+        yield _labelled_counter("relay_recoveries", text, "recovered", metrics.recovered)
+
+        last_values = self._admission.router.last_values
         yield GaugeMetricFamily(
-            "relay_last_values", "Channels with a last value (retained message).", value=table.count
+            "relay_last_values", "Channels with a last value (retained message).", value=last_values.count
         )
-        yield GaugeMetricFamily("relay_last_value_bytes", "Memory used by last values.", value=table.bytes)
+        yield GaugeMetricFamily("relay_last_value_bytes", "Memory used by last values.", value=last_values.bytes)
         stored = self._admission.sessions.stored
         yield GaugeMetricFamily("relay_stored_sessions", "Sessions that survive a restart.", value=len(stored))
 
-    def _webhooks(self, metrics: Metrics) -> Iterator[Metric]:
+    def _collect_webhooks(self, metrics: Metrics) -> Iterator[Metric]:
         delivered = CounterMetricFamily(
             "relay_webhook_delivered", "Events that a webhook accepted.", labels=["webhook"]
         )
@@ -213,6 +214,7 @@ class NodeCollector(Collector):
         dropped = CounterMetricFamily(
             "relay_webhook_dropped", "Events dropped without being delivered.", labels=["webhook", "reason"]
         )
+
         for name, counts in sorted(metrics.webhooks.items()):
             delivered.add_metric([name], counts.delivered)
             failed.add_metric([name], counts.failed)
@@ -221,7 +223,7 @@ class NodeCollector(Collector):
                 dropped.add_metric([name, reason], count)
         yield from (delivered, failed, waiting, dropped)
 
-    def _queues(self, metrics: Metrics) -> Iterator[Metric]:
+    def _collect_queues(self, metrics: Metrics) -> Iterator[Metric]:
         registry = self._admission.router.queues.registry
         yield GaugeMetricFamily("relay_queues", "Queues with messages or consumers.", len(registry.queues))
         waiting = sum(queue.waiting for queue in registry.queues.values())
@@ -230,6 +232,7 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily("relay_queue_dead_now", "Dead letters currently in queues.", dead)
         yield GaugeMetricFamily("relay_queue_putting", "Enqueued messages waiting to be stored.", registry.putting)
         yield GaugeMetricFamily("relay_queue_settling", "Acks and nacks waiting to be stored.", registry.settling)
+
         for name, text, value in (
             ("relay_queue_put", "Messages enqueued.", metrics.queue_put),
             ("relay_queue_delivered", "Deliveries to consumers.", metrics.queue_delivered),
@@ -239,9 +242,9 @@ class NodeCollector(Collector):
             ("relay_queue_expired", "Messages that expired in queues.", metrics.queue_expired),
         ):
             yield CounterMetricFamily(name, text, value=value)
-        yield from self._each_queue(registry)
+        yield from self._collect_per_queue(registry)
 
-    def _each_queue(self, registry: QueueRegistry) -> Iterator[Metric]:
+    def _collect_per_queue(self, registry: QueueRegistry) -> Iterator[Metric]:
         """Yield per-queue metrics, for at most ``queue_limits.metrics_max`` queues."""
         events = CounterMetricFamily(
             "relay_queue_events", "Message events, by queue.", labels=["realm", "queue", "event"]
@@ -250,32 +253,34 @@ class NodeCollector(Collector):
             for event in EVENTS:
                 events.add_metric([realm, name, event], getattr(counts, event))
         yield events
-        now = {label: [0, 0, 0] for label in registry.counts.series}
+
+        waiting = Counter(dict.fromkeys(registry.counts.series, 0))
+        dead = waiting.copy()
+        consumers = waiting.copy()
         for (realm, name), queue in registry.queues.items():
-            found = now.setdefault(registry.counts.label(realm, name), [0, 0, 0])
-            found[0] += queue.waiting
-            found[1] += queue.dead
-            found[2] += len(queue.consumers or ())
-        for index, (name, text) in enumerate(
-            (
-                ("size", "Queued messages, including unacknowledged ones, by queue."),
-                ("dead_size", "Dead letters, by queue."),
-                ("consumers", "Consumers, by queue."),
-            )
+            labels = registry.counts.label(realm, name)
+            waiting[labels] += queue.waiting
+            dead[labels] += queue.dead
+            consumers[labels] += len(queue.consumers or ())
+
+        for name, text, values in (
+            ("size", "Queued messages, including unacknowledged ones, by queue.", waiting),
+            ("dead_size", "Dead letters, by queue.", dead),
+            ("consumers", "Consumers, by queue.", consumers),
         ):
             family = GaugeMetricFamily(f"relay_queue_{name}", text, labels=["realm", "queue"])
-            for label, found in sorted(now.items()):
-                family.add_metric(label, found[index])
+            for labels, value in sorted(values.items()):
+                family.add_metric(labels, value)
             yield family
 
-    def _stores(self) -> Iterator[Metric]:
+    def _collect_stores(self) -> Iterator[Metric]:
         store_stats = self._store_stats()
         for family, texts in ((CounterMetricFamily, STORE_COUNTERS), (GaugeMetricFamily, STORE_GAUGES)):
             for name, text in texts.items():
                 if name in store_stats:
                     yield family(f"relay_store_{name}", text, value=store_stats[name])
 
-    def _process(self) -> Iterator[Metric]:
+    def _collect_process(self) -> Iterator[Metric]:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield CounterMetricFamily(
             "process_cpu_seconds", "User and system time of the process.", value=usage.ru_utime + usage.ru_stime
@@ -288,6 +293,14 @@ class NodeCollector(Collector):
         for generation, stats in enumerate(gc.get_stats()):
             family.add_metric([str(generation)], stats["collections"])
         yield family
+
+
+def _labelled_counter(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
+    """Return a counter with one series for each key of ``values``."""
+    family = CounterMetricFamily(name, text, labels=[label])
+    for key, value in sorted(values.items()):
+        family.add_metric([key], value)
+    return family
 
 
 def resident_bytes() -> int:
@@ -305,7 +318,7 @@ def peak_resident_bytes() -> int:
     return peak if sys.platform == "darwin" else peak * 1024
 
 
-class _Collected(CollectorRegistry):
+class _FixedRegistry(CollectorRegistry):
     """A registry that serves metric families collected earlier."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
@@ -346,7 +359,7 @@ class MetricsEndpoint:
     def text(self, accept: str = "", families: Iterable[Metric] | None = None) -> tuple[bytes, str]:
         """Encode metric families in the format that the ``Accept`` header asks for. Return the body and its type."""
         encode, content_type = choose_encoder(accept)
-        return encode(self._registry if families is None else _Collected(families)), content_type
+        return encode(self._registry if families is None else _FixedRegistry(families)), content_type
 
     async def serve(self, request: Request) -> Response:
         """Handle a scrape."""
@@ -361,8 +374,8 @@ class MetricsEndpoint:
 
 def accepts_gzip(accepted: bytes) -> bool:
     """Return True if an ``Accept-Encoding`` header allows gzip."""
-    for each in accepted.lower().split(b","):
-        name, _, weight = each.replace(b" ", b"").partition(b";q=")
+    for encoding in accepted.lower().split(b","):
+        name, _, weight = encoding.replace(b" ", b"").partition(b";q=")
         if name == b"gzip":
             return not weight or weight.strip(b"0.") != b""
     return False

@@ -18,6 +18,7 @@ from relay.wire.names import is_pattern, matches
 
 SCAN_BATCH_SIZE: Final = 1000
 """The number of names to scan before yielding to the reactor. Searching one batch takes half a millisecond."""
+_RANK_DIGITS_MAX: Final = 16
 
 SortKey = tuple[int, Any]
 """A row's sort key, which consists of its negated rank and its name.
@@ -31,31 +32,33 @@ def name_filter(pattern: str, search: str) -> Callable[[str], bool]:
 
     The search ignores case. An empty ``pattern`` or ``search`` matches every name.
     """
-    part = search.casefold()
+    search = search.casefold()
 
-    def fits(name: str) -> bool:
-        return (not part or part in name.casefold()) and (not pattern or name == pattern or matches(pattern, name))
+    def is_match(name: str) -> bool:
+        if search and search not in name.casefold():
+            return False
+        return not pattern or name == pattern or matches(pattern, name)
 
-    return fits
+    return is_match
 
 
 def keys_to_scan(
-    known: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
+    collection: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
 ) -> Iterable[Any]:
-    """Return the keys of ``known`` that have to be scanned.
+    """Return the keys of ``collection`` that have to be scanned.
 
     Normally, all keys are returned. If ``only`` lists specific names, or ``pattern`` has no wildcards, those names are
     looked up directly, which avoids a full scan.
     """
     if not only and (not pattern or is_pattern(pattern)):
-        return known
-    return [key for key in map(key_of, only or (pattern,)) if key in known]
+        return collection
+    return [key for key in map(key_of, only or (pattern,)) if key in collection]
 
 
 async def page(
     clock: IReactorTime,
-    known: Iterable[Any],
-    fits: Callable[[str], bool],
+    collection: Iterable[Any],
+    predicate: Callable[[str], bool],
     after: str,
     limit: int,
     rank: Callable[[str], int] | None = None,
@@ -63,36 +66,44 @@ async def page(
 ) -> tuple[list[str], str]:
     """Return a page of names and the next cursor, which is "" on the last page.
 
-    ``names_of`` converts the keys in ``known`` to names. The page holds the first ``limit`` names that satisfy ``fits``
-    and follow the cursor ``after``. Names are sorted alphabetically, or by descending ``rank`` if it is given. A cursor
-    stays valid when names are added or removed.
+    ``names_of`` converts the keys in ``collection`` to names. The page holds the first ``limit`` names that satisfy
+    ``predicate`` and follow the cursor ``after``. Names are sorted alphabetically, or by descending ``rank`` if it is
+    given. A cursor stays valid when names are added or removed.
     """
-    keys = list(known)
-    last = decode_cursor(after, rank is not None)
-    found: list[SortKey] = []
+    keys = list(collection)
+    cursor = decode_cursor(after, rank is not None)
+    best: list[SortKey] = []  # one more than fits on the page, to tell whether another page follows
     for start in range(0, len(keys), SCAN_BATCH_SIZE):
         if start:
             await deferLater(clock, 0)
+
         names = names_of(keys[start : start + SCAN_BATCH_SIZE])
-        full = found[limit] if len(found) > limit else None
-        candidates: list[SortKey]
-        if rank is not None:
-            candidates = [
-                rank_key for name in names if last < (rank_key := (-rank(name), name)) and (not full or rank_key < full)
-            ]
-        elif full is not None:
-            end = full[1]
-            candidates = [(0, name) for name in names if after < name < end]
-        else:
-            candidates = [(0, name) for name in names if after < name]
-        more = [rank_key for rank_key in candidates if fits(rank_key[1])]
-        if more:
-            found = sorted([*found, *more])[: limit + 1]
-    next_ = ""
-    if len(found) > limit:
-        rank_key = found[limit - 1]
-        next_ = encode_cursor(rank_key, rank_key[1], rank is not None)
-    return [name for _, name in found[:limit]], next_
+        cutoff = best[limit] if len(best) > limit else None
+        candidates = _sort_keys_between(names, rank, cursor, cutoff)
+        accepted = [(weight, name) for weight, name in candidates if predicate(name)]
+        if accepted:
+            best = sorted([*best, *accepted])[: limit + 1]
+
+    page_names = [name for _, name in best[:limit]]
+    if len(best) <= limit:
+        return page_names, ""
+    return page_names, encode_cursor(best[limit - 1], page_names[-1], rank is not None)
+
+
+def _sort_keys_between(
+    names: Sequence[str], rank: Callable[[str], int] | None, low: SortKey, high: SortKey | None
+) -> list[SortKey]:
+    """Return the sort keys of the names that sort after ``low`` and, unless it is None, before ``high``."""
+    if rank is not None:
+        sort_keys = ((-rank(name), name) for name in names)
+        return [sort_key for sort_key in sort_keys if low < sort_key and (high is None or sort_key < high)]
+
+    # Without ranks, comparing the names directly saves building a key for each of them.
+    _, low_name = low
+    if high is None:
+        return [(0, name) for name in names if low_name < name]
+    _, high_name = high
+    return [(0, name) for name in names if low_name < name < high_name]
 
 
 def encode_cursor(rank_key: SortKey, name: str, ranked: bool) -> str:
@@ -110,6 +121,8 @@ def decode_cursor(after: str, ranked: bool, tie_breaker: Callable[[str], Any] = 
         return 0, tie_breaker(after)
     if not after:
         return -WHOLE_MAX, tie_breaker("")
-    weight, _, name = after.partition(" ")
-    ranks = weight.isascii() and weight.isdecimal() and len(weight) < 17
-    return (-int(weight), tie_breaker(name)) if ranks else (0, tie_breaker(after))
+
+    rank, _, name = after.partition(" ")
+    if rank.isascii() and rank.isdecimal() and len(rank) <= _RANK_DIGITS_MAX:
+        return -int(rank), tie_breaker(name)
+    return 0, tie_breaker(after)

@@ -28,15 +28,17 @@ if TYPE_CHECKING:
 def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
     """Register a procedure for each operation. ``Hub.guards`` must contain an access check for ``PREFIX``."""
     for operation in OPERATIONS.values():
-        handler = (_stream if operation.follows else _procedure)(dispatcher, operation, keys)
-        application.add_own(f"{PREFIX}.{operation.name}", handler)
+        if operation.follows:
+            application.add_own(f"{PREFIX}.{operation.name}", _make_streaming_procedure(dispatcher, operation, keys))
+        else:
+            application.add_own(f"{PREFIX}.{operation.name}", _make_procedure(dispatcher, operation, keys))
 
 
-def _procedure(
+def _make_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
-        reply: Reply = await dispatcher.execute(operation, request, _caller(ctx, keys))
+        reply: Reply = await dispatcher.execute(operation, request, _identify_caller(ctx, keys))
         return reply
 
     # The application decodes the body according to these annotations.
@@ -44,11 +46,11 @@ def _procedure(
     return procedure
 
 
-def _stream(
+def _make_streaming_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., AsyncGenerator[Reply, None]]:
     async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
-        async with aclosing(dispatcher.follow(operation, request, _caller(ctx, keys))) as replies:
+        async with aclosing(dispatcher.follow(operation, request, _identify_caller(ctx, keys))) as replies:
             async for reply in replies:
                 yield reply
 
@@ -56,7 +58,7 @@ def _stream(
     return procedure
 
 
-def _caller(ctx: Context, keys: ApiKeySessions) -> Caller:
+def _identify_caller(ctx: Context, keys: ApiKeySessions) -> Caller:
     session = ctx.session
     caller = keys.caller_of(session.identity) or Caller(name=session.user or "nobody", realm=session.realm.name)
     return attrs.evolve(

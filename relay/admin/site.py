@@ -48,11 +48,12 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     **{f"console/{name}.js": (f"admin/console/{name}.js", "text/javascript; charset=utf-8") for name in CONSOLE},
 }
 """Maps each URL path to a file in the package and its content type."""
+
+# The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener.
 BROWSER_CLIENT: Final = "client/browser"
 DEMO: Final = "admin/static"
 CONSOLE_PAGES: Final = "admin/console"
-ALL_PAGES: Final = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
-"""The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener."""
+
 _PACKAGE: Final = files("relay")
 
 SECURITY: Final[Headers] = [
@@ -73,11 +74,11 @@ def static(name: str, websocket: str) -> bytes:
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 
-def json_handler(make: Callable[[], tuple[int, object]]) -> Handler:
-    """Return a handler for an uncached JSON response. ``make`` returns its status and value."""
+def json_handler(get_result: Callable[[], tuple[int, object]]) -> Handler:
+    """Return a handler for an uncached JSON response. ``get_result`` returns its status and value."""
 
     async def serve(request: Request) -> Response:
-        status, value = make()
+        status, value = get_result()
         return Response(msgspec.json.encode(value) + b"\n", status, [JSON, NO_STORE])
 
     return serve
@@ -90,8 +91,10 @@ def readiness_handler(ready: Callable[[Collection[str]], tuple[int, object]]) ->
     """
 
     async def serve(request: Request) -> Response:
-        exclude = {kind for each in parse_qs(request.query).get("exclude", ()) for kind in each.split(",")}
-        if unknown := sorted(exclude.difference(PROBLEM_KINDS)):
+        values = parse_qs(request.query).get("exclude", ())
+        exclude = {kind for value in values for kind in value.split(",")}
+        unknown = sorted(exclude.difference(PROBLEM_KINDS))
+        if unknown:
             raise HttpError(400, f"exclude: {unknown[0]!r} is not a kind of problem; use {', '.join(PROBLEM_KINDS)}")
         return await json_handler(lambda: ready(exclude))(request)
 
@@ -111,14 +114,16 @@ def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -
         client = request.caller
         if client.local or (networks is not None and client.address and networks.admits(client.address)):
             return await serve(request)
+
         if request.get(b"authorization") is None:
             message = (
                 "only available to clients on this machine that request localhost without a proxy; send an API key "
                 "with the read permission, or add your network to http.metrics_networks"
             )
             raise HttpError(403, message)
-        found = keys.caller(request)
-        caller = found if isinstance(found, Caller) else await found
+
+        result = keys.caller(request)
+        caller = result if isinstance(result, Caller) else await result
         if "read" not in caller.permissions or not caller.node_wide:
             raise HttpError(403, "metrics need an API key with the read permission that is not limited to a realm")
         return await serve(request)
@@ -128,10 +133,11 @@ def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -
 
 def pages_of(listener: Listener) -> frozenset[str]:
     """Return the groups of static files that a listener serves."""
-    http, public = listener.http, ADMIN not in listener.protocols
+    http = listener.http
+    is_public = ADMIN not in listener.protocols
     enabled = {
-        BROWSER_CLIENT: public and http.page,
-        DEMO: public and (http.page if http.demo is None else http.demo),
+        BROWSER_CLIENT: is_public and http.page,
+        DEMO: is_public and (http.page if http.demo is None else http.demo),
         CONSOLE_PAGES: http.page if http.console is None else http.console,
     }
     return frozenset(group for group, served in enabled.items() if served)
@@ -149,7 +155,9 @@ def site(
     routes = [Route("GET", "/healthz", json_handler(healthy)), Route("GET", "/readyz", readiness_handler(ready))]
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))
+
     for path, (name, content_type) in STATIC.items():
-        if name.rpartition("/")[0] in pages or (pages and path == "icon.svg"):
+        group, _, _ = name.rpartition("/")
+        if group in pages or (pages and path == "icon.svg"):
             routes.append(Route("GET", f"/{path}", file(static(name, websocket), content_type, SECURITY)))
     return Site([*routes, *api])

@@ -24,6 +24,7 @@ from relay.admin.fanout.merge import merged, set_origin
 from relay.admin.fanout.merge_pages import join
 from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
 from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
+from relay.util.node_ids import NodeId
 from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
 
 if TYPE_CHECKING:
@@ -34,7 +35,9 @@ if TYPE_CHECKING:
 RequestT = TypeVar("RequestT", bound=Request)
 ReplyT = TypeVar("ReplyT", bound=Reply)
 Handler = Callable[[Any, "Caller"], Any]
-Answers = dict[int, Reply | errors.RelayError]
+Targets = dict[NodeId, NodeInfo | None]
+"""The nodes that a request is for. This node's entry is None."""
+Answers = dict[NodeId, Reply | errors.RelayError]
 """Each node's reply or error, by node number.
 
 ``NotFound`` means that the node has no matching data. Any other error means that the node failed.
@@ -42,6 +45,7 @@ Answers = dict[int, Reply | errors.RelayError]
 
 ALL: Final = "all"
 HERE: Final = "here"
+ONE: Final = "one"
 PROCESS: Final = "process"
 PRIMARIES: Final = "primaries"
 LEADER: Final = "leader"
@@ -62,13 +66,13 @@ class FanoutCoordinator:
         self,
         hub: Hub,
         config: Api,
-        members: Callable[[], Iterable[int]],
-        first: int = 0,
-        leader: Callable[[], int] = lambda: 0,
+        members: Callable[[], Iterable[NodeId]],
+        first: NodeId = 0,
+        leader: Callable[[], NodeId] = lambda: 0,
         cluster: bool = False,
     ) -> None:
-        self._cluster = cluster
-        self._first = first
+        self._is_clustered = cluster
+        self._primary_worker = first
         self._hub = hub
         self._config = config
         self._members = members
@@ -81,7 +85,7 @@ class FanoutCoordinator:
     def is_local(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Return True if this process can handle the request on its own."""
         if operation.nodes == PROCESS:
-            return not self._first and not getattr(request, "node", "")
+            return not self._primary_worker and not getattr(request, "node", "")
         if operation.nodes == LEADER:
             remote_nodes = self._hub.remote_nodes
             return remote_nodes is None or self._leader() in (0, remote_nodes.node)
@@ -90,7 +94,7 @@ class FanoutCoordinator:
     def _is_secondary_worker(self) -> bool:
         """Return True if this process is a worker other than the node's primary worker."""
         remote_nodes = self._hub.remote_nodes
-        return self._first > 0 and remote_nodes is not None and remote_nodes.node != self._first
+        return self._primary_worker > 0 and remote_nodes is not None and remote_nodes.node != self._primary_worker
 
     async def execute(
         self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller, handler: Handler
@@ -102,7 +106,8 @@ class FanoutCoordinator:
         local_node, nodes = self.select_nodes(operation, request)
         pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, local_node)
         answers = await pending.send_all(nodes, request)
-        replies = _replies(answers, local_node)
+
+        replies = _successful_replies(answers, local_node)
         reply: Any  # The operation's reply type.
         if operation.pages is None or len(replies) == 1:
             reply = merged(replies)
@@ -110,13 +115,15 @@ class FanoutCoordinator:
             reply = await join(
                 operation.pages, request, answers, pending.send_each, lambda: deferLater(self._hub.clock, 0)
             )
+
         if isinstance(reply, FromNodes):
-            missing = tuple(Missing(node=str(node), why=why) for node, why in _missing(answers).items())
-            reply = structs.replace(reply, answered=len(set(map(node_of, answers))) - len(missing), missing=missing)
+            missing = tuple(Missing(node=str(node), why=why) for node, why in _missing_nodes(answers).items())
+            node_count = len(set(map(node_of, answers)))
+            reply = structs.replace(reply, answered=node_count - len(missing), missing=missing)
         finalized: ReplyT = reply.finalized()
         return finalized
 
-    def select_nodes(self, operation: Operation[Any, Any], request: Request) -> tuple[int, dict[int, NodeInfo | None]]:
+    def select_nodes(self, operation: Operation[Any, Any], request: Request) -> tuple[NodeId, Targets]:
         """Select the nodes that a request is for.
 
         Returns:
@@ -127,45 +134,77 @@ class FanoutCoordinator:
             NotFound: If the request names an unknown node.
             BadBody: If the request is for all nodes, but the operation can run on only one node at a time.
         """
-        requested_node, remote_nodes = getattr(request, "node", ""), self._hub.remote_nodes
+        remote_nodes = self._hub.remote_nodes
         local_node = 0 if remote_nodes is None else remote_nodes.node
         if remote_nodes is not None and operation.nodes == LEADER:
-            leader = self._leader()
-            return local_node, {
-                leader: next((each for each in remote_nodes.others() if each.node == leader), NodeInfo(leader, 0, ()))
-            }
-        fans_out = operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
-        if self._first and not requested_node and fans_out and operation.nodes in ("one", PROCESS):
-            requested_node = (
-                str(self._first) if self._cluster else ALL if operation.nodes == "one" else ""
-            )  # all workers
-        known: dict[int, NodeInfo | None] = {}
-        if (
-            remote_nodes is not None
-            and not requested_node
-            and operation.nodes in (HERE, "one")
-            and self._is_secondary_worker()
-        ):
-            found = next((each for each in remote_nodes.others() if each.node == self._first), None)
-            return local_node, {self._first: found or NodeInfo(self._first, 0, ())}
-        if remote_nodes is not None and (requested_node or operation.nodes in (ALL, PRIMARIES, PROCESS)):
-            known |= {each: NodeInfo(each, 0, ()) for each in self._members()}
+            return local_node, self._select_only(self._leader())
+
+        requested_node = getattr(request, "node", "") or self._default_node(operation)
+        if not requested_node and operation.nodes in (HERE, ONE) and self._is_secondary_worker():
+            return local_node, self._select_only(self._primary_worker)
+
+        targets: Targets = {}
+        if requested_node or operation.nodes in (ALL, PRIMARIES, PROCESS):
+            targets = self._list_other_nodes()
+        targets[local_node] = None
+        if operation.nodes == PRIMARIES and self._is_clustered:
+            targets = _primary_workers(targets)
+        return local_node, _narrow_to_requested(targets, operation, requested_node)
+
+    def _default_node(self, operation: Operation[Any, Any]) -> str:
+        """Return the value that an empty ``node`` field stands for, so that all of this node's workers take part."""
+        if not self._primary_worker or operation.nodes not in (ONE, PROCESS) or not _runs_on_every_worker(operation):
+            return ""
+        if self._is_clustered:
+            return str(self._primary_worker)
+        return ALL if operation.nodes == ONE else ""
+
+    def _select_only(self, node: NodeId) -> Targets:
+        assert self._hub.remote_nodes is not None
+        for peer in self._hub.remote_nodes.others():
+            if peer.node == node:
+                return {node: peer}
+        return {node: _unreachable(node)}
+
+    def _list_other_nodes(self) -> Targets:
+        """Return the nodes that are connected, and those that should be."""
+        remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None:
+            return {}
+
+        targets: Targets = {node: _unreachable(node) for node in self._members()}
+        for peer in remote_nodes.others():
             # Skip dead workers: either they are being restarted, or their whole node is reported missing.
-            known |= {each.node: each for each in remote_nodes.others() if each.bit or not worker_of(each.node)}
-        known[local_node] = None
-        if operation.nodes == PRIMARIES and self._cluster:
-            known = {node: each for node, each in known.items() if not worker_of(node)}
-        if requested_node == ALL and not issubclass(operation.reply, FromNodes):
-            raise errors.BadBody(f"node: {operation.name} applies to one node at a time")
-        if requested_node not in ("", ALL):
-            known = {
-                node: each
-                for node, each in known.items()
-                if str(node_of(node)) == requested_node and (fans_out or not worker_of(node))
-            }
-            if not known:
-                raise errors.NotFound(f"there is no node {requested_node}; cluster.show lists them")
-        return local_node, known
+            if peer.bit or not worker_of(peer.node):
+                targets[peer.node] = peer
+        return targets
+
+
+def _unreachable(node: NodeId) -> NodeInfo:
+    return NodeInfo(node, 0, ())
+
+
+def _runs_on_every_worker(operation: Operation[Any, Any]) -> bool:
+    return operation.nodes in (ALL, PROCESS) or issubclass(operation.reply, FromNodes)
+
+
+def _primary_workers(targets: Targets) -> Targets:
+    return {node: peer for node, peer in targets.items() if not worker_of(node)}
+
+
+def _narrow_to_requested(targets: Targets, operation: Operation[Any, Any], requested_node: str) -> Targets:
+    """Return the targets that a request's ``node`` field selects. Raises ``BadBody`` or ``NotFound``."""
+    if requested_node == ALL and not issubclass(operation.reply, FromNodes):
+        raise errors.BadBody(f"node: {operation.name} applies to one node at a time")
+    if requested_node in ("", ALL):
+        return targets
+
+    targets = {node: peer for node, peer in targets.items() if str(node_of(node)) == requested_node}
+    if not _runs_on_every_worker(operation):
+        targets = _primary_workers(targets)
+    if not targets:
+        raise errors.NotFound(f"there is no node {requested_node}; cluster.show lists them")
+    return targets
 
 
 class FanoutRequest:
@@ -178,7 +217,7 @@ class FanoutRequest:
         operation: Operation[Any, Any],
         caller: Caller,
         handler: Handler,
-        local_node: int,
+        local_node: NodeId,
     ) -> None:
         self._hub = hub
         self._timeout_s = timeout_s
@@ -186,9 +225,9 @@ class FanoutRequest:
         self._caller = caller
         self._handler = handler
         self._local_node = local_node
-        self._nodes: Mapping[int, NodeInfo | None] = {}
+        self._nodes: Targets = {}
 
-    async def send_all(self, nodes: Mapping[int, NodeInfo | None], request: Request) -> Answers:
+    async def send_all(self, nodes: Targets, request: Request) -> Answers:
         """Send ``request`` to all ``nodes`` concurrently and collect their replies.
 
         An error from the local handler is raised, except for ``NotFound``.
@@ -196,51 +235,56 @@ class FanoutRequest:
         self._nodes = nodes
         return await self.send_each(dict.fromkeys(nodes, (request, ())))
 
-    async def send_each(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
+    async def send_each(self, requests: Mapping[NodeId, tuple[Request, tuple[str, ...]]]) -> Answers:
         """Send a separate request to each node.
 
         ``requests`` maps each node's number to a request and a tuple of row names. If the tuple is not empty, the node
         returns only the rows with those names.
         """
-        waiting = {
-            node: self._send(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None
-        }
+        pending_replies = {}
+        for node, (request, only_rows) in requests.items():
+            peer = self._nodes[node]
+            if peer is not None:
+                pending_replies[node] = self._send(peer, request, only_rows)
+
         answers: Answers = {}
         try:
             if self._local_node in requests:
                 answers[self._local_node] = await self._run_locally(*requests[self._local_node])
-            for node, deferred in waiting.items():
+            for node, deferred in pending_replies.items():
                 answers[node] = await self._decode_reply(node, deferred)
         finally:
-            for deferred in waiting.values():
+            for deferred in pending_replies.values():
                 # If the local handler failed, the remaining replies and errors are no longer needed.
                 deferred.addErrback(lambda failure: None).cancel()
         return answers
 
-    async def _run_locally(self, request: Request, only: tuple[str, ...]) -> Reply | errors.RelayError:
-        caller = attrs.evolve(self._caller, only_rows=only) if only else self._caller
+    async def _run_locally(self, request: Request, only_rows: tuple[str, ...]) -> Reply | errors.RelayError:
+        caller = attrs.evolve(self._caller, only_rows=only_rows) if only_rows else self._caller
         try:
-            found = self._handler(request, caller)
-            reply: Reply = found if isinstance(found, self._operation.reply) else await found
+            result = self._handler(request, caller)
+            reply: Reply = result if isinstance(result, self._operation.reply) else await result
         except errors.NotFound as error:
             return error
         return set_origin(reply, str(node_of(self._local_node))) if self._local_node else reply
 
-    def _send(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:
-        operation, caller = self._operation, self._caller
-        if not other.bit:
+    def _send(self, peer: NodeInfo, request: Request, only_rows: tuple[str, ...]) -> Deferred[Any]:
+        operation = self._operation
+        caller = self._caller
+        if not peer.bit:
             return fail(errors.Unavailable("this node has no link to it"))
-        if ERRANDS not in other.knows:
-            return call_legacy_node(self._hub, other.bit, operation, request, caller.realm)
-        message = encode_request(operation, request, caller, only)
-        return send_request(self._hub, other.bit, message, self._timeout_s, not operation.reads)
+        if ERRANDS not in peer.knows:
+            return call_legacy_node(self._hub, peer.bit, operation, request, caller.realm)
 
-    async def _decode_reply(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:
+        message = encode_request(operation, request, caller, only_rows)
+        return send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.reads)
+
+    async def _decode_reply(self, node: NodeId, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:
-            found = await deferred
-            reply: Reply = found
-            if not isinstance(found, Reply):
-                reply = msgspec.msgpack.decode(found, type=self._operation.reply)
+            result = await deferred
+            reply: Reply = result
+            if not isinstance(result, Reply):
+                reply = msgspec.msgpack.decode(result, type=self._operation.reply)
         except errors.RelayError as error:
             return error
         except msgspec.MsgspecError as error:
@@ -248,27 +292,28 @@ class FanoutRequest:
         return set_origin(reply, str(node_of(node)))
 
 
-def _replies(answers: Answers, local_node: int) -> list[Reply]:
+def _successful_replies(answers: Answers, local_node: int) -> list[Reply]:
     """Return the successful replies, starting with the one from this node. Raise ``RelayError`` if there are none."""
-    found = [answers[node] for node in sorted(answers, key=lambda node: (node != local_node, node))]
-    replies = [each for each in found if isinstance(each, Reply)]
+    ordered = [answers[node] for node in sorted(answers, key=lambda node: (node != local_node, node))]
+    replies = [answer for answer in ordered if isinstance(answer, Reply)]
     if replies:
         return replies
-    missing = list(map(str, _missing(answers)))
-    (error, *_) = (each for each in found if isinstance(each, errors.RelayError))
+
+    missing = list(map(str, _missing_nodes(answers)))
+    error = next(answer for answer in ordered if isinstance(answer, errors.RelayError))
     if len(answers) == 1 or not missing:
         raise error
     raise errors.NotFound(f"{error}; no answer from node {', '.join(missing)}")
 
 
-def _missing(answers: Answers) -> dict[int, str]:
+def _missing_nodes(answers: Answers) -> dict[int, str]:
     """Return the nodes that are missing from the result, each with the reason.
 
     A node is missing if it, or one of its workers, did not respond.
     """
-    result: dict[int, str] = {}
-    for process, each in sorted(answers.items()):
-        if not isinstance(each, Reply | errors.NotFound):
+    reasons: dict[int, str] = {}
+    for process, answer in sorted(answers.items()):
+        if not isinstance(answer, Reply | errors.NotFound):
             worker = worker_of(process)
-            result.setdefault(node_of(process), f"its worker {worker}: {each}" if worker else str(each))
-    return result
+            reasons.setdefault(node_of(process), f"its worker {worker}: {answer}" if worker else str(answer))
+    return reasons

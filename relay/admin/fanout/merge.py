@@ -22,7 +22,11 @@ def merged(replies: Sequence[R]) -> R:
     first = replies[0]
     if len(replies) == 1:
         return first
-    return type(first)(**{name: rule([getattr(each, name) for each in replies]) for name, rule in _rules(type(first))})
+
+    fields = {}
+    for name, rule in _rules_of(type(first)):
+        fields[name] = rule([getattr(reply, name) for reply in replies])
+    return type(first)(**fields)
 
 
 def set_origin(reply: R, node: str) -> R:
@@ -30,70 +34,74 @@ def set_origin(reply: R, node: str) -> R:
 
     ``reply`` is modified in place even though it is a frozen struct, so no other code may be using it.
     """
-    for name, inner in _node_fields(type(reply)):
+    for name, row_type in _node_fields(type(reply)):
         value = getattr(reply, name)
-        if inner is None:
+        if row_type is None:
             force_setattr(reply, name, node if isinstance(value, str) else (node,))
         elif isinstance(value, Reply):
             set_origin(value, node)
         else:
-            for each in value:
-                set_origin(each, node)
+            for row in value:
+                set_origin(row, node)
     return reply
 
 
 @functools.cache
-def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
-    return tuple((each.name, _RULES[_extra(each).get("merged", "first")]) for each in _fields(kind))
+def _rules_of(reply_type: type[Reply]) -> tuple[tuple[str, Rule], ...]:
+    return tuple((field.name, _RULES[_metadata_of(field).get("merged", "first")]) for field in _fields_of(reply_type))
 
 
 @functools.cache
-def _node_fields(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
+def _node_fields(reply_type: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
     """Return the fields that have to be filled in with a node number.
 
     Each result is a pair of the field's name and a type. If the field contains nested structs that need the node
     number, the type is that of the nested structs. If the field itself holds the number, the type is None.
     """
     result: list[tuple[str, type[Reply] | None]] = []
-    for each in _fields(kind):
-        if _extra(each)["number"] == _NUMBER:
-            result.append((each.name, None))
+    for field in _fields_of(reply_type):
+        if _metadata_of(field)["number"] == _NODE_FIELD_NUMBER:
+            result.append((field.name, None))
             continue
-        field_type: Any = each.type
-        while not isinstance(field_type, inspect.StructType):
-            field_type = getattr(field_type, "type", None) or getattr(field_type, "item_type", None)
-            if field_type is None:
-                break
-        else:
-            kind_of_row: Any = field_type.cls
-            if _node_fields(kind_of_row):
-                result.append((each.name, kind_of_row))
+
+        row_type = _find_struct_type(field.type)
+        if row_type is not None and _node_fields(row_type):
+            result.append((field.name, row_type))
     return tuple(result)
 
 
-def _fields(kind: type[Reply]) -> tuple[inspect.Field, ...]:
-    found = inspect.type_info(kind)
-    assert isinstance(found, inspect.StructType)
-    return found.fields
+def _find_struct_type(type_info: Any) -> Any:
+    """Return the struct class inside any annotations and containers, or None if there is none."""
+    while type_info is not None:
+        if isinstance(type_info, inspect.StructType):
+            return type_info.cls
+        type_info = getattr(type_info, "type", None) or getattr(type_info, "item_type", None)
+    return None
 
 
-def _extra(field: inspect.Field) -> dict[str, Any]:
+def _fields_of(reply_type: type[Reply]) -> tuple[inspect.Field, ...]:
+    type_info = inspect.type_info(reply_type)
+    assert isinstance(type_info, inspect.StructType)
+    return type_info.fields
+
+
+def _metadata_of(field: inspect.Field) -> dict[str, Any]:
     assert isinstance(field.type, inspect.Metadata)
     return field.type.extra or {}
 
 
 assert NODE.extra is not None and NODES.extra is not None
-_NUMBER: Final = NODE.extra["number"]
+_NODE_FIELD_NUMBER: Final = NODE.extra["number"]
 
 
 # --- merge rules -------------------------------------------------------------------------------------------------
 
 
-def _first(values: Sequence[Any]) -> Any:
-    return next((each for each in values if each), values[0])
+def _first_nonempty(values: Sequence[Any]) -> Any:
+    return next((value for value in values if value), values[0])
 
 
-def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:
+def _folding_rule(fold: Callable[[Iterable[Any]], Any]) -> Rule:
     """Return a merge rule that combines values with ``fold``.
 
     Time series are combined element by element, aligned at their newest values.
@@ -102,7 +110,9 @@ def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:
     def rule(values: Sequence[Any]) -> Any:
         if not isinstance(values[0], tuple):
             return fold(values)
-        return tuple(map(fold, zip_longest(*map(reversed, values), fillvalue=0)))[::-1]
+        newest_first = zip_longest(*map(reversed, values), fillvalue=0)
+        folded = [fold(samples) for samples in newest_first]
+        return tuple(reversed(folded))
 
     return rule
 
@@ -115,7 +125,7 @@ def _concatenate(values: Sequence[Any]) -> Any:
     return tuple(chain.from_iterable(values))
 
 
-def _rows(values: Sequence[Any]) -> Any:
+def _merge_rows(values: Sequence[Any]) -> Any:
     groups: dict[Key, list[Any]] = {}
     for row in chain.from_iterable(values):
         groups.setdefault(key(row), []).append(row)
@@ -127,16 +137,16 @@ def key(row: Reply) -> Key:
     return getattr(row, row.__struct_fields__[0]), getattr(row, "realm", "")
 
 
-def same_rows(kind: type[Reply], name: str) -> bool:
+def same_rows(reply_type: type[Reply], name: str) -> bool:
     """Return whether several nodes can return rows that describe the same object in the list field ``name``."""
-    return dict(_rules(kind))[name] is _rows
+    return dict(_rules_of(reply_type))[name] is _merge_rows
 
 
 _RULES: Final[dict[str, Rule]] = {
-    "first": _first,
-    "sum": _series(sum),
+    "first": _first_nonempty,
+    "sum": _folding_rule(sum),
     "least": _min_nonzero,
-    "most": _series(max),
+    "most": _folding_rule(max),
     "all": _concatenate,
-    "rows": _rows,
+    "rows": _merge_rows,
 }

@@ -17,9 +17,8 @@ case the row has already appeared on an earlier page, and is skipped.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
-from operator import itemgetter
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -27,6 +26,7 @@ from relay.admin.fanout.merge import Key, key, merged, same_rows
 from relay.admin.pagination import SortKey, decode_cursor, encode_cursor
 from relay.admin.schema.base import PAGE_MAX, Pages, Reply
 from relay.errors import RelayError
+from relay.util.node_ids import NodeId
 
 ROUNDS_MAX: Final = 10
 """The maximum number of request rounds for one page.
@@ -35,9 +35,9 @@ Another round is needed when all the rows that the nodes returned have already a
 limit, the caller gets an empty page and a cursor from which to continue.
 """
 
-Answers = Mapping[int, Reply | RelayError]
+Answers = Mapping[NodeId, Reply | RelayError]
 """Replies by node number."""
-FetchPages = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
+FetchPages = Callable[[Mapping[NodeId, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
 """A function that sends a request to each of the given nodes, optionally for certain named rows only."""
 
 
@@ -50,104 +50,149 @@ async def join(
         fetch_pages: Sends follow-up requests to the nodes.
         cooperate: Yields to the reactor.
     """
-    order = getattr(request, "order", "")
-    column = pages.ranks.get(order, "")
-
-    def position_of(row: Any) -> SortKey:
-        name = key(row)[0]
-        return (-getattr(row, column), pages.tie(name)) if column else (0, name)
-
-    replies: list[Any] = [each for each in answers.values() if isinstance(each, Reply)]
-    if not hasattr(replies[0], "next"):
-        reply = merged(replies)
-        return structs.replace(reply, **{pages.rows: tuple(sorted(getattr(reply, pages.rows), key=position_of))})
-    # Leave out the rows here. Only those that fit on the page are merged, below.
-    reply = merged([structs.replace(each, **{pages.rows: ()}) for each in replies])
-    after = decode_cursor(request.after, bool(column), pages.tie)
-    if column and not after[0]:
-        after = decode_cursor("", True, pages.tie)  # An older version's cursor; the nodes interpret it.
-    spread = bool(column) and same_rows(type(reply), pages.rows)
-    for number in range(ROUNDS_MAX):
-        rows, positions, end = await _read(pages, answers, position_of, cooperate)
-        if end is not None:
-            positions = {each: at for each, at in positions.items() if at <= end[0]}
-        if spread:
-            await _fetch_missing_rows(pages, request, rows, positions, fetch_pages)
-            row_keys, positions = positions, {}
-            for table in rows.values():
-                _record_positions(positions, table, position_of)
-            positions = {each: positions[each] for each in row_keys}
-        await cooperate()
-        keys = sorted((each for each, at in positions.items() if after < at), key=positions.__getitem__)
-        if keys or end is None or number == ROUNDS_MAX - 1:
-            break
-        next_request = structs.replace(
-            request, after=encode_cursor(end[0], key(end[1])[0], bool(column)), limit=PAGE_MAX
-        )
-        answers = await fetch_pages(dict.fromkeys(rows, (next_request, ())))
-    chosen = keys[: request.limit]
-    next_ = ""
-    if order in pages.whole:
-        pass
-    elif len(keys) > len(chosen):
-        next_ = encode_cursor(positions[chosen[-1]], chosen[-1][0], bool(column))
-    elif end is not None:
-        next_ = encode_cursor(end[0], key(end[1])[0], bool(column))
-    await cooperate()
-    merged_rows = [merged([each[name] for each in rows.values() if name in each]) for name in chosen]
-    if spread:
-        merged_rows.sort(key=lambda row: -getattr(row, column))
-    return structs.replace(reply, **{pages.rows: tuple(merged_rows), "next": next_})
+    return await _PageMerger(pages, request, fetch_pages, cooperate).merge(answers)
 
 
-async def _read(
-    pages: Pages, answers: Answers, position_of: Callable[[Any], SortKey], cooperate: Callable[[], Awaitable[object]]
-) -> tuple[dict[int, dict[Key, Any]], dict[Key, SortKey], tuple[SortKey, Any] | None]:
-    """Index the rows of each node's page.
+class _PageEnd(NamedTuple):
+    """The sort position and the name of a page's last row."""
 
-    Returns:
-        A tuple of three values. The first holds each node's rows by key. The second maps each key to its earliest sort
-        position on any node. The third is the position and last row of the page that ends earliest, or None if no node
-        has more rows.
-    """
-    rows: dict[int, dict[Key, Any]] = {}
-    positions: dict[Key, SortKey] = {}
-    last: list[tuple[SortKey, Any]] = []
-    for node, each in answers.items():
-        if isinstance(each, Reply):
-            await cooperate()
-            reply: Any = each
-            rows[node] = {key(row): row for row in getattr(reply, pages.rows)}
-            _record_positions(positions, rows[node], position_of)
+    position: SortKey
+    name: str
+
+
+class _PageMerger:
+    """Builds the merged page for one request."""
+
+    def __init__(
+        self, pages: Pages, request: Any, fetch_pages: FetchPages, cooperate: Callable[[], Awaitable[object]]
+    ) -> None:
+        self._pages = pages
+        self._request = request
+        self._fetch_pages = fetch_pages
+        self._cooperate = cooperate
+        self._order = getattr(request, "order", "")
+        self._rank_column = pages.ranks.get(self._order, "")
+        self._is_ranked = bool(self._rank_column)
+
+        # The state of the current round of requests.
+        self._rows_by_node: dict[NodeId, dict[Key, Any]] = {}
+        self._positions: dict[Key, SortKey] = {}  # each row's earliest position on any node
+        self._earliest_end: _PageEnd | None = None  # None if no node has more rows
+
+    async def merge(self, answers: Answers) -> Any:
+        """Return the reply that holds the merged page."""
+        rows_field = self._pages.rows
+        replies: list[Any] = [answer for answer in answers.values() if isinstance(answer, Reply)]
+        is_paginated = hasattr(replies[0], "next")
+        if not is_paginated:
+            reply = merged(replies)
+            rows = sorted(getattr(reply, rows_field), key=self._position_of)
+            return structs.replace(reply, **{rows_field: tuple(rows)})
+
+        # Leave out the rows here. Only those that fit on the page are merged, below.
+        reply = merged([structs.replace(node_reply, **{rows_field: ()}) for node_reply in replies])
+        needs_totals = self._is_ranked and same_rows(type(reply), rows_field)
+        row_keys = await self._find_rows_after_cursor(answers, needs_totals)
+        next_cursor = self._next_cursor(row_keys)
+
+        await self._cooperate()
+        rows = [self._merge_row(row_key) for row_key in row_keys[: self._request.limit]]
+        if needs_totals:
+            rows.sort(key=lambda row: -getattr(row, self._rank_column))
+        return structs.replace(reply, **{rows_field: tuple(rows), "next": next_cursor})
+
+    async def _find_rows_after_cursor(self, answers: Answers, needs_totals: bool) -> list[Key]:
+        """Return the sorted keys of the rows that follow the cursor, requesting further pages while there are none."""
+        cursor = self._decode_request_cursor()
+        for round_number in range(1, ROUNDS_MAX + 1):
+            await self._index_pages(answers)
+            positions = self._positions
+            end = self._earliest_end
+            row_keys = [row_key for row_key in positions if end is None or positions[row_key] <= end.position]
+            if needs_totals:
+                await self._fetch_missing_rows(row_keys)
+
+            await self._cooperate()
+            row_keys = [row_key for row_key in row_keys if cursor < positions[row_key]]
+            if row_keys or end is None or round_number == ROUNDS_MAX:
+                break
+
+            next_request = structs.replace(self._request, after=self._cursor_after(end), limit=PAGE_MAX)
+            answers = await self._fetch_pages(dict.fromkeys(self._rows_by_node, (next_request, ())))
+        return sorted(row_keys, key=positions.__getitem__)
+
+    async def _index_pages(self, answers: Answers) -> None:
+        """Start a round with the pages in ``answers``."""
+        self._rows_by_node = {}
+        self._positions = {}
+        page_ends = []
+        for node, answer in answers.items():
+            if not isinstance(answer, Reply):
+                continue
+
+            await self._cooperate()
+            reply: Any = answer
+            rows = getattr(reply, self._pages.rows)
+            self._rows_by_node[node] = {key(row): row for row in rows}
+            self._record_positions(self._rows_by_node[node])
             if reply.next:
-                row = getattr(reply, pages.rows)[-1]
-                last.append((position_of(row), row))
-    return rows, positions, min(last, key=itemgetter(0), default=None)
+                name, _ = key(rows[-1])
+                page_ends.append(_PageEnd(self._position_of(rows[-1]), name))
 
+        self._earliest_end = min(page_ends, key=lambda end: end.position, default=None)
 
-def _record_positions(
-    positions: dict[Key, SortKey], table: Mapping[Key, Any], position_of: Callable[[Any], SortKey]
-) -> None:
-    """Update ``positions`` with the sort position of each row in ``table``, keeping the earliest for each row."""
-    for name, row in table.items():
-        at = position_of(row)
-        if name not in positions or at < positions[name]:
-            positions[name] = at
+    async def _fetch_missing_rows(self, row_keys: Iterable[Key]) -> None:
+        """Fetch from each node those of ``row_keys`` that were not on its page, and update the rows' positions."""
+        missing_names = {}
+        for node, rows in self._rows_by_node.items():
+            missing_names[node] = [name for name, realm in row_keys if (name, realm) not in rows]
 
+        lookup = structs.replace(self._request, after="", limit=PAGE_MAX)
+        while any(missing_names.values()):
+            requests = {node: (lookup, tuple(names[:PAGE_MAX])) for node, names in missing_names.items() if names}
+            answers = await self._fetch_pages(requests)
+            for node, answer in answers.items():
+                if isinstance(answer, Reply):
+                    self._rows_by_node[node].update((key(row), row) for row in getattr(answer, self._pages.rows))
+            missing_names = {node: names[PAGE_MAX:] for node, names in missing_names.items()}
 
-async def _fetch_missing_rows(
-    pages: Pages,
-    request: Any,
-    rows: Mapping[int, MutableMapping[Key, Any]],
-    row_keys: Iterable[Key],
-    fetch_pages: FetchPages,
-) -> None:
-    """Fetch the rows in ``row_keys`` that were not on a node's page, and add them to ``rows``."""
-    missing = {node: [each[0] for each in row_keys if each not in table] for node, table in rows.items()}
-    lookup_request = structs.replace(request, after="", limit=PAGE_MAX)
-    while missing := {node: names for node, names in missing.items() if names}:
-        found = await fetch_pages({node: (lookup_request, tuple(names[:PAGE_MAX])) for node, names in missing.items()})
-        for node, reply in found.items():
-            if isinstance(reply, Reply):
-                rows[node].update((key(row), row) for row in getattr(reply, pages.rows))
-        missing = {node: names[PAGE_MAX:] for node, names in missing.items()}
+        self._positions.clear()
+        for rows in self._rows_by_node.values():
+            self._record_positions(rows)
+
+    def _record_positions(self, rows: Mapping[Key, Any]) -> None:
+        positions = self._positions
+        for row_key, row in rows.items():
+            position = self._position_of(row)
+            if row_key not in positions or position < positions[row_key]:
+                positions[row_key] = position
+
+    def _position_of(self, row: Any) -> SortKey:
+        name, _ = key(row)
+        if self._is_ranked:
+            return -getattr(row, self._rank_column), self._pages.tie(name)
+        return 0, name
+
+    def _merge_row(self, row_key: Key) -> Any:
+        return merged([rows[row_key] for rows in self._rows_by_node.values() if row_key in rows])
+
+    def _decode_request_cursor(self) -> SortKey:
+        rank, name = decode_cursor(self._request.after, self._is_ranked, self._pages.tie)
+        if self._is_ranked and not rank:
+            # An older version's cursor, which the nodes interpret themselves.
+            return decode_cursor("", self._is_ranked, self._pages.tie)
+        return rank, name
+
+    def _next_cursor(self, row_keys: list[Key]) -> str:
+        if self._order in self._pages.whole:
+            return ""
+        if len(row_keys) > self._request.limit:
+            last_key = row_keys[self._request.limit - 1]
+            name, _ = last_key
+            return self._cursor_after(_PageEnd(self._positions[last_key], name))
+        if self._earliest_end is not None:
+            return self._cursor_after(self._earliest_end)
+        return ""
+
+    def _cursor_after(self, end: _PageEnd) -> str:
+        return encode_cursor(end.position, end.name, self._is_ranked)

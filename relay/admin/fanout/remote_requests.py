@@ -31,6 +31,7 @@ from relay.config.auth import Permit
 from relay.core.hub import error_message
 from relay.core.permissions import ACTIONS, permissions_for
 from relay.interfaces import IRemoteAdmin
+from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -80,19 +81,25 @@ def encode_request(
     operation: Operation[Any, Any], request: Request, caller: Caller, only: tuple[str, ...] = ()
 ) -> Message:
     """Encode a request as a message for other nodes."""
-    permit, user = caller.name_permissions.permit, caller.name_permissions.user
-    allowed: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
+    permissions = caller.name_permissions
     forwarded = RemoteRequest(
-        msgspec.Raw(_encode(request)), caller.name, caller.address, caller.realm, allowed, user, only
+        request=msgspec.Raw(_encode(request)),
+        who=caller.name,
+        address=caller.address,
+        realm=caller.realm,
+        may={action: getattr(permissions.permit, action) for action in ACTIONS},
+        user=permissions.user,
+        only=only,
     )
     return Message(kinds.PULL, operation.name, _encode(forwarded), kinds.MSGPACK)
 
 
-def send_request(hub: Hub, node: int, message: Message, timeout_s: float, run_to_completion: bool) -> Deferred[bytes]:
+def send_request(
+    hub: Hub, node_mask: NodeMask, message: Message, timeout_s: float, run_to_completion: bool
+) -> Deferred[bytes]:
     """Send a request to another node.
 
     Args:
-        node: The node's bit in a node bitmask.
         run_to_completion: Let the operation run to completion even after a timeout or cancellation.
 
     Returns:
@@ -103,7 +110,7 @@ def send_request(hub: Hub, node: int, message: Message, timeout_s: float, run_to
     chunks: list[bytes] = []
 
     def on_reply(answer: Message | None) -> None:
-        if found.called:
+        if result.called:
             return
         if answer is None:
             fail(errors.Unavailable("the link to it was lost"))
@@ -113,53 +120,52 @@ def send_request(hub: Hub, node: int, message: Message, timeout_s: float, run_to
             chunks.append(answer.body)
             if not answer.flags & kinds.MORE:
                 timeout.cancel()
-                found.callback(b"".join(chunks))
+                result.callback(b"".join(chunks))
 
     def fail(error: errors.RelayError) -> None:
         timeout.cancel()
-        found.errback(error)
+        result.errback(error)
 
     def timed_out() -> None:
         if not run_to_completion:
             stop()
-        found.errback(errors.DeadlineExceeded(f"no answer within {timeout_s:g} s (api.nodes_timeout_s)"))
+        result.errback(errors.DeadlineExceeded(f"no answer within {timeout_s:g} s (api.nodes_timeout_s)"))
 
     def cancelled(_: Deferred[bytes]) -> None:
         timeout.cancel()
         if not run_to_completion:
             stop()
 
-    found: Deferred[bytes] = Deferred(cancelled)
+    result: Deferred[bytes] = Deferred(cancelled)
     timeout = hub.wheel.after(timeout_s, timed_out)
-    stop = remote_nodes.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
-    return found
+    stop = remote_nodes.pull(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
+    return result
 
 
 def follow(
     hub: Hub,
-    node: int,
+    node_mask: NodeMask,
     message: Message,
-    each: Callable[[bytes], object],
-    ended: Callable[[errors.RelayError | None], object],
+    on_item: Callable[[bytes], object],
+    on_end: Callable[[errors.RelayError | None], object],
 ) -> Callable[[], None]:
     """Start a streaming operation on another node, and return a function that stops it.
 
     Args:
-        node: The node's bit in a node bitmask.
-        each: Called with each encoded reply.
-        ended: Called with the error that ended the stream, or with None if the link was lost.
+        on_item: Called with each encoded reply.
+        on_end: Called with the error that ended the stream, or with None if the link was lost.
     """
 
     def on_reply(answer: Message | None) -> None:
         if answer is None:
-            ended(None)
+            on_end(None)
         elif answer.kind == kinds.ERROR:
-            ended(error_in(answer))
+            on_end(error_in(answer))
         else:
-            each(answer.body)
+            on_item(answer.body)
 
     assert hub.remote_nodes is not None
-    return hub.remote_nodes.pull(node, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
+    return hub.remote_nodes.pull(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
 
 
 def error_in(answer: Message) -> errors.RelayError:
@@ -181,27 +187,28 @@ class RemoteRequestHandler:
 
     def __init__(self, dispatcher: AdminDispatcher, workers: bool = False) -> None:
         self._dispatcher = dispatcher
-        self._workers = workers
+        self._is_between_workers = workers
 
     def pull(self, message: Message, reply: OnReply) -> Callable[[], None]:
         """Start a forwarded operation and return a function that cancels it. Raise ``RelayError`` if it is invalid."""
         operation = OPERATIONS.get(message.name)
-        if operation is None or (operation.nodes == "here" and not self._workers):
+        if operation is None or (operation.nodes == "here" and not self._is_between_workers):
             raise errors.Unsupported(f"this node's version does not support {message.name!r} from other nodes")
+
         try:
             forwarded = _DECODER.decode(message.body)
             request = msgspec.msgpack.decode(forwarded.request, type=operation.request)
         except msgspec.MsgspecError as error:
             raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
+
+        permit = Permit(**{action: forwarded.may.get(action, ()) for action in ACTIONS})
         caller = Caller(
             name=forwarded.who,
             address=forwarded.address,
             realm=forwarded.realm,
             forwarded=True,
             only_rows=forwarded.only,
-            name_permissions=permissions_for(
-                Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user
-            ),
+            name_permissions=permissions_for(permit, forwarded.user),
         )
         work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
         return work.cancel if operation.reads else _ignore_cancel
@@ -211,8 +218,8 @@ class RemoteRequestHandler:
             if operation.follows:
                 # Stream replies until the requesting node cancels.
                 async with aclosing(self._dispatcher.follow(operation, request, caller)) as replies:
-                    async for each in replies:
-                        reply(Message(kinds.REPLY, "", _encode(each), kinds.MSGPACK, kinds.MORE))
+                    async for item in replies:
+                        reply(Message(kinds.REPLY, "", _encode(item), kinds.MSGPACK, kinds.MORE))
                 return
             body = _encode(await self._dispatcher.execute(operation, request, caller))
         except errors.RelayError as error:
@@ -223,10 +230,10 @@ class RemoteRequestHandler:
             log.failure("{operation} failed for another node", operation=operation.name)
             reply(error_message(errors.InternalError(), 0))
         else:
-            last = max(0, len(body) - 1) // CHUNK_BYTES * CHUNK_BYTES
-            for at in range(0, last + 1, CHUNK_BYTES):
-                flags = kinds.MORE if at < last else 0
-                reply(Message(kinds.REPLY, "", body[at : at + CHUNK_BYTES], kinds.MSGPACK, flags))
+            last_start = max(0, len(body) - 1) // CHUNK_BYTES * CHUNK_BYTES
+            for start in range(0, last_start + 1, CHUNK_BYTES):
+                flags = kinds.MORE if start < last_start else 0
+                reply(Message(kinds.REPLY, "", body[start : start + CHUNK_BYTES], kinds.MSGPACK, flags))
 
     def tell(self, realm: str, name: str, text: str) -> Deferred[int]:
         """Run a request from a node with an older version of relay, and return the number of sessions changed.
@@ -248,7 +255,7 @@ class RemoteRequestHandler:
 
 
 def call_legacy_node(
-    hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
+    hub: Hub, node_mask: NodeMask, operation: Operation[Any, Any], request: Request, realm: str
 ) -> Deferred[Reply]:
     """Send an operation that changes sessions to a node with an older version of relay.
 
@@ -260,30 +267,33 @@ def call_legacy_node(
             raise errors.Unsupported(
                 f"it runs an earlier version, which does not support {operation.name} from other nodes"
             )
-        text, changed = msgspec.json.encode(request).decode(), 0
-        for each in [realm] if realm else {"default", *hub.realms}:
-            changed += await _send_legacy(hub, each, Target.for_operation(operation.name, text, node))
+
+        text = msgspec.json.encode(request).decode()
+        realm_names = {realm} if realm else {"default", *hub.realms}
+        changed = 0
+        for realm_name in realm_names:
+            changed += await _send_legacy(hub, realm_name, Target.for_operation(operation.name, text, node_mask))
         return SessionsChanged(sessions=changed)
 
     return Deferred.fromCoroutine(change())
 
 
 def _send_legacy(hub: Hub, realm: str, target: Target) -> Deferred[int]:
-    found: Deferred[int] = Deferred()
+    result: Deferred[int] = Deferred()
 
     def on_reply(tally: internode.DeliveryTally) -> None:
         if tally.error is not None:
-            found.errback(tally.error)
+            result.errback(tally.error)
         elif tally.unsure:
-            found.errback(errors.DeadlineExceeded("no answer in time"))
+            result.errback(errors.DeadlineExceeded("no answer in time"))
         else:
-            found.callback(tally.reached)
+            result.callback(tally.reached)
 
     assert hub.remote_nodes is not None
     # Sent as a push, because an overloaded node rejects pushes but silently drops other kinds.
     if not hub.remote_nodes.tell(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
-        found.errback(errors.Unavailable("it cannot be reached"))
-    return found
+        result.errback(errors.Unavailable("it cannot be reached"))
+    return result
 
 
 def _ignore_cancel() -> None:

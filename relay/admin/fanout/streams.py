@@ -11,6 +11,7 @@ import msgspec
 from relay.admin.fanout.remote_requests import encode_request, follow
 from relay.admin.schema.base import Operation, Request
 from relay.errors import NotFound, RelayError
+from relay.util.node_ids import NodeId, NodeMask
 from relay.wire.internode import ERRANDS, NodeInfo
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class FanoutStream:
         operation: Operation[Any, Any],
         request: Request,
         caller: Caller,
-        on_reply: Callable[[int, bytes], object],
+        on_reply: Callable[[NodeId, bytes], object],
     ) -> None:
         self._hub = hub
         self._coordinator = coordinator
@@ -47,10 +48,10 @@ class FanoutStream:
         self._request = request
         self._message = encode_request(operation, request, caller)
         self._on_reply = on_reply
-        self._running: dict[int, Callable[[], None]] = {}
-        self._failed: set[int] = set()
+        self._running: dict[NodeId, Callable[[], None]] = {}
+        self._failed_nodes: set[NodeId] = set()
         """Nodes that rejected the request, or whose replies this version cannot decode."""
-        self._call: TimerCall | None = None
+        self._poll_timer: TimerCall | None = None
         self.missing: tuple[str, ...] = ()
 
     def poll(self) -> None:
@@ -58,47 +59,53 @@ class FanoutStream:
 
         The first call raises ``NotFound`` if the request names an unknown node.
         """
-        nodes, missing = dict[int, NodeInfo | None](), list[str]()
+        nodes: dict[NodeId, NodeInfo | None] = {}
+        missing: list[str] = []
         try:
             _, nodes = self._coordinator.select_nodes(self._operation, self._request)
         except NotFound:
-            if self._call is None:
+            if self._poll_timer is None:
                 raise
             missing.append(getattr(self._request, "node", ""))  # The node has left, but may come back.
-        for node, other in nodes.items():
-            if other is None:
+
+        for node, peer in nodes.items():
+            if peer is None:
                 continue
-            responding = node not in self._failed
+            is_responding = node not in self._failed_nodes
             if node not in self._running:
-                if other.bit and ERRANDS in other.knows:
-                    self._start(node, other.bit)
+                if peer.bit and ERRANDS in peer.knows:
+                    self._start(node, peer.bit)
                 else:
-                    responding = False
-            if not responding:
+                    is_responding = False
+            if not is_responding:
                 missing.append(str(node))
+
         self.missing = tuple(missing)
-        self._call = self._hub.wheel.after(POLL_S, self.poll)
+        self._poll_timer = self._hub.wheel.after(POLL_S, self.poll)
 
-    def _start(self, node: int, bit: int) -> None:
-        self._failed.discard(node)
-        on_reply, ended = partial(self._received, node), partial(self._ended, node)
-        self._running[node] = follow(self._hub, bit, self._message, on_reply, ended)
+    def _start(self, node: NodeId, node_mask: NodeMask) -> None:
+        self._failed_nodes.discard(node)
+        on_item = partial(self._on_item, node)
+        on_end = partial(self._on_end, node)
+        self._running[node] = follow(self._hub, node_mask, self._message, on_item, on_end)
 
-    def _received(self, node: int, reply: bytes) -> None:
+    def _on_item(self, node: NodeId, reply: bytes) -> None:
         try:
             self._on_reply(node, reply)
         except msgspec.MsgspecError:
-            self._failed.add(node)  # Do not let the error close the link.
+            self._failed_nodes.add(node)  # Do not let the error close the link.
 
-    def _ended(self, node: int, error: RelayError | None) -> None:
+    def _on_end(self, node: NodeId, error: RelayError | None) -> None:
         self._running.pop(node, None)
         if error is not None:
-            self._failed.add(node)
+            self._failed_nodes.add(node)
 
     def stop(self) -> None:
         """Stop the stream on all nodes."""
-        if self._call is not None:
-            self._call.cancel()
-        running, self._running = self._running, {}
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+
+        running = self._running
+        self._running = {}
         for stop in running.values():
             stop()

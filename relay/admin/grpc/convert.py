@@ -31,15 +31,16 @@ class ProtobufConverter:
 
     def __init__(self, classes: GeneratedClasses) -> None:
         self._classes = classes
-        self._reading: dict[type, Converter] = {}
-        self._writing: dict[type, Converter] = {}
+        self._decoders: dict[type, Converter] = {}
+        self._encoders: dict[type, Converter] = {}
 
     def reader(self, struct: type[msgspec.Struct]) -> Callable[[bytes], Any]:
         """Return a function that decodes a message into ``struct``.
 
         The function raises ``BadBody`` for a malformed message and ``msgspec.ValidationError`` for invalid values.
         """
-        message_class, converter = self._classes[struct.__name__], self._struct_decoder(struct)
+        message_class = self._classes[struct.__name__]
+        converter = self._struct_decoder(struct)
 
         def read(data: bytes) -> Any:
             try:
@@ -52,7 +53,8 @@ class ProtobufConverter:
 
     def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
         """Return a function that encodes ``struct`` as a message."""
-        message_class, converter = self._classes[struct.__name__], self._struct_encoder(struct)
+        message_class = self._classes[struct.__name__]
+        converter = self._struct_encoder(struct)
 
         def write(reply: Any) -> bytes:
             data: bytes = message_class(**converter(reply)).SerializeToString()
@@ -64,37 +66,39 @@ class ProtobufConverter:
 
     def _struct_decoder(self, struct: type) -> Converter:
         """Return a function that converts the message for ``struct`` to plain values."""
-        if struct in self._reading:
-            return self._reading[struct]
+        if struct in self._decoders:
+            return self._decoders[struct]
         converters: dict[int, tuple[str, Converter | None]] = {}
-        absent: Plain = {}
+        defaults: Plain = {}
 
         def read(message: Any) -> Plain:
-            found = dict(absent)
+            values = dict(defaults)
             for field, value in message.ListFields():
                 name, converter = converters[field.number]
-                found[name] = value if converter is None else converter(value)
-            if len(unknown := UnknownFieldSet(message)):
-                numbers = ", ".join(str(each.field_number) for each in unknown)
-                raise BadBody(f"{struct.__name__} has no field {numbers}; is the client newer than this node?")
-            return found
+                values[name] = value if converter is None else converter(value)
 
-        self._reading[struct] = read
-        for field, written in fields_of(struct):
+            unknown_fields = UnknownFieldSet(message)
+            if len(unknown_fields):
+                numbers = ", ".join(str(field.field_number) for field in unknown_fields)
+                raise BadBody(f"{struct.__name__} has no field {numbers}; is the client newer than this node?")
+            return values
+
+        self._decoders[struct] = read
+        for field, proto_field in fields_of(struct):
             type_info = unwrap_type(field.type)
-            converters[written.number] = field.name, self._decoder_for(field.name, type_info)
+            converters[proto_field.number] = field.name, self._decoder_for(field.name, type_info)
             # Protocol Buffers omits empty lists and zeros, so fill them in. A missing string or message is an error.
-            if field.required and written.label in ("repeated", "map"):
-                absent[field.name] = {} if written.label == "map" else []
+            if field.required and proto_field.label in ("repeated", "map"):
+                defaults[field.name] = {} if proto_field.label == "map" else []
             elif field.required and isinstance(type_info, inspect.BoolType | inspect.IntType | inspect.FloatType):
-                absent[field.name] = False if isinstance(type_info, inspect.BoolType) else 0
+                defaults[field.name] = False if isinstance(type_info, inspect.BoolType) else 0
         return read
 
     def _decoder_for(self, name: str, type_info: inspect.Type) -> Converter | None:
         """Return the converter for incoming values of type ``type_info``, or None if they need no conversion."""
         match type_info:
             case inspect.AnyType():
-                return partial(_json, name)
+                return partial(_validate_json, name)
             case inspect.StructType():
                 return self._struct_decoder(type_info.cls)
             case inspect.VarTupleType():
@@ -102,7 +106,7 @@ class ProtobufConverter:
                 return list if converter is None else partial(_convert_list, converter)
             case inspect.DictType():
                 if type_of(type_info)[0] == LIST:
-                    return lambda value: {key: list(each.texts) for key, each in value.items()}
+                    return lambda value: {key: list(wrapper.texts) for key, wrapper in value.items()}
                 converter = self._decoder_for(name, unwrap_type(type_info.value_type))
                 return dict if converter is None else partial(_convert_dict, converter)
         return None
@@ -111,19 +115,19 @@ class ProtobufConverter:
 
     def _struct_encoder(self, struct: type) -> Converter:
         """Return a function that converts ``struct`` to keyword arguments for its message class."""
-        if struct in self._writing:
-            return self._writing[struct]
+        if struct in self._encoders:
+            return self._encoders[struct]
         converters: list[tuple[str, Converter | None]] = []
 
         def write(value: Any) -> Plain:
             result = {}
             for name, converter in converters:
-                each = getattr(value, name)
-                if each is not UNSET and each is not None:
-                    result[name] = each if converter is None else converter(each)
+                field_value = getattr(value, name)
+                if field_value is not UNSET and field_value is not None:
+                    result[name] = field_value if converter is None else converter(field_value)
             return result
 
-        self._writing[struct] = write
+        self._encoders[struct] = write
         converters += [(field.name, self._encoder_for(unwrap_type(field.type))) for field, _ in fields_of(struct)]
         return write
 
@@ -139,25 +143,25 @@ class ProtobufConverter:
                 return None if converter is None else partial(_convert_list, converter)
             case inspect.DictType():
                 if type_of(type_info)[0] == LIST:
-                    return lambda value: {key: {"texts": each} for key, each in value.items()}
+                    return lambda value: {key: {"texts": texts} for key, texts in value.items()}
                 converter = self._encoder_for(unwrap_type(type_info.value_type))
                 return None if converter is None else partial(_convert_dict, converter)
         return None
 
 
-def _convert_list(converter: Converter, found: Any) -> list[Any]:
-    return [converter(each) for each in found]
+def _convert_list(converter: Converter, values: Any) -> list[Any]:
+    return [converter(value) for value in values]
 
 
-def _convert_dict(converter: Converter, found: Any) -> Plain:
-    return {key: converter(each) for key, each in found.items()}
+def _convert_dict(converter: Converter, values: Any) -> Plain:
+    return {key: converter(value) for key, value in values.items()}
 
 
 def _json_text(value: Any) -> str:
     return msgspec.json.encode(value).decode()
 
 
-def _json(name: str, text: str) -> Raw:
+def _validate_json(name: str, text: str) -> Raw:
     """Check that ``text`` is valid JSON and return it undecoded. Raise ``BadBody`` if it is not."""
     try:
         return msgspec.json.decode(text, type=Raw)

@@ -59,11 +59,12 @@ def to_grpc_error(problem: Problem) -> status.GrpcError:
     code = CODES.get(name) or status.OF_HTTP.get(problem.status, status.INTERNAL)
     metadata = {
         "code": str(problem.code or ""),
-        "temporary": "true" * problem.temporary,
+        "temporary": "true" if problem.temporary else "",
         "outcome": problem.outcome,
         "at": problem.at,
     }
     metadata = {key: value for key, value in metadata.items() if value}
+
     info = _classes["ErrorInfo"](reason=name.upper(), domain=DOMAIN, metadata=metadata).SerializeToString()
     status_message = _classes["Status"](code=code, message=problem.detail, details=[{"type_url": INFO, "value": info}])
     return status.GrpcError(

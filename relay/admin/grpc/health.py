@@ -16,7 +16,9 @@ from relay.http2 import status
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.protobuf import Enumeration, Field, File, GeneratedClasses, MessageDefinition, Method, Service
 
-SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
+SERVING: Final = 1
+NOT_SERVING: Final = 2
+SERVICE_UNKNOWN: Final = 3
 POLL_S: Final = 1.0
 """The poll interval of ``Watch``."""
 
@@ -50,12 +52,12 @@ class Health:
     """
 
     def __init__(self, ready: Callable[[], bool], services: Collection[str], wheel: TimerWheel) -> None:
-        self._ready = ready
+        self._is_ready = ready
         self._services = services
         self._wheel = wheel
         self._classes = GeneratedClasses(FILE)
 
-    def _state(self, message: bytes) -> int:
+    def _state_for(self, message: bytes) -> int:
         """Return the status of the service named in ``message``."""
         try:
             service = self._classes["HealthCheckRequest"].FromString(message).service
@@ -63,7 +65,7 @@ class Health:
             raise status.GrpcError(status.INVALID_ARGUMENT, "not a HealthCheckRequest") from None
         if service and service not in self._services:
             return SERVICE_UNKNOWN
-        return SERVING if self._ready() else NOT_SERVING
+        return SERVING if self._is_ready() else NOT_SERVING
 
     def _encode_response(self, state: int) -> bytes:
         data: bytes = self._classes["HealthCheckResponse"](status=state).SerializeToString()
@@ -71,23 +73,25 @@ class Health:
 
     async def check(self, request: Request, message: bytes) -> bytes:
         """Return the current status."""
-        state = self._state(message)
+        state = self._state_for(message)
         if state == SERVICE_UNKNOWN:
             raise status.GrpcError(status.NOT_FOUND, f"unknown service; available: {', '.join(self._services)}")
         return self._encode_response(state)
 
     async def watch(self, request: Request, message: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the current status, and then every change."""
-        last = None
+        last_state = None
         while True:
-            state = self._state(message)
-            if state != last:
+            state = self._state_for(message)
+            if state != last_state:
                 yield self._encode_response(state)
-                last = state
-            delay: Deferred[None] = Deferred()
-            # mypy cannot infer the lambda
-            call = self._wheel.after(POLL_S, lambda delay=delay: delay.callback(None))  # type: ignore[misc]
-            try:
-                await delay
-            finally:
-                call.cancel()
+                last_state = state
+            await self._sleep(POLL_S)
+
+    async def _sleep(self, seconds: float) -> None:
+        delay: Deferred[None] = Deferred()
+        timer = self._wheel.after(seconds, lambda: delay.callback(None))
+        try:
+            await delay
+        finally:
+            timer.cancel()

@@ -20,8 +20,9 @@ from relay.wire.protobuf import Field, File, GeneratedClasses, MessageDefinition
 VERSIONS: Final = ("v1", "v1alpha")
 METHOD: Final = "ServerReflectionInfo"
 
-_REQUEST, _RESPONSE = "ServerReflectionRequest", "ServerReflectionResponse"
-_SHAPES: Final = (
+_REQUEST: Final = "ServerReflectionRequest"
+_RESPONSE: Final = "ServerReflectionResponse"
+_MESSAGES: Final = (
     MessageDefinition(
         _REQUEST,
         (
@@ -62,7 +63,7 @@ def file(version: str) -> File:
     return File(
         f"grpc/reflection/{version}/reflection.proto",
         f"grpc.reflection.{version}",
-        _SHAPES,
+        _MESSAGES,
         Service("ServerReflection", (method,)),
     )
 
@@ -72,12 +73,12 @@ class Reflection:
 
     Args:
         services: The names of the services to list.
-        written: Serialized file descriptors by file name and by full symbol name (``GeneratedClasses.written``).
+        descriptors: Serialized file descriptors by file name and by full symbol name.
     """
 
-    def __init__(self, services: Sequence[str], written: Mapping[str, bytes]) -> None:
+    def __init__(self, services: Sequence[str], descriptors: Mapping[str, bytes]) -> None:
         self._services = services
-        self._descriptors = written
+        self._descriptors = descriptors
         self._classes = GeneratedClasses(file(VERSIONS[0]))
 
     def respond(self, request: Request, message: bytes) -> bytes:
@@ -86,19 +87,21 @@ class Reflection:
             query = self._classes[_REQUEST].FromString(message)
         except DecodeError:
             raise status.GrpcError(status.INVALID_ARGUMENT, f"not a {_REQUEST}") from None
-        found = self._resolve_query(query)
-        data: bytes = self._classes[_RESPONSE](
-            valid_host=query.host, original_request=query, **found
-        ).SerializeToString()
+
+        response_fields = self._resolve_query(query)
+        response = self._classes[_RESPONSE](valid_host=query.host, original_request=query, **response_fields)
+        data: bytes = response.SerializeToString()
         return data
 
     def _resolve_query(self, query: Any) -> dict[str, Any]:
         if query.HasField("list_services"):
-            return {"list_services_response": {"service": [{"name": each} for each in self._services]}}
+            return {"list_services_response": {"service": [{"name": service} for service in self._services]}}
+
         name = query.file_by_filename or query.file_containing_symbol
         # For a field, look up the message that contains it.
         data = self._descriptors.get(name) or self._descriptors.get(name.rpartition(".")[0])
         if data is not None:
             return {"file_descriptor_response": {"file_descriptor_proto": [data]}}
+
         error_message = f"unknown file or symbol: {name}" if name else "this server has no extensions"
         return {"error_response": {"error_code": status.NOT_FOUND, "error_message": error_message}}

@@ -40,9 +40,9 @@ def unwrap_type(type_info: inspect.Type) -> inspect.Type:
     while isinstance(type_info, inspect.Metadata):
         type_info = type_info.type
     if isinstance(type_info, inspect.UnionType):
-        left = [each for each in type_info.types if not isinstance(each, inspect.NoneType)]
-        if len(left) == 1:
-            return unwrap_type(left[0])
+        members = [member for member in type_info.types if not isinstance(member, inspect.NoneType)]
+        if len(members) == 1:
+            return unwrap_type(members[0])
     return type_info
 
 
@@ -61,14 +61,14 @@ def type_of(type_info: inspect.Type) -> tuple[str, Label]:
             return "bytes", ""
         case inspect.AnyType():
             return JSON, ""
-        case inspect.StructType() as found:
-            return found.cls.__name__, ""
-        case inspect.VarTupleType() as found:
-            kind, label = type_of(found.item_type)
+        case inspect.StructType(cls=struct):
+            return struct.__name__, ""
+        case inspect.VarTupleType(item_type=item_type):
+            kind, label = type_of(item_type)
             if not label:
                 return kind, "repeated"
-        case inspect.DictType() as found:
-            kind, label = type_of(found.value_type)
+        case inspect.DictType(value_type=value_type):
+            kind, label = type_of(value_type)
             if not label:
                 return kind, "map"
             if (kind, label) == ("string", "repeated"):
@@ -78,7 +78,7 @@ def type_of(type_info: inspect.Type) -> tuple[str, Label]:
 
 def fields_of(struct: type) -> tuple[tuple[inspect.Field, Field], ...]:
     """Return each field of ``struct``, paired with its Protocol Buffers definition."""
-    return tuple((each, _proto_field(struct, each)) for each in structs()[struct].fields)
+    return tuple((field, _proto_field(struct, field)) for field in structs()[struct].fields)
 
 
 def _proto_field(struct: type, field: inspect.Field) -> Field:
@@ -88,8 +88,8 @@ def _proto_field(struct: type, field: inspect.Field) -> Field:
     # A field with neither a default nor a factory is UNSET when absent.
     if not label and not field.required and (field.default or field.default is None):
         label = "optional"
-    written = "string" if kind == JSON else kind
-    return Field(number, field.name, written, _label(kind, label), _field_description(field, kind))
+    proto_type = "string" if kind == JSON else kind
+    return Field(number, field.name, proto_type, _label(kind, label), _field_description(field, kind))
 
 
 def _label(kind: str, label: Label) -> Label:
@@ -97,20 +97,27 @@ def _label(kind: str, label: Label) -> Label:
 
     Protocol Buffers always tracks whether such a field is present.
     """
-    return "" if label == "optional" and kind not in (JSON, "string", "int64", "double", "bool", "bytes") else label
+    is_scalar = kind in (JSON, "string", "int64", "double", "bool", "bytes")
+    if label == "optional" and not is_scalar:
+        return ""
+    return label
 
 
 def _field_description(field: inspect.Field, kind: str) -> str:
     """Return a field's description, adapted for gRPC."""
     assert isinstance(field.type, inspect.Metadata)
-    description = str((field.type.extra_json_schema or {}).get("description", "")).replace("; base64 in JSON", "")
-    found = unwrap_type(field.type)
+    json_schema = field.type.extra_json_schema or {}
+    description = str(json_schema.get("description", "")).replace("; base64 in JSON", "")
+
+    type_info = unwrap_type(field.type)
     if kind == JSON:
         description += ", as JSON text"
-    elif isinstance(found, inspect.LiteralType):
-        description += f": {', '.join(str(each) for each in found.values if each)}"
+    elif isinstance(type_info, inspect.LiteralType):
+        description += f": {', '.join(str(choice) for choice in type_info.values if choice)}"
+
     if not field.required and isinstance(field.default, str | int | float) and field.default:
-        description += f" (default: {str(field.default).lower() if field.default is True else field.default})"
+        default = "true" if field.default is True else field.default
+        description += f" (default: {default})"
     return description[:1].upper() + description[1:]
 
 
@@ -130,41 +137,46 @@ def structs() -> dict[type, inspect.StructType]:
             add(type_info.value_type)
         elif isinstance(type_info, inspect.StructType) and type_info.cls not in result:
             result[type_info.cls] = type_info
-            for each in type_info.fields:
-                add(each.type)
+            for field in type_info.fields:
+                add(field.type)
 
     # Inspect all types in one call. Otherwise a nested struct is inspected again for each type that contains it.
-    for each in inspect.multi_type_info([side for row in OPERATIONS.values() for side in (row.request, row.reply)]):
-        add(each)
-    names = [each.__name__ for each in result]
-    if duplicates := sorted({each for each in names if names.count(each) > 1}):
+    top_level = [struct for operation in OPERATIONS.values() for struct in (operation.request, operation.reply)]
+    for struct_info in inspect.multi_type_info(top_level):
+        add(struct_info)
+
+    names = [struct.__name__ for struct in result]
+    duplicates = sorted({name for name in names if names.count(name) > 1})
+    if duplicates:
         raise TypeError(f"several structs have the name {', '.join(duplicates)}")
     return result
 
 
 def method_name(operation: Operation[Any, Any]) -> str:
     """Return an operation's gRPC method name, such as ``SessionList`` for ``session.list``."""
-    return "".join(each.capitalize() for each in operation.name.split("."))
+    return "".join(word.capitalize() for word in operation.name.split("."))
 
 
 def file() -> File:
     """Build the definition of the whole ``.proto`` file."""
     methods = [
         Method(
-            method_name(each),
-            each.request.__name__,
-            each.reply.__name__,
-            f"{each.about} Role: {each.permission}.",
-            answers=each.follows,
+            method_name(operation),
+            operation.request.__name__,
+            operation.reply.__name__,
+            f"{operation.about} Role: {operation.permission}.",
+            answers=operation.follows,
         )
-        for each in OPERATIONS.values()
+        for operation in OPERATIONS.values()
     ]
-    proto_messages = [
-        MessageDefinition(each.__name__, tuple(field for _, field in fields_of(each)), (each.__doc__ or "").strip())
-        for each in structs()
-    ]
+
+    proto_messages = []
+    for struct in structs():
+        fields = tuple(proto_field for _, proto_field in fields_of(struct))
+        proto_messages.append(MessageDefinition(struct.__name__, fields, (struct.__doc__ or "").strip()))
     if any(field.type == LIST for message in proto_messages for field in message.fields):
         description = "A list of strings, used as a map value."
         proto_messages.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), description))
+
     service = Service("Relay", (*methods, SESSION), "A node's admin operations, and client sessions.")
     return File("relay.proto", PACKAGE, (*proto_messages, *FRAMES.shapes), service, DESCRIPTION)

@@ -40,7 +40,7 @@ from relay.http2.methods import (
 )
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.grpc_shapes import SESSION
-from relay.wire.protobuf import GeneratedClasses
+from relay.wire.protobuf import File, GeneratedClasses
 
 HandlerFactory = Callable[[GrpcCall], MessageReceiver]
 Read = Callable[[bytes], Any]
@@ -52,7 +52,7 @@ class GrpcAdminService:
 
     Args:
         ready: Returns whether the node is ready for traffic.
-        more: Additional unary methods by path, for compatibility with other servers' APIs.
+        extra_methods: Additional unary methods by path, for compatibility with other servers' APIs.
     """
 
     def __init__(
@@ -62,39 +62,34 @@ class GrpcAdminService:
         bytes_max: int,
         ready: Callable[[], bool],
         wheel: TimerWheel,
-        more: Mapping[str, Callable[[Request, bytes], Coroutine[object, object, bytes]]],
+        extra_methods: Mapping[str, Callable[[Request, bytes], Coroutine[object, object, bytes]]],
     ) -> None:
         self._dispatcher = dispatcher
         self._keys = keys
         file = schema.file()
-        others = [HEALTH, *map(reflection.file, reflection.VERSIONS)]
         classes = GeneratedClasses(file)
-        values = ProtobufConverter(classes)
-        services = [each.service_name for each in (file, *others)]
-        written = dict(classes.written)
-        for each in (*others, DETAILS):
-            written |= GeneratedClasses(each).written
         self.session = file.path(SESSION.name)
         """The path of the method that carries a client session. The listener handles that method itself."""
         self.methods: dict[str, HandlerFactory] = {}
         """Handler factories for the admin operations, by path."""
-        guarded: dict[str, Any] = {"bytes_max": bytes_max, "admit": self._admit}
-        for operation in OPERATIONS.values():
-            read, write = values.reader(operation.request), values.writer(operation.reply)
-            function = partial(self._follow if operation.follows else self._handle_unary, operation, read, write)
-            kind: Any = ServerStreamingMethod if operation.follows else UnaryMethod
-            self.methods[file.path(schema.method_name(operation))] = partial(kind, function, **guarded)
-        self.methods |= {path: partial(UnaryMethod, each, **guarded) for path, each in more.items()}
-        bytes_max = min(bytes_max, ANONYMOUS_BYTES_MAX)  # The remaining methods need no key.
-        health, reflected = Health(ready, services, wheel), Reflection(services, written)
-        self.extra_handlers: dict[str, HandlerFactory] = {
-            HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
-            HEALTH.path("Watch"): partial(ServerStreamingMethod, health.watch, bytes_max=bytes_max),
-        }
+        self.extra_handlers = _standard_methods(file, classes, ready, wheel, min(bytes_max, ANONYMOUS_BYTES_MAX))
         """Handler factories for health and reflection, by path."""
-        for each in others[1:]:
-            path = each.path(reflection.METHOD)
-            self.extra_handlers[path] = partial(BidiStreamingMethod, reflected.respond, bytes_max=bytes_max)
+
+        converter = ProtobufConverter(classes)
+        options: dict[str, Any] = {"bytes_max": bytes_max, "admit": self._admit}
+        for operation in OPERATIONS.values():
+            read = converter.reader(operation.request)
+            write = converter.writer(operation.reply)
+            path = file.path(schema.method_name(operation))
+            if operation.follows:
+                handle_stream = partial(self._handle_stream, operation, read, write)
+                self.methods[path] = partial(ServerStreamingMethod, handle_stream, **options)
+            else:
+                handle_call = partial(self._handle_unary, operation, read, write)
+                self.methods[path] = partial(UnaryMethod, handle_call, **options)
+
+        for path, handler in extra_methods.items():
+            self.methods[path] = partial(UnaryMethod, handler, **options)
 
     def find(self, call: GrpcCall, operations: bool) -> MessageReceiver:
         """Return the handler for ``call``, or raise ``status.GrpcError``.
@@ -106,26 +101,29 @@ class GrpcAdminService:
         factory = factory or self.extra_handlers.get(path)
         if factory is not None:
             return factory(call)
+
         if path in self.methods:
             raise status.GrpcError(status.UNIMPLEMENTED, "the API is not enabled on this listener (grpc.api)")
-        close = difflib.get_close_matches(path, self.methods, 1)
-        hint = f"; did you mean {close[0]}?" if close else "; see docs/relay.proto or use server reflection"
+        suggestions = difflib.get_close_matches(path, self.methods, 1)
+        hint = f"; did you mean {suggestions[0]}?" if suggestions else "; see docs/relay.proto or use server reflection"
         raise status.GrpcError(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
 
     # --- operations -----------------------------------------------------------------------------------------------
 
     async def _admit(self, request: Request) -> None:
         """Raise ``HttpError`` unless the request has credentials for the admin API or Centrifugo's API."""
-        found = self._keys.backend_caller(request)
-        if not isinstance(found, Caller):
-            await found
+        result = self._keys.backend_caller(request)
+        if not isinstance(result, Caller):
+            await result
 
     async def _handle_unary(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> bytes:
         """Handle a unary call. The caller is authenticated before the request is validated."""
-        found = self._keys.caller(request)
-        caller = with_trace_context(found if isinstance(found, Caller) else await found, request)
+        result = self._keys.caller(request)
+        caller = result if isinstance(result, Caller) else await result
+        caller = with_trace_context(caller, request)
+
         try:
             parsed = read(message)
             if isinstance(parsed, CallRequest) and not parsed.deadline_ms:
@@ -136,12 +134,14 @@ class GrpcAdminService:
         except errors.RelayError as error:
             raise to_grpc_error(problems.problem_of(error)) from None
 
-    async def _follow(
+    async def _handle_stream(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> AsyncGenerator[bytes, None]:
         """Handle a server-streaming call."""
-        found = self._keys.caller(request)
-        caller = with_trace_context(found if isinstance(found, Caller) else await found, request)
+        result = self._keys.caller(request)
+        caller = result if isinstance(result, Caller) else await result
+        caller = with_trace_context(caller, request)
+
         try:
             stream = self._dispatcher.follow(operation, read(message), caller)
             async with aclosing(self._keys.while_valid(caller, stream)) as replies:
@@ -151,6 +151,28 @@ class GrpcAdminService:
             raise to_grpc_error(problems.validation_problem(error, operation.request)) from None
         except errors.RelayError as error:
             raise to_grpc_error(problems.problem_of(error)) from None
+
+
+def _standard_methods(
+    admin_file: File, admin_classes: GeneratedClasses, ready: Callable[[], bool], wheel: TimerWheel, bytes_max: int
+) -> dict[str, HandlerFactory]:
+    """Return the handler factories of the health and reflection services, which need no key."""
+    reflection_files = [reflection.file(version) for version in reflection.VERSIONS]
+    services = [file.service_name for file in (admin_file, HEALTH, *reflection_files)]
+    descriptors = dict(admin_classes.written)
+    for file in (HEALTH, *reflection_files, DETAILS):
+        descriptors |= GeneratedClasses(file).written
+
+    health = Health(ready, services, wheel)
+    methods: dict[str, HandlerFactory] = {
+        HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
+        HEALTH.path("Watch"): partial(ServerStreamingMethod, health.watch, bytes_max=bytes_max),
+    }
+
+    respond = Reflection(services, descriptors).respond
+    for file in reflection_files:
+        methods[file.path(reflection.METHOD)] = partial(BidiStreamingMethod, respond, bytes_max=bytes_max)
+    return methods
 
 
 def _with_deadline(parsed: CallRequest, request: Request) -> CallRequest:

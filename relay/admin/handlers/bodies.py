@@ -29,5 +29,7 @@ def floats_to_ints(value: Any) -> Any:
     if isinstance(value, float):
         return int(value) if value.is_integer() else value
     if isinstance(value, dict):
-        return {key: floats_to_ints(each) for key, each in value.items()}
-    return [floats_to_ints(each) for each in value] if isinstance(value, list) else value
+        return {key: floats_to_ints(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [floats_to_ints(item) for item in value]
+    return value

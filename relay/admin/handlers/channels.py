@@ -14,7 +14,7 @@ from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.stored_channels import StoredChannels
 from relay.admin.monitoring.activity import ChannelActivity
 from relay.admin.pagination import decode_cursor, keys_to_scan, name_filter, page
-from relay.admin.schema import channels as table
+from relay.admin.schema import channels as schema
 from relay.admin.schema.channels import (
     AskChannel,
     AskHistory,
@@ -73,55 +73,58 @@ class ChannelOperations:
         self._router = router
         self._memberships = memberships
         self._requester = requester
-        dispatcher.register(table.LIST_CHANNELS, self._list)
-        dispatcher.register(table.SHOW_CHANNEL, self._show)
-        dispatcher.register(table.PRESENCE, self._presence)
-        dispatcher.register(table.HISTORY, self._history)
-        dispatcher.register(table.PURGE, self._purge)
-        dispatcher.register(table.SUBSCRIBE, self._subscribe)
-        dispatcher.register(table.UNSUBSCRIBE, self._unsubscribe)
-        dispatcher.register(table.REMOVE, self._remove)
+
+        dispatcher.register(schema.LIST_CHANNELS, self._list)
+        dispatcher.register(schema.SHOW_CHANNEL, self._show)
+        dispatcher.register(schema.PRESENCE, self._presence)
+        dispatcher.register(schema.HISTORY, self._history)
+        dispatcher.register(schema.PURGE, self._purge)
+        dispatcher.register(schema.SUBSCRIBE, self._subscribe)
+        dispatcher.register(schema.UNSUBSCRIBE, self._unsubscribe)
+        dispatcher.register(schema.REMOVE, self._remove)
 
     async def _list(self, request: ListChannels, caller: Caller) -> ChannelPage:
-        realm, activity = caller.realm or "default", self.activity
-        known = self._hub.realms[realm].channels if realm in self._hub.realms else {}
+        realm = caller.realm or "default"
+        activity = self.activity
+        subscribed = self._hub.realms[realm].channels if realm in self._hub.realms else {}
         matches = name_filter(request.pattern, request.search)
         if request.samples or request.order == "rate":
             activity.watch()
 
-        def fits(name: str) -> bool:
+        def is_listed(name: str) -> bool:
             return matches(name) and is_allowed(caller.name_permissions, "subscribe", "channel", name)
 
         def members(name: str) -> int:
-            channel = known.get(name)
+            channel = subscribed.get(name)
             return 0 if channel is None else len(channel.members)
 
         def per_minute(name: str) -> int:
             return activity.per_minute(realm, name)
 
         rank = {"members": members, "rate": per_minute}.get(request.order)
-        others = await self._idle_channels(request, caller, fits, rank) if request.stored else ()
+        idle_names = await self._idle_channels(request, caller, is_listed, rank) if request.stored else ()
         candidates = [
-            *keys_to_scan(known, request.pattern, caller.only_rows),
-            *(each for each in others if each not in known),
+            *keys_to_scan(subscribed, request.pattern, caller.only_rows),
+            *(name for name in idle_names if name not in subscribed),
         ]
-        found, after = await page(self._hub.clock, candidates, fits, request.after, request.limit, rank)
-        stored = await self._stored.counts(realm, found) if request.stored else {}
+        page_names, next_cursor = await page(self._hub.clock, candidates, is_listed, request.after, request.limit, rank)
+
+        stored = await self._stored.counts(realm, page_names) if request.stored else {}
         rows = tuple(
             ChannelShown(
-                channel=each,
-                members=members(each),
-                stored=stored.get(each, 0),
-                per_minute=per_minute(each),
-                rates=activity.rates(realm, each, request.samples),
+                channel=name,
+                members=members(name),
+                stored=stored.get(name, 0),
+                per_minute=per_minute(name),
+                rates=activity.rates(realm, name, request.samples),
             )
-            for each in found
-            if request.stored or each in known
+            for name in page_names
+            if request.stored or name in subscribed
         )
-        return ChannelPage(channels=rows, next=after)
+        return ChannelPage(channels=rows, next=next_cursor)
 
     async def _idle_channels(
-        self, request: ListChannels, caller: Caller, fits: Callable[[str], bool], rank: Callable[[str], int] | None
+        self, request: ListChannels, caller: Caller, is_listed: Callable[[str], bool], rank: Callable[[str], int] | None
     ) -> Collection[str]:
         """Return the channels that may belong on the requested page even if they have no subscribers.
 
@@ -132,11 +135,15 @@ class ChannelOperations:
         if caller.only_rows or (request.pattern and not names.is_pattern(request.pattern)):
             patterns = caller.only_rows or (request.pattern,)
             return {*await self._stored.counts(realm, patterns), *active.intersection(patterns)}
+
         # Channels that only a store knows have rank 0, so they follow all ranked ones, in the order of their names.
-        ranked, after = decode_cursor(request.after, rank is not None)
-        stored = await self._stored.first(
-            realm, lambda name: fits(name) and not (rank and rank(name)), "" if ranked else after, request.limit + 1
-        )
+        cursor_rank, cursor_name = decode_cursor(request.after, rank is not None)
+        after = "" if cursor_rank else cursor_name
+
+        def is_unranked_match(name: str) -> bool:
+            return is_listed(name) and (rank is None or rank(name) == 0)
+
+        stored = await self._stored.first(realm, is_unranked_match, after, request.limit + 1)
         return active.union(stored)
 
     def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
@@ -145,6 +152,7 @@ class ChannelOperations:
         realm = self._hub.realms.get(caller.realm or "default")
         channel = None if realm is None else realm.channels.get(name)
         members = 0 if channel is None else len(channel.members)
+
         if names.is_pattern(name):
             return ChannelSeen(members=members, history="", presence=False)
         rule = self._hub.rule(name)
@@ -156,8 +164,8 @@ class ChannelOperations:
         frame = write(kinds.PRESENCE, PresenceOptions(request.count_only), SEQ)
         frame.name = request.channel
         answer = self._requester.request(caller, self._router.presence.handle_query, frame)
-        found = read(answer if isinstance(answer, Message) else await answer, Members)
-        return msgspec.convert(found, MembersShown, from_attributes=True)
+        members = read(answer if isinstance(answer, Message) else await answer, Members)
+        return msgspec.convert(members, MembersShown, from_attributes=True)
 
     async def _history(self, request: AskHistory, caller: Caller) -> HistoryPage:
         options = HistoryOptions(request.after, request.before, request.since_time, request.limit, request.backwards)
@@ -182,6 +190,7 @@ class ChannelOperations:
         plan = histories.plan(name)
         if plan is None:
             raise Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
+
         purged: Deferred[None] = Deferred()
 
         def done(error: RelayError | None) -> None:
@@ -212,23 +221,24 @@ class ChannelOperations:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = caller.realm or "default"
-        before = self._memberships.channel_roles(realm, request.user).get(request.channel)
+        previous_role = self._memberships.channel_roles(realm, request.user).get(request.channel)
         self._memberships.join(realm, request.user, request.channel, request.role)
-        return MembershipChanged(changed=before != request.role)
+        return MembershipChanged(changed=previous_role != request.role)
 
     def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
         require(caller.name_permissions, "subscribe", "channel", request.channel)
-        return MembershipChanged(
-            changed=self._memberships.part(caller.realm or "default", request.user, request.channel)
-        )
+        changed = self._memberships.part(caller.realm or "default", request.user, request.channel)
+        return MembershipChanged(changed=changed)
 
     def _remove(self, request: Remove, caller: Caller) -> Removed:
         """Unsubscribe a user's sessions and notify their clients."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = self._hub.realms.get(caller.realm or "default")
-        found = [] if realm is None else list(realm.users.get(request.user, ()))
-        why = Denied("unsubscribed by the server")
-        revoke = self._router.channels.revoke
-        return Removed(
-            sessions=sum(revoke(each, request.channel, why) for each in found if request.session in ("", each.id))
-        )
+        sessions = [] if realm is None else list(realm.users.get(request.user, ()))
+
+        reason = Denied("unsubscribed by the server")
+        removed = 0
+        for session in sessions:
+            if request.session in ("", session.id):
+                removed += self._router.channels.revoke(session, request.channel, reason)
+        return Removed(sessions=removed)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema import node as table
+from relay.admin.schema import node as schema
 from relay.admin.schema.node import CheckConfig, ConfigChanges, ConfigShown, ReloadConfig, SettingShown, ShowConfig
 from relay.config.auth import Jwt
 from relay.config.types import Sent
@@ -50,33 +50,36 @@ class ConfigOperations:
         self._issuers = issuers
         self._settings = settings
         self._file = file
-        dispatcher.register(table.CONFIG, self._show)
-        dispatcher.register(table.CHECK, self._check)
-        dispatcher.register(table.RELOAD, self._reload)
+        dispatcher.register(schema.CONFIG, self._show)
+        dispatcher.register(schema.CHECK, self._check)
+        dispatcher.register(schema.RELOAD, self._reload)
 
     def _show(self, request: ShowConfig, caller: Caller) -> ConfigShown:
         caller.require_node_wide()
         path = None if self._file is None else self._file.path
-        issuers = tuple(each.name for each in self._issuers() if each.secret is not None)
+        issuers = tuple(issuer.name for issuer in self._issuers() if issuer.secret is not None)
         return ConfigShown(file=path or "", settings=tuple(self._settings()), issuers=issuers)
 
     def _check(self, request: CheckConfig, caller: Caller) -> ConfigChanges:
         if not request.text:
             return self._run_on_file(caller, lambda file: file.changes())
-        return self._run_on_file(caller, lambda file: file.changes(Sent(request.text, request.format)), sent=True)
+        submitted = Sent(request.text, request.format)
+        return self._run_on_file(caller, lambda file: file.changes(submitted), is_submitted=True)
 
     def _reload(self, request: ReloadConfig, caller: Caller) -> ConfigChanges:
         return self._run_on_file(caller, lambda file: file.reload())
 
     def _run_on_file(
-        self, caller: Caller, action: Callable[[ConfigFile], Changes], sent: bool = False
+        self, caller: Caller, action: Callable[[ConfigFile], Changes], is_submitted: bool = False
     ) -> ConfigChanges:
         caller.require_node_wide()
-        if self._file is None or (self._file.path is None and not sent):
+        if self._file is None or (self._file.path is None and not is_submitted):
             raise Unsupported("this node was started without a configuration file: relay run --config=FILE")
+
         try:
             live, restart = action(self._file)
         except ConfigError as error:
             # A request with an invalid configuration still matches the API schema, so it is not a ``BadBody``.
-            raise (Conflict if sent else BadBody)(str(error)) from None
+            error_class = Conflict if is_submitted else BadBody
+            raise error_class(str(error)) from None
         return ConfigChanges(live=tuple(live), restart=tuple(restart))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.task import deferLater
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema import drain as table
+from relay.admin.schema import drain as schema
 from relay.admin.schema.drain import CancelDrain, DrainShown, ShowDrain, StartDrain
 
 if TYPE_CHECKING:
@@ -26,10 +26,10 @@ class DrainOperations:
         self._sessions = admission.sessions
         self._drain = admission.draining
         self._dispatcher = dispatcher
-        dispatcher.register(table.START_DRAIN, self._start)
-        dispatcher.register(table.SHOW_DRAIN, self._show)
-        dispatcher.register(table.CANCEL_DRAIN, self._cancel)
-        dispatcher.register_stream(table.FOLLOW_DRAIN, self._follow)
+        dispatcher.register(schema.START_DRAIN, self._start)
+        dispatcher.register(schema.SHOW_DRAIN, self._show)
+        dispatcher.register(schema.CANCEL_DRAIN, self._cancel)
+        dispatcher.register_stream(schema.FOLLOW_DRAIN, self._follow)
 
     def _start(self, request: StartDrain, caller: Caller) -> DrainShown:
         caller.require_node_wide()
@@ -48,7 +48,7 @@ class DrainOperations:
     async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
         caller.require_node_wide()
         while True:
-            status = await self._dispatcher.execute(table.SHOW_DRAIN, request, caller)
+            status = await self._dispatcher.execute(schema.SHOW_DRAIN, request, caller)
             yield status
             if status.state != "draining":
                 return

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import floats_to_ints
-from relay.admin.schema import listeners as table
+from relay.admin.schema import listeners as schema
 from relay.admin.schema.listeners import ListenersShown, ListenerState, ListListeners, StartListener, StopListener
 
 
@@ -29,9 +29,9 @@ class ListenerOperations:
 
     def __init__(self, dispatcher: AdminDispatcher, listeners: ListenerBackend) -> None:
         self._listeners = listeners
-        dispatcher.register(table.LIST_LISTENERS, self._list)
-        dispatcher.register(table.START_LISTENER, self._start)
-        dispatcher.register(table.STOP_LISTENER, self._stop)
+        dispatcher.register(schema.LIST_LISTENERS, self._list)
+        dispatcher.register(schema.START_LISTENER, self._start)
+        dispatcher.register(schema.STOP_LISTENER, self._stop)
 
     def _list(self, request: ListListeners, caller: Caller) -> ListenersShown:
         caller.require_node_wide()

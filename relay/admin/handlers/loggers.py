@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, Protocol
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema import loggers as table
+from relay.admin.schema import loggers as schema
 from relay.admin.schema.loggers import ListLoggers, LoggerShown, LoggersShown, ResetLogger, SetLogger
 from relay.errors import LimitExceeded
 
@@ -56,9 +56,9 @@ class LoggerOperations:
         self._levels = levels
         self._clock = clock
         self._wall = wall
-        dispatcher.register(table.LIST_LOGGERS, self._list)
-        dispatcher.register(table.SET_LOGGER, self._set)
-        dispatcher.register(table.RESET_LOGGER, self._reset)
+        dispatcher.register(schema.LIST_LOGGERS, self._list)
+        dispatcher.register(schema.SET_LOGGER, self._set)
+        dispatcher.register(schema.RESET_LOGGER, self._reset)
 
     def _list(self, request: ListLoggers, caller: Caller) -> LoggersShown:
         caller.require_node_wide()
@@ -66,12 +66,12 @@ class LoggerOperations:
 
     def _set(self, request: SetLogger, caller: Caller) -> LoggersShown:
         caller.require_node_wide()
-        changed = self._levels.overrides
-        if len(changed) >= CHANGED_MAX and request.logger not in changed:
+        overrides = self._levels.overrides
+        if len(overrides) >= CHANGED_MAX and request.logger not in overrides:
             raise LimitExceeded(f"the limit of {CHANGED_MAX} log level overrides is reached; reset some first")
-        self._levels.change(
-            request.logger, request.level, self._clock.seconds() + request.for_s if request.for_s else None
-        )
+
+        until_s = self._clock.seconds() + request.for_s if request.for_s else None
+        self._levels.change(request.logger, request.level, until_s)
         return self._describe()
 
     def _reset(self, request: ResetLogger, caller: Caller) -> LoggersShown:
@@ -82,17 +82,19 @@ class LoggerOperations:
     def _describe(self) -> LoggersShown:
         levels = self._levels
         configured = {"": levels.log.level, **levels.log.levels}
-        now_s, now = self._clock.seconds(), self._wall()
+        now_s = self._clock.seconds()
+        wall_s = self._wall()
+
         rows = []
         for name in sorted({*configured, *levels.overrides}):
-            changed = levels.overrides.get(name)
-            until_s = None if changed is None else changed.until_s
+            override = levels.overrides.get(name)
+            until_s = None if override is None else override.until_s
             rows.append(
                 LoggerShown(
                     logger=name,
-                    level=configured[name] if changed is None else changed.level,
+                    level=configured[name] if override is None else override.level,
                     configured=configured.get(name, ""),
-                    until_at_ms=0 if until_s is None else int((now + until_s - now_s) * 1000),
+                    until_at_ms=0 if until_s is None else int((wall_s + until_s - now_s) * 1000),
                 )
             )
         return LoggersShown(loggers=tuple(rows), names=tuple(levels.names()))

@@ -19,7 +19,7 @@ from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import value_of
 from relay.admin.handlers.router_requests import RouterRequester, convert_reply
-from relay.admin.schema import messages as table
+from relay.admin.schema import messages as schema
 from relay.admin.schema.base import Failed
 from relay.admin.schema.messages import (
     Batch,
@@ -52,10 +52,10 @@ R = TypeVar("R")
 BATCH_SIZE: Final = 50
 """The number of messages to send before yielding to the reactor. A batch takes about a millisecond."""
 
-Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
+FieldTable = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
 
 
-def _table(*rows: tuple[str, int]) -> Table:
+def _build_field_table(*rows: tuple[str, int]) -> FieldTable:
     """Build the table that converts a request's attributes to the fields of a protocol message.
 
     Each of ``rows`` pairs an attribute's name with a field number. The fields common to all messages are added.
@@ -66,12 +66,13 @@ def _table(*rows: tuple[str, int]) -> Table:
         ("idempotency_key", kinds.IDEMPOTENCY_KEY),
         *rows,
     )
-    return tuple(number for _, number in all_rows), attrgetter(*(name for name, _ in all_rows))
+    names, numbers = zip(*all_rows, strict=True)
+    return numbers, attrgetter(*names)
 
 
-_COMMON: Final = _table()
-_PUBLISH: Final = _table(("tags", kinds.TAGS), ("conflation_key", kinds.CONFLATION_KEY))
-_PUSH: Final = _table(
+_COMMON_FIELDS: Final = _build_field_table()
+_PUBLISH_FIELDS: Final = _build_field_table(("tags", kinds.TAGS), ("conflation_key", kinds.CONFLATION_KEY))
+_PUSH_FIELDS: Final = _build_field_table(
     ("user", kinds.USER),
     ("device", kinds.DEVICE),
     ("session", kinds.SESSION),
@@ -80,7 +81,9 @@ _PUSH: Final = _table(
     ("deliver_at", kinds.DELIVER_AT),
     ("ordering_key", kinds.ORDERING_KEY),
 )
-_CALL: Final = _table(("user", kinds.USER), ("session", kinds.SESSION), ("deadline_ms", kinds.DEADLINE_MS))
+_CALL_FIELDS: Final = _build_field_table(
+    ("user", kinds.USER), ("session", kinds.SESSION), ("deadline_ms", kinds.DEADLINE_MS)
+)
 
 
 class MessageOperations:
@@ -90,46 +93,52 @@ class MessageOperations:
         self._hub = hub
         self._router = router
         self._requester = requester
-        dispatcher.register(table.PUBLISH, self._publish)
-        dispatcher.register(table.PUSH, self._push)
-        dispatcher.register(table.ENQUEUE, self._enqueue)
-        dispatcher.register(table.CALL, self._call)
-        dispatcher.register(table.BROADCAST, self._broadcast)
-        dispatcher.register(table.BATCH, self._batch)
+        dispatcher.register(schema.PUBLISH, self._publish)
+        dispatcher.register(schema.PUSH, self._push)
+        dispatcher.register(schema.ENQUEUE, self._enqueue)
+        dispatcher.register(schema.CALL, self._call)
+        dispatcher.register(schema.BROADCAST, self._broadcast)
+        dispatcher.register(schema.BATCH, self._batch)
 
     def _publish(self, request: Publish, caller: Caller) -> Published | Awaitable[Published]:
         """Publish a message to a channel."""
         body, codec = content(request)
         flags = kinds.RETAINED if request.retained else 0
-        frame = Message(kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _fields(request, _PUBLISH))
-        found = self._requester.request(caller, self._router.channels.publish, frame)
-        return _publish_result(found) if isinstance(found, Message) else convert_reply(_publish_result, found)
+        frame = Message(
+            kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _message_fields(request, _PUBLISH_FIELDS)
+        )
+        reply = self._requester.request(caller, self._router.channels.publish, frame)
+        return _publish_result(reply) if isinstance(reply, Message) else convert_reply(_publish_result, reply)
 
     def _push(self, request: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Push a message to one target. A request with conflicting targets is rejected."""
         if request.queue or request.everybody or request.device:
             _check_target(request)
-        if 0 < request.deliver_at < table.YEAR_2001_MS:
+        if 0 < request.deliver_at < schema.YEAR_2001_MS:
             raise errors.BadBody(f"deliver_at must be Unix time in ms; {request.deliver_at} is in seconds, or a delay")
-        fields = _fields(request, _PUSH) or {}
+
+        fields = _message_fields(request, _PUSH_FIELDS) or {}
         for number, value in ((kinds.LEVEL, request.level), (kinds.PRIORITY, request.priority)):
             if value is not None:
                 fields[number] = value
+
         body, codec = content(request)
         frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
-        found = self._requester.request(caller, self._router.push, frame)
-        return _push_result(found) if isinstance(found, Message) else convert_reply(_push_result, found)
+        reply = self._requester.request(caller, self._router.push, frame)
+        return _push_result(reply) if isinstance(reply, Message) else convert_reply(_push_result, reply)
 
-    def _enqueue(self, request: table.EnqueueRequest, caller: Caller) -> Pushed | Awaitable[Pushed]:
+    def _enqueue(self, request: schema.EnqueueRequest, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Add a message to a queue, which is a push with the queue as its target."""
-        return self._push(Push(**msgspec.structs.asdict(request) | {"name": request.name or request.queue}), caller)
+        fields = msgspec.structs.asdict(request)
+        fields["name"] = request.name or request.queue
+        return self._push(Push(**fields), caller)
 
     def _call(self, request: Call, caller: Caller) -> Called | Awaitable[Called]:
         """Call a procedure and return its result."""
         body, codec = content(request)
-        frame = Message(kinds.PULL, request.name, body, codec, 0, SEQ, _fields(request, _CALL))
-        found = self._requester.request(caller, self._router.procedures.pull, frame)
-        return self._call_result(found) if isinstance(found, Message) else convert_reply(self._call_result, found)
+        frame = Message(kinds.PULL, request.name, body, codec, 0, SEQ, _message_fields(request, _CALL_FIELDS))
+        reply = self._requester.request(caller, self._router.procedures.pull, frame)
+        return self._call_result(reply) if isinstance(reply, Message) else convert_reply(self._call_result, reply)
 
     def _call_result(self, answer: Message) -> Called:
         plain = self._hub.for_handler(answer)
@@ -140,30 +149,35 @@ class MessageOperations:
     async def _broadcast(self, request: Broadcast, caller: Caller) -> Broadcasted:
         """Publish one message to many channels. A rejection by one channel does not affect the others."""
         body, codec = content(request)
-        fields = _fields(request, _COMMON)
+        fields = _message_fields(request, _COMMON_FIELDS)
 
-        async def to(channel: str) -> int | Missed:
+        async def publish_to(channel: str) -> int | Missed:
             # Copy the fields, because a hook or a history may add to them.
-            frame = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, None if fields is None else dict(fields))
+            own_fields = None if fields is None else dict(fields)
+            frame = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, own_fields)
             try:
-                found = self._requester.request(caller, self._router.channels.publish, frame)
-                answer = found if isinstance(found, Message) else await found
+                reply = self._requester.request(caller, self._router.channels.publish, frame)
+                answer = reply if isinstance(reply, Message) else await reply
             except errors.RelayError as error:
                 return Missed(channel=channel, error=error_result(error))
             reached: int = answer.get(kinds.REACHED, 0)
             return reached
 
-        found = await self._run_concurrently(to, request.channels)
-        missed = tuple(each for each in found if isinstance(each, Missed))
-        return Broadcasted(reached=sum(each for each in found if isinstance(each, int)), missed=missed)
+        results = await self._run_concurrently(publish_to, request.channels)
+        missed = tuple(result for result in results if isinstance(result, Missed))
+        return Broadcasted(reached=sum(result for result in results if isinstance(result, int)), missed=missed)
 
     async def _batch(self, request: Batch, caller: Caller) -> Batched:
         """Start the batch's requests in order, and return their replies in the same order."""
 
         async def run_step(step: Step) -> Stepped:
-            publish, push, call = step.publish, step.push, step.call
-            if (publish is UNSET) + (push is UNSET) + (call is UNSET) != 2:
+            publish = step.publish
+            push = step.push
+            call = step.call
+            action_count = (publish is not UNSET) + (push is not UNSET) + (call is not UNSET)
+            if action_count != 1:
                 return Stepped(error=error_result(errors.BadBody("give exactly one of publish, push and call")))
+
             try:
                 # Fast path: avoid awaiting replies that are available immediately.
                 if not isinstance(publish, UnsetType):
@@ -180,17 +194,17 @@ class MessageOperations:
 
         return Batched(replies=tuple(await self._run_concurrently(run_step, request.steps)))
 
-    async def _run_concurrently(self, function: Callable[[T], Coroutine[Any, Any, R]], request: Sequence[T]) -> list[R]:
-        """Run ``function`` concurrently on every item of ``request``, and return the results in order."""
-        found: list[R | Deferred[R]] = []
+    async def _run_concurrently(self, function: Callable[[T], Coroutine[Any, Any, R]], items: Sequence[T]) -> list[R]:
+        """Run ``function`` concurrently on all ``items``, and return the results in order."""
+        results: list[R | Deferred[R]] = []
         try:
-            for number, each in enumerate(request):
+            for number, item in enumerate(items):
                 if number and number % BATCH_SIZE == 0:
                     await deferLater(self._hub.clock, 0)
-                found.append(run(function(each)))
-            return [await each if isinstance(each, Deferred) else each for each in found]
+                results.append(run(function(item)))
+            return [await result if isinstance(result, Deferred) else result for result in results]
         finally:
-            for answer in found:
+            for answer in results:
                 if isinstance(answer, Deferred) and not answer.called:
                     answer.addErrback(_ignore_cancelled).cancel()
 
@@ -241,18 +255,26 @@ def error_result(error: errors.RelayError) -> Failed:
 
 def content(request: Content) -> tuple[bytes, int]:
     """Return a request's message body and codec. Raise ``BadBody`` if it has more than one body."""
-    data, text, body = request.data, request.text, request.body
-    if (data is not UNSET) + (text is not UNSET) + (body is not UNSET) > 1:
+    data = request.data
+    text = request.text
+    body = request.body
+    body_count = (data is not UNSET) + (text is not UNSET) + (body is not UNSET)
+    if body_count > 1:
         raise errors.BadBody("give only one of body, text and data")
+
     if not isinstance(data, UnsetType):
         return data, kinds.CODEC_NUMBERS[request.codec]
     if not isinstance(text, UnsetType):
         return text.encode(), kinds.TEXT
-    return (b"", kinds.RAW) if body is UNSET else (msgspec.json.encode(body), kinds.JSON)
+    if body is UNSET:
+        return b"", kinds.RAW
+    return msgspec.json.encode(body), kinds.JSON
 
 
-def _fields(request: Content, table: Table) -> Fields | None:
+def _message_fields(request: Content, table: FieldTable) -> Fields | None:
     numbers, values_of = table
     values = values_of(request)
     # Fast path: most messages set none of these fields.
-    return {number: value for number, value in zip(numbers, values, strict=True) if value} if any(values) else None
+    if not any(values):
+        return None
+    return {number: value for number, value in zip(numbers, values, strict=True) if value}

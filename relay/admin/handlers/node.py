@@ -12,7 +12,7 @@ from relay.admin.metrics import resident_bytes
 from relay.admin.monitoring.log_buffer import LogBuffer
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.admin.monitoring.timeseries import MINUTE, Sample, TimeSeries
-from relay.admin.schema import node as table
+from relay.admin.schema import node as schema
 from relay.admin.schema.node import (
     AskFigures,
     AskLog,
@@ -56,23 +56,24 @@ class NodeOperations:
         self._hub = admission.hub
         self._node = node
         self._listeners = listeners
-        self._draining = draining
+        self._is_draining = draining
         self._started_at = admission.hub.wall()
         self.time_series = TimeSeries(self._sample)
-        self._paths: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
-        self._refusals = refusals
-        self._lines = lines
-        dispatcher.register(table.SHOW_NODE, self._show)
-        dispatcher.register(table.FIGURES, self._statistics)
-        dispatcher.register(table.REFUSALS, self._list_rejections)
-        dispatcher.register(table.LOG, self._log)
+        self._path_totals: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
+        self._rejection_log = refusals
+        self._log_buffer = lines
+
+        dispatcher.register(schema.SHOW_NODE, self._show)
+        dispatcher.register(schema.FIGURES, self._statistics)
+        dispatcher.register(schema.REFUSALS, self._list_rejections)
+        dispatcher.register(schema.LOG, self._show_log)
 
     def _sample(self) -> Sample:
         hub = self._hub
         metrics = hub.metrics
         # Only stalled connections have data queued for any length of time.
         waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
-        self._paths.append(count_paths(self._admission.lane, metrics))
+        self._path_totals.append(count_paths(self._admission.lane, metrics))
         return Sample(
             received=sum(metrics.frames_in),
             sent=sum(metrics.frames_out),
@@ -91,56 +92,71 @@ class NodeOperations:
         )
 
     def _show(self, request: ShowNode, caller: Caller) -> NodeShown:
-        admission, hub = self._admission, self._hub
+        admission = self._admission
+        hub = self._hub
         realms = hub.realms.values()
         listeners = tuple(
             ListenerShown(
-                name=label, address=each.address, transport=each.transport, protocols=each.protocols, connections=count
+                name=label,
+                address=listener.address,
+                transport=listener.transport,
+                protocols=listener.protocols,
+                connections=count,
             )
-            for label, (each, count) in self._listeners().items()
+            for label, (listener, count) in self._listeners().items()
         )
+
         return NodeShown(
             node=self._node,
             version=release(),
             started_at_ms=int(self._started_at * 1000),
-            draining=self._draining(),
+            draining=self._is_draining(),
             sessions=len(hub.sessions),
             detached=admission.sessions.detached,
             connections=len(admission.connections),
-            users=sum(len(each.users) for each in realms),
-            channels=sum(len(each.channels) for each in realms),
-            procedures=sum(len(each.procedures) for each in realms),
+            users=sum(len(realm.users) for realm in realms),
+            channels=sum(len(realm.channels) for realm in realms),
+            procedures=sum(len(realm.procedures) for realm in realms),
             queues=len(admission.router.queues.registry.queues),
             resident_bytes=resident_bytes(),
             listeners=listeners,
         )
 
     def _statistics(self, request: AskFigures, caller: Caller) -> FiguresShown:
-        samples = list(self.time_series.seconds if request.span == "minutes" else self.time_series.minutes)
+        if request.span == "minutes":
+            samples = self.time_series.seconds
+            step_s = 1
+        else:
+            samples = self.time_series.minutes
+            step_s = MINUTE
+
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
-        rows: dict[str, Any] = {name: tuple(column) for name, column in zip(Sample._fields, columns, strict=True)}
-        totals = self._paths[-1] if self._paths else {}
-        paths = tuple(
-            PathCount(path=path, messages=count)
-            for path, total in totals.items()
-            if (count := total - self._paths[0][path]) > 0
-        )
-        return FiguresShown(
-            step_s=1 if request.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), paths=paths, **rows
-        )
+        series: dict[str, Any] = dict(zip(Sample._fields, columns, strict=True))
+        now_ms = int(self._hub.wall() * 1000)
+        return FiguresShown(step_s=step_s, end_at_ms=now_ms, paths=self._count_recent_paths(), **series)
+
+    def _count_recent_paths(self) -> tuple[PathCount, ...]:
+        """Return how many messages took each routing path during the last minute."""
+        if not self._path_totals:
+            return ()
+
+        oldest = self._path_totals[0]
+        newest = self._path_totals[-1]
+        counts = {path: total - oldest[path] for path, total in newest.items()}
+        return tuple(PathCount(path=path, messages=count) for path, count in counts.items() if count > 0)
 
     def _list_rejections(self, request: AskRefusals, caller: Caller) -> RefusalsShown:
-        part = request.search.casefold()
-        found = (
-            each
-            for each in self._refusals
-            if request.what in ("", each.what)
-            and (caller.node_wide if not each.realm else caller.realm in ("", each.realm))
-            and part in f"{each.text}\n{each.error}\n{each.name}\n{each.user}\n{each.address}".casefold()
-        )
-        return RefusalsShown(refusals=tuple(found))
+        search = request.search.casefold()
+        matches = []
+        for row in self._rejection_log:
+            is_visible = caller.realm in ("", row.realm) if row.realm else caller.node_wide
+            if not is_visible or request.what not in ("", row.what):
+                continue
+            if search in f"{row.text}\n{row.error}\n{row.name}\n{row.user}\n{row.address}".casefold():
+                matches.append(row)
+        return RefusalsShown(refusals=tuple(matches))
 
-    def _log(self, request: AskLog, caller: Caller) -> LogShown:
+    def _show_log(self, request: AskLog, caller: Caller) -> LogShown:
         caller.require_node_wide()
-        lines = self._lines.find(request.level, request.search, request.after, request.limit)
-        return LogShown(lines=lines, next=self._lines.count)
+        lines = self._log_buffer.find(request.level, request.search, request.after, request.limit)
+        return LogShown(lines=lines, next=self._log_buffer.count)

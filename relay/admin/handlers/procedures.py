@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.pagination import keys_to_scan, name_filter, page
-from relay.admin.schema import procedures as table
+from relay.admin.schema import procedures as schema
 from relay.admin.schema.procedures import (
     AskProcedure,
     CallShown,
@@ -35,61 +35,63 @@ class ProcedureOperations:
 
     def __init__(self, dispatcher: AdminDispatcher, hub: Hub) -> None:
         self._hub = hub
-        dispatcher.register(table.LIST_PROCEDURES, self._list)
-        dispatcher.register(table.SHOW_PROCEDURE, self._show)
+        dispatcher.register(schema.LIST_PROCEDURES, self._list)
+        dispatcher.register(schema.SHOW_PROCEDURE, self._show)
 
     def _realm_procedures(self, caller: Caller) -> dict[str, Procedure]:
         realm = self._hub.realms.get(caller.realm or "default")
         return {} if realm is None else realm.procedures
 
     async def _list(self, request: ListProcedures, caller: Caller) -> ProcedurePage:
-        known = self._realm_procedures(caller)
-        fits = name_filter(request.pattern, request.search)
+        procedures = self._realm_procedures(caller)
+        matches = name_filter(request.pattern, request.search)
 
         def rank(name: str) -> int:
-            procedure = known.get(name)
+            procedure = procedures.get(name)
             if procedure is None:
                 return 0
-            return len(procedure.providers) if request.order == "providers" else _pending(procedure)
+            return len(procedure.providers) if request.order == "providers" else _count_pending(procedure)
 
-        found, after = await page(
+        names, next_cursor = await page(
             self._hub.clock,
-            keys_to_scan(known, request.pattern, caller.only_rows),
-            lambda name: fits(name) and is_allowed(caller.name_permissions, "call", "procedure", name),
+            keys_to_scan(procedures, request.pattern, caller.only_rows),
+            lambda name: matches(name) and is_allowed(caller.name_permissions, "call", "procedure", name),
             request.after,
             request.limit,
             None if request.order == "name" else rank,
         )
-        rows = [
-            ProcedureShown(
-                procedure=each.name,
-                policy=each.policy,
-                pending=_pending(each),
-                provided=len(each.providers),
-                providers=tuple(provider.session.id for provider in each.providers[:SHOWN_MAX]),
-            )
-            for each in (known.get(name) for name in found)
-            if each is not None
-        ]
-        return ProcedurePage(procedures=tuple(rows), next=after)
+        rows = tuple(_describe_procedure(procedures[name]) for name in names if name in procedures)
+        return ProcedurePage(procedures=rows, next=next_cursor)
 
     def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
         procedure = self._realm_procedures(caller).get(request.procedure)
         if procedure is None or not is_allowed(caller.name_permissions, "call", "procedure", request.procedure):
             return ProcedureSeen(policy="", providers=(), calls=())
+
         providers = procedure.providers[:SHOWN_MAX]
+        calls = (call for provider in providers for call in _describe_calls(procedure, provider))
         return ProcedureSeen(
             policy=procedure.policy,
-            providers=tuple(map(_provider, providers)),
-            calls=tuple(islice((call for each in providers for call in _calls(procedure, each)), SHOWN_MAX)),
+            providers=tuple(map(_describe_provider, providers)),
+            calls=tuple(islice(calls, SHOWN_MAX)),
         )
 
 
-def _pending(procedure: Procedure) -> int:
-    return sum(each.pending for each in procedure.providers)
+def _describe_procedure(procedure: Procedure) -> ProcedureShown:
+    return ProcedureShown(
+        procedure=procedure.name,
+        policy=procedure.policy,
+        pending=_count_pending(procedure),
+        provided=len(procedure.providers),
+        providers=tuple(provider.session.id for provider in procedure.providers[:SHOWN_MAX]),
+    )
 
 
-def _provider(registration: Registration) -> ProviderShown:
+def _count_pending(procedure: Procedure) -> int:
+    return sum(provider.pending for provider in procedure.providers)
+
+
+def _describe_provider(registration: Registration) -> ProviderShown:
     session = registration.session
     return ProviderShown(
         session=session.id,
@@ -102,7 +104,7 @@ def _provider(registration: Registration) -> ProviderShown:
     )
 
 
-def _calls(procedure: Procedure, registration: Registration) -> Iterator[CallShown]:
+def _describe_calls(procedure: Procedure, registration: Registration) -> Iterator[CallShown]:
     provider = registration.session
     for pending in provider.pending.values():
         if isinstance(pending, RoutedCall) and pending.registration is registration:

@@ -14,7 +14,7 @@ from relay.admin.handlers.bodies import value_of
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.monitoring.activity import QueueActivity
 from relay.admin.pagination import keys_to_scan, name_filter, page
-from relay.admin.schema import queues as table
+from relay.admin.schema import queues as schema
 from relay.admin.schema.queues import (
     DeadOnes,
     ListQueues,
@@ -54,44 +54,49 @@ class QueueOperations:
         self._queues = queues
         self._requester = requester
         self.activity = QueueActivity(queues.registry, hub.clock.seconds())
-        dispatcher.register(table.LIST_QUEUES, self._list)
-        dispatcher.register(table.PEEK, self._peek)
-        dispatcher.register(table.REQUEUE, self._requeue)
-        dispatcher.register(table.REMOVE, self._remove)
-        dispatcher.register(table.PURGE, self._purge)
-        dispatcher.register(table.PAUSE, self._pause)
-        dispatcher.register(table.RESUME, self._resume)
+        dispatcher.register(schema.LIST_QUEUES, self._list)
+        dispatcher.register(schema.PEEK, self._peek)
+        dispatcher.register(schema.REQUEUE, self._requeue)
+        dispatcher.register(schema.REMOVE, self._remove)
+        dispatcher.register(schema.PURGE, self._purge)
+        dispatcher.register(schema.PAUSE, self._pause)
+        dispatcher.register(schema.RESUME, self._resume)
 
     async def _list(self, request: ListQueues, caller: Caller) -> QueuePage:
-        realm, known = caller.realm or "default", self._queues.registry.queues
-        fits = name_filter(request.pattern, request.search)
+        realm = caller.realm or "default"
+        all_queues = self._queues.registry.queues
+        matches = name_filter(request.pattern, request.search)
 
         def names_of(keys: Sequence[tuple[str, str]]) -> list[str]:
             return [name for queue_realm, name in keys if queue_realm == realm]
 
         def rank(name: str) -> int:
-            queue = known.get((realm, name))
-            return 0 if queue is None else queue.dead if request.order == "dead" else queue.waiting
+            queue = all_queues.get((realm, name))
+            if queue is None:
+                return 0
+            return queue.dead if request.order == "dead" else queue.waiting
 
-        found, after = await page(
+        names, next_cursor = await page(
             self._hub.clock,
-            keys_to_scan(known, request.pattern, caller.only_rows, lambda name: (realm, name)),
-            lambda name: fits(name) and is_allowed(caller.name_permissions, "manage", "queue", name),
+            keys_to_scan(all_queues, request.pattern, caller.only_rows, lambda name: (realm, name)),
+            lambda name: matches(name) and is_allowed(caller.name_permissions, "manage", "queue", name),
             request.after,
             request.limit,
             None if request.order == "name" else rank,
             names_of,
         )
-        rows: list[QueueShown] = []
-        for start in range(0, len(found), READS_MAX):
-            queues = [known[realm, name] for name in found[start : start + READS_MAX] if (realm, name) in known]
-            reads = {each: self._oldest_ms(each) for each in queues if request.samples and each.waiting}
-            ages = {queue: await read for queue, read in reads.items()}
-            rows += [self._row(each, request.samples, ages.get(each, 0)) for each in queues]
-        return QueuePage(queues=tuple(rows), next=after)
 
-    def _row(self, queue: Queue, count: int, oldest_ms: int) -> QueueShown:
-        samples = self.activity.samples(queue.realm, queue.name, count)
+        rows: list[QueueShown] = []
+        for start in range(0, len(names), READS_MAX):
+            keys = [(realm, name) for name in names[start : start + READS_MAX]]
+            queues = [all_queues[key] for key in keys if key in all_queues]
+            reads = {queue: self._read_oldest_age_ms(queue) for queue in queues if request.samples and queue.waiting}
+            ages = {queue: await read for queue, read in reads.items()}
+            rows += [self._describe_queue(queue, request.samples, ages.get(queue, 0)) for queue in queues]
+        return QueuePage(queues=tuple(rows), next=next_cursor)
+
+    def _describe_queue(self, queue: Queue, sample_count: int, oldest_ms: int) -> QueueShown:
+        samples = self.activity.samples(queue.realm, queue.name, sample_count)
         in_flight, _, _ = queue.numbers()
         return QueueShown(
             queue=queue.name,
@@ -102,12 +107,12 @@ class QueueOperations:
             consumers=len(queue.consumers or ()),
             in_flight=in_flight,
             oldest_ms=oldest_ms,
-            enqueued=tuple(each.enqueued for each in samples),
-            acked=tuple(each.acked for each in samples),
-            depths=tuple(each.waiting for each in samples),
+            enqueued=tuple(sample.enqueued for sample in samples),
+            acked=tuple(sample.acked for sample in samples),
+            depths=tuple(sample.waiting for sample in samples),
         )
 
-    def _oldest_ms(self, queue: Queue) -> Deferred[int]:
+    def _read_oldest_age_ms(self, queue: Queue) -> Deferred[int]:
         """Read the age of a queue's oldest message, in milliseconds.
 
         If the read fails, the result is 0 instead of an error, so that the other queues can still be listed.
@@ -115,43 +120,46 @@ class QueueOperations:
         registry = self._queues.registry
         age: Deferred[int] = Deferred()
 
-        def loaded(items: Sequence[QueueItem] | RelayError) -> None:
+        def on_loaded(items: Sequence[QueueItem] | RelayError) -> None:
             if isinstance(items, RelayError) or not items:
                 age.callback(0)
             else:
                 age.callback(max(1, registry.now_ms() - items[0].at_ms))
 
-        registry.store.load(queue.realm, queue.name, 0, 1, False, loaded)
+        registry.store.load(queue.realm, queue.name, 0, 1, False, on_loaded)
         return age
 
     async def _peek(self, request: Peek, caller: Caller) -> Peeked:
         op = "dead" if request.dead else "peek"
-        found = await self._command(caller, request.queue, op, after=request.after, limit=request.limit)
-        return Peeked(messages=tuple(map(_describe_message, found["messages"])), more=found["more"])
+        result = await self._run_command(caller, request.queue, op, after=request.after, limit=request.limit)
+        return Peeked(messages=tuple(map(_describe_message, result["messages"])), more=result["more"])
 
     async def _requeue(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
-        found = await self._command(caller, request.queue, "requeue", offsets=request.offsets)
-        return MessagesChanged(messages=found["requeued"])
+        result = await self._run_command(caller, request.queue, "requeue", offsets=request.offsets)
+        return MessagesChanged(messages=result["requeued"])
 
     async def _remove(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
-        found = await self._command(caller, request.queue, "remove", offsets=request.offsets)
-        return MessagesChanged(messages=found["removed"])
+        result = await self._run_command(caller, request.queue, "remove", offsets=request.offsets)
+        return MessagesChanged(messages=result["removed"])
 
     async def _purge(self, request: OneQueue, caller: Caller) -> MessagesChanged:
-        return MessagesChanged(messages=(await self._command(caller, request.queue, "purge"))["removed"])
+        result = await self._run_command(caller, request.queue, "purge")
+        return MessagesChanged(messages=result["removed"])
 
     async def _pause(self, request: OneQueue, caller: Caller) -> Paused:
-        return Paused(paused=(await self._command(caller, request.queue, "pause"))["paused"])
+        result = await self._run_command(caller, request.queue, "pause")
+        return Paused(paused=result["paused"])
 
     async def _resume(self, request: OneQueue, caller: Caller) -> Paused:
-        return Paused(paused=(await self._command(caller, request.queue, "resume"))["paused"])
+        result = await self._run_command(caller, request.queue, "resume")
+        return Paused(paused=result["paused"])
 
-    async def _command(self, caller: Caller, queue: str, op: str, **more: Any) -> dict[str, Any]:
+    async def _run_command(self, caller: Caller, queue: str, op: str, **arguments: Any) -> dict[str, Any]:
         """Run a command of ``relay.core.queues.admin`` and return its decoded JSON reply."""
-        body = msgspec.json.encode({"op": op, **more})
+        body = msgspec.json.encode({"op": op, **arguments})
         frame = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
-        found = self._requester.request(caller, self._queues.handle, frame)
-        answer = found if isinstance(found, Message) else await found
+        result = self._requester.request(caller, self._queues.handle, frame)
+        answer = result if isinstance(result, Message) else await result
         reply: dict[str, Any] = msgspec.json.decode(answer.body)
         return reply
 

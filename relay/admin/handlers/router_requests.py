@@ -45,22 +45,24 @@ class RouterRequester:
         """
         if caller.trace:
             message.fields = {**(message.fields or {}), **caller.trace}
+
         realm = caller.realm or "default"
-        agent = self._idle_sessions.pop(realm, None)
-        if agent is not None and agent.identity.permissions is caller.name_permissions:
-            agent.act_for(None)
+        session = self._idle_sessions.pop(realm, None)
+        if session is not None and session.identity.permissions is caller.name_permissions:
+            session.act_for(None)
         else:
             identity = Identity("", realm, caller.name_permissions, METHOD)
-            if agent is None:
-                agent = InternalSession(self._hub, identity)
+            if session is None:
+                session = InternalSession(self._hub, identity)
             else:
-                agent.act_for(identity)
-        found = agent.request(handle, message, parts)
-        if agent.free and len(self._idle_sessions) < SPARE_MAX:
-            self._idle_sessions[realm] = agent
-        return found
+                session.act_for(identity)
+
+        reply = session.request(handle, message, parts)
+        if session.free and len(self._idle_sessions) < SPARE_MAX:
+            self._idle_sessions[realm] = session
+        return reply
 
 
-async def convert_reply(make: Callable[[Message], T], found: Awaitable[Message]) -> T:
-    """Wait for a reply and convert it with ``make``."""
-    return make(await found)
+async def convert_reply(convert: Callable[[Message], T], reply: Awaitable[Message]) -> T:
+    """Wait for a reply and convert it with ``convert``."""
+    return convert(await reply)

@@ -20,39 +20,43 @@ if TYPE_CHECKING:
     from relay.core.sessions.connection import Connection
     from relay.core.sessions.session import Session
 
-Test = Callable[["Session"], bool]
+Predicate = Callable[["Session"], bool]
 Connections = Mapping["Session", "Connection"]
 """The open connection of each connected session."""
 
-STATES: Final[dict[str, Test]] = {
-    "connected": lambda each: each.peer is not None,
-    "away": lambda each: each.peer is None,
-    "slow": lambda each: each.peer is not None and each.peer.queued_bytes() > 0,
+STATES: Final[dict[str, Predicate]] = {
+    "connected": lambda session: session.peer is not None,
+    "away": lambda session: session.peer is None,
+    "slow": lambda session: session.peer is not None and session.peer.queued_bytes() > 0,
 }
 
 
-def predicates(request: Sessions, realm: str, connections: Connections) -> list[Test]:
+def predicates(request: Sessions, realm: str, connections: Connections) -> list[Predicate]:
     """Return the predicates that a session must satisfy, cheapest first.
 
     ``realm`` is the caller's realm, or "" for all realms. Raise ``BadBody`` if a filter is invalid.
     """
-    result: list[Test] = []
+    result: list[Predicate] = []
     if realm:
-        result.append(lambda each: each.realm.name == realm)
-    result += [_is(name, value) for name in ("user", "device") if (value := getattr(request, name))]
-    result += [
-        _is(f"identity.{name}", value)
-        for name, value in (("method", request.method), ("token_id", request.token))
-        if value
-    ]
+        result.append(lambda session: session.realm.name == realm)
+    for path, value in (
+        ("user", request.user),
+        ("device", request.device),
+        ("identity.method", request.method),
+        ("identity.token_id", request.token),
+    ):
+        if value:
+            result.append(_attribute_filter(path, value))
+
     # A disconnected session has no peer, so it matches none of these.
-    result += [
-        _peer_filter(name, value)
-        for name in ("listener", "dialect", "transport")
-        if (value := getattr(request, name, ""))
-    ]
-    if client := request.client:
-        result.append(lambda each: each in connections and connections[each].client.startswith(client))
+    for name in ("listener", "dialect", "transport"):
+        value = getattr(request, name, "")
+        if value:
+            result.append(_peer_filter(name, value))
+
+    client = request.client
+    if client:
+        result.append(lambda session: session in connections and connections[session].client.startswith(client))
     if isinstance(request, ListSessions):
         result += _list_filters(request, connections)
     if request.address:
@@ -60,52 +64,58 @@ def predicates(request: Sessions, realm: str, connections: Connections) -> list[
     return result
 
 
-def _is(path: str, value: str) -> Test:
+def _attribute_filter(path: str, value: str) -> Predicate:
     get = attrgetter(path)
-    return lambda each: get(each) == value
+    return lambda session: get(session) == value
 
 
-def _peer_filter(name: str, value: str) -> Test:
+def _peer_filter(name: str, value: str) -> Predicate:
     get = attrgetter(name)
-    return lambda each: each.peer is not None and get(each.peer) == value
+    return lambda session: session.peer is not None and get(session.peer) == value
 
 
-def _list_filters(request: ListSessions, connections: Connections) -> list[Test]:
-    result: list[Test] = []
+def _list_filters(request: ListSessions, connections: Connections) -> list[Predicate]:
+    result: list[Predicate] = []
     if request.state:
         result.append(STATES[request.state])
-    if idle_s := request.idle_s:
-        result.append(lambda each: each in connections and connections[each].idle_s >= idle_s)
-    if part := request.search.casefold():
 
-        def contains(each: Session) -> bool:
-            address = "" if each.peer is None else each.peer.address
-            return part in f"{each.user}\n{each.device}\n{address}\n{each.id}".casefold()
+    idle_s = request.idle_s
+    if idle_s:
+        result.append(lambda session: session in connections and connections[session].idle_s >= idle_s)
 
-        result.append(contains)
+    search = request.search.casefold()
+    if search:
+
+        def matches_search(session: Session) -> bool:
+            address = "" if session.peer is None else session.peer.address
+            return search in f"{session.user}\n{session.device}\n{address}\n{session.id}".casefold()
+
+        result.append(matches_search)
     return result
 
 
-def _address_filter(address: str) -> Test:
+def _address_filter(address: str) -> Predicate:
     """Return a predicate for sessions connected from an IP address or network."""
     try:
         network = ipaddress.ip_network(address, strict=False)
     except ValueError:
         raise BadBody(f"address: an address or a network is expected, not {address!r}") from None
-    networks = NetworkFilter(allow=(address,))
-    base, mask = int(network.network_address), int(network.netmask)
-    version_4 = network.version == 4
 
-    def comes(each: Session) -> bool:
-        found = "" if each.peer is None else each.peer.address
-        if not found:
+    networks = NetworkFilter(allow=(address,))
+    base = int(network.network_address)
+    mask = int(network.netmask)
+    is_ipv4 = network.version == 4
+
+    def is_in_network(session: Session) -> bool:
+        peer_address = "" if session.peer is None else session.peer.address
+        if not peer_address:
             return False
-        if version_4:
+        if is_ipv4:
             # Fast path: ten times faster than ``ipaddress``.
             try:
-                return int.from_bytes(socket.inet_aton(found), "big") & mask == base
+                return int.from_bytes(socket.inet_aton(peer_address), "big") & mask == base
             except OSError:
                 pass
-        return networks.admits(found)
+        return networks.admits(peer_address)
 
-    return comes
+    return is_in_network

@@ -16,7 +16,7 @@ from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers import session_filters
 from relay.admin.pagination import SortKey, decode_cursor, encode_cursor
-from relay.admin.schema import sessions as table
+from relay.admin.schema import sessions as schema
 from relay.admin.schema.sessions import (
     AskSession,
     EndSessions,
@@ -57,22 +57,23 @@ class SessionOperations:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
-        dispatcher.register(table.LIST_SESSIONS, self._list)
-        dispatcher.register(table.SHOW_SESSION, self._show)
-        dispatcher.register(table.END_SESSIONS, self._end)
-        dispatcher.register(table.REFRESH_SESSIONS, self._refresh)
-        dispatcher.register(table.REVOKE_TOKEN, self._revoke)
+        dispatcher.register(schema.LIST_SESSIONS, self._list)
+        dispatcher.register(schema.SHOW_SESSION, self._show)
+        dispatcher.register(schema.END_SESSIONS, self._end)
+        dispatcher.register(schema.REFRESH_SESSIONS, self._refresh)
+        dispatcher.register(schema.REVOKE_TOKEN, self._revoke)
 
     async def _list(self, request: ListSessions, caller: Caller) -> SessionPage:
         """Return a page of sessions, newest first. A cursor stays valid after the session that it names has ended."""
         newest = NewestSessionsPage(request.after, request.limit)
         if request.order == "waiting":
-            slow: list[Session] = []
-            async for found in self._find(request, caller):
-                slow = heapq.nlargest(request.limit, [*slow, *found], _waiting)
-            return SessionPage(sessions=await self._describe_all(slow))
-        async for found in self._find(request, caller, newest):
-            for session in found:
+            slowest: list[Session] = []
+            async for batch in self._find_sessions(request, caller):
+                slowest = heapq.nlargest(request.limit, [*slowest, *batch], _queued_bytes)
+            return SessionPage(sessions=await self._describe_all(slowest))
+
+        async for batch in self._find_sessions(request, caller, newest):
+            for session in batch:
                 newest.add(session)
         return SessionPage(sessions=await self._describe_all(newest.page), next=newest.next)
 
@@ -80,10 +81,12 @@ class SessionOperations:
         session = self._hub.sessions.get(request.session)
         if session is None or (caller.realm and session.realm.name != caller.realm):
             raise errors.NotFound(f"there is no session {request.session}, or it has ended")
+
+        procedures = (registration.procedure.name for registration in session.registrations.values())
         return SessionSeen(
             session=self._describe(session),
             channels=tuple(islice(session.subscriptions, NAMES_MAX)),
-            procedures=tuple(islice((each.procedure.name for each in session.registrations.values()), NAMES_MAX)),
+            procedures=tuple(islice(procedures, NAMES_MAX)),
             received=session.received,
             sent=session.sent,
             calls=len(session.calls),
@@ -92,28 +95,25 @@ class SessionOperations:
 
     async def _end(self, request: EndSessions, caller: Caller) -> SessionsChanged:
         """Close sessions with the reason ``kicked``."""
-        if request.code and request.code < table.CODE_MIN:
-            raise errors.BadBody(f"code must be {table.CODE_MIN} to {table.CODE_MAX}")
+        if request.code and request.code < schema.CODE_MIN:
+            raise errors.BadBody(f"code must be {schema.CODE_MIN} to {schema.CODE_MAX}")
+
         sessions = await self._select_sessions(request, caller)
         if request.code:
             sessions = list(sessions)
             for session in sessions:
                 if session.peer is not None and session.peer.machine is not None:
                     session.peer.machine.dismiss(request.code)
+
         text = request.text or "ended by an operator"
-        return await self._close(sessions, lambda each: self._sessions.close(each, kinds.KICKED, text))
+        return await self._change_sessions(sessions, lambda session: self._sessions.close(session, kinds.KICKED, text))
 
     async def _refresh(self, request: RefreshSessions, caller: Caller) -> SessionsChanged:
         """Require sessions to present new credentials within a time limit."""
         sessions = await self._select_sessions(request, caller)
-        changed = 0
-        for number, session in enumerate(sessions, 1):
-            if not session.ended:
-                self._sessions.tokens.expire(session, request.within_s)
-                changed += 1
-            if number % CHANGED_MAX == 0:
-                await self._cooperate()
-        return SessionsChanged(sessions=changed)
+        return await self._change_sessions(
+            sessions, lambda session: self._sessions.tokens.expire(session, request.within_s)
+        )
 
     async def _revoke(self, request: RevokeToken, caller: Caller) -> SessionsChanged:
         """Record a revocation, then close the affected sessions.
@@ -122,57 +122,60 @@ class SessionOperations:
         """
         if bool(request.token) == bool(request.user):
             raise errors.BadBody("give either token or user")
+
         realm = caller.realm or "default"
         count_max = self._hub.config.auth.revocations_max
         subscriptions = {}
         if request.token:
             sessions = self._sessions.tokens.of_token(realm, request.token)
             subscriptions = self._sessions.token_subscriptions(realm, request.token)
-            tokens = [*(each.identity for each in sessions), *subscriptions.values()]
+            tokens = [*(session.identity for session in sessions), *subscriptions.values()]
             revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
         else:
             sessions = self._sessions.tokens.of_user(realm, request.user)
             revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.wall()))
+
         try:
-            if caller.forwarded and self._hub.shared is not None:
-                pass  # The revocation reaches this node through replication, once a majority has stored it.
-            else:
+            # In a cluster, a forwarded revocation arrives through replication, once a majority has stored it.
+            if not caller.forwarded or self._hub.shared is None:
                 await self._revocations.add(revocation, count_max)
             if self._hub.shared is not None and not caller.forwarded:
                 await replicate(self._hub.shared, revocation, self._hub.clock)
         finally:
             for session, name in subscriptions:
                 self._sessions.end_subscription(session, name, errors.Denied("the subscription token was revoked"))
-            changed = await self._close(sessions, partial(self._sessions.rights.close, text="the token was revoked"))
+            changed = await self._change_sessions(
+                sessions, partial(self._sessions.rights.close, text="the token was revoked")
+            )
         return changed
 
     def _token_expiry(self, request: RevokeToken, tokens: list[Identity]) -> int:
         """Return the Unix time by which the revoked token will have expired, or 0 if that is unknown."""
-        known = [math.ceil(each.valid_until) for each in tokens if each.valid_until is not None]
+        expiry_times = [math.ceil(token.valid_until) for token in tokens if token.valid_until is not None]
         if request.expires_at:
-            leeway_s = max((each.leeway_s for each in self._hub.config.auth.jwt), default=0)
-            return max(request.expires_at + math.ceil(leeway_s), *known, 0)
-        return max(known, default=0) if len(known) == len(tokens) else 0
+            leeway_s = max((issuer.leeway_s for issuer in self._hub.config.auth.jwt), default=0)
+            return max(request.expires_at + math.ceil(leeway_s), *expiry_times, 0)
+        return max(expiry_times, default=0) if len(expiry_times) == len(tokens) else 0
 
     # --- helpers -------------------------------------------------------------------------------------------------
 
     async def _select_sessions(self, request: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
-        if not request.everybody and not any(getattr(request, name) for name in table.Sessions.__struct_fields__):
+        if not request.everybody and not any(getattr(request, name) for name in schema.Sessions.__struct_fields__):
             raise errors.BadBody("select sessions with a filter, or set everybody")
-        return [each async for found in self._find(request, caller) for each in found]
+        return [session async for batch in self._find_sessions(request, caller) for session in batch]
 
-    async def _close(self, sessions: Iterable[Session], close: Callable[[Session], None]) -> SessionsChanged:
-        closed = 0
+    async def _change_sessions(self, sessions: Iterable[Session], change: Callable[[Session], None]) -> SessionsChanged:
+        changed = 0
         for number, session in enumerate(sessions, 1):
             if not session.ended:
-                close(session)
-                closed += 1
+                change(session)
+                changed += 1
             if number % CHANGED_MAX == 0:
                 await self._cooperate()
-        return SessionsChanged(sessions=closed)
+        return SessionsChanged(sessions=changed)
 
-    async def _find(
-        self, request: table.Sessions, caller: Caller, newest: NewestSessionsPage | None = None
+    async def _find_sessions(
+        self, request: schema.Sessions, caller: Caller, newest: NewestSessionsPage | None = None
     ) -> AsyncIterator[Iterable[Session]]:
         """Yield the matching sessions in batches, letting the reactor run in between.
 
@@ -184,29 +187,31 @@ class SessionOperations:
         for start in range(0, len(candidates), SCAN_BATCH_SIZE):
             if start:
                 await self._cooperate()
-            found = candidates[start : start + SCAN_BATCH_SIZE]
+            batch = candidates[start : start + SCAN_BATCH_SIZE]
             if newest is not None:
-                found = newest.eligible(found)
-            for test in predicates:
-                found = [each for each in found if test(each)]
-            yield [each for each in found if not each.ended]
+                batch = newest.eligible(batch)
+            for predicate in predicates:
+                batch = [session for session in batch if predicate(session)]
+            yield [session for session in batch if not session.ended]
 
-    def _candidates(self, request: table.Sessions, caller: Caller) -> list[Session]:
+    def _candidates(self, request: schema.Sessions, caller: Caller) -> list[Session]:
         """Return the sessions that might match, newest first, using the most selective index."""
         hub = self._hub
         if request.session:
             session = hub.sessions.get(request.session)
             return [] if session is None else [session]
+
         if request.user or request.token:
-            found: list[Session] = []
-            for name in [caller.realm] if caller.realm else list(hub.realms):
-                realm = hub.realms.get(name)
-                if request.user and realm is not None:
-                    found += realm.users.get(request.user, ())
-                elif not request.user:
-                    found += self._sessions.tokens.of_token(name, request.token)
-            return found[::-1]
-        return list(hub.sessions.values())[::-1]
+            sessions: list[Session] = []
+            realm_names = [caller.realm] if caller.realm else list(hub.realms)
+            for name in realm_names:
+                if not request.user:
+                    sessions += self._sessions.tokens.of_token(name, request.token)
+                elif name in hub.realms:
+                    sessions += hub.realms[name].users.get(request.user, ())
+        else:
+            sessions = list(hub.sessions.values())
+        return sessions[::-1]
 
     async def _describe_all(self, sessions: list[Session]) -> tuple[SessionShown, ...]:
         result: list[SessionShown] = []
@@ -217,16 +222,21 @@ class SessionOperations:
         return tuple(result)
 
     def _describe(self, session: Session) -> SessionShown:
-        identity, connection = session.identity, self._sessions.connections.get(session)
+        identity = session.identity
+        connection = self._sessions.connections.get(session)
         connection_fields: dict[str, Any] = {}
         if connection is not None:
             peer = connection.peer
-            connection_fields = {name: getattr(peer, name) for name in ("address", "listener", "transport", "dialect")}
-            connection_fields |= {
+            connection_fields = {
+                "address": peer.address,
+                "listener": peer.listener,
+                "transport": peer.transport,
+                "dialect": peer.dialect,
                 "queued_bytes": peer.queued_bytes(),
                 "client": connection.client,
                 "idle_s": connection.idle_s,
             }
+
         return SessionShown(
             session=session.id,
             user=session.user,
@@ -258,35 +268,34 @@ class NewestSessionsPage:
     def __init__(self, after: str, limit: int) -> None:
         self._limit = limit
         self._newest: list[tuple[SortKey, str, Session]] = []
-        self._oldest = -math.inf
+        self._oldest_started_at = -math.inf
         self._has_cursor = after != ""
-        self._number = 0
+        self._legacy_cursor = 0
         if " " not in after and after:
             # Older versions used a session ID as the cursor.
-            self._number, _ = session_counter(after)
-            if not self._number:
+            self._legacy_cursor, _ = session_counter(after)
+            if not self._legacy_cursor:
                 raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
             after = ""
-        self._after = decode_cursor(after, True, session_counter)
+        self._cursor = decode_cursor(after, ranked=True, tie_breaker=session_counter)
 
     def eligible(self, sessions: Iterable[Session]) -> list[Session]:
         """Return the sessions that could be on the page, given those added so far."""
-        oldest = self._oldest
-        found = [each for each in sessions if each.started_at >= oldest]
+        oldest = self._oldest_started_at
+        candidates = [session for session in sessions if session.started_at >= oldest]
         if self._has_cursor:
-            found = [
-                each
-                for each in found
-                if self._after < _sort_key(each) and (not self._number or session_counter(each.id)[0] > self._number)
-            ]
-        return found
+            candidates = [session for session in candidates if self._cursor < _sort_key(session)]
+        if self._legacy_cursor:
+            candidates = [session for session in candidates if session_counter(session.id)[0] > self._legacy_cursor]
+        return candidates
 
     def add(self, session: Session) -> None:
         """Add a session that ``eligible`` returned."""
         insort(self._newest, (_sort_key(session), session.id, session))
         if len(self._newest) > self._limit:
             del self._newest[self._limit + 1 :]
-            self._oldest = self._newest[-1][2].started_at
+            _, _, last_session = self._newest[-1]
+            self._oldest_started_at = last_session.started_at
 
     @property
     def page(self) -> list[Session]:
@@ -299,12 +308,12 @@ class NewestSessionsPage:
         if len(self._newest) <= self._limit:
             return ""
         sort_key, name, _ = self._newest[self._limit - 1]
-        return encode_cursor(sort_key, name, True)
+        return encode_cursor(sort_key, name, ranked=True)
 
 
 def _sort_key(session: Session) -> SortKey:
     return -int(session.started_at * 1000), session_counter(session.id)
 
 
-def _waiting(session: Session) -> int:
+def _queued_bytes(session: Session) -> int:
     return 0 if session.peer is None else session.peer.queued_bytes()

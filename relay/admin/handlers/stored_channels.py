@@ -25,17 +25,18 @@ class StoredChannels:
         self._clock = clock
         self._catalogs = catalogs
 
-    async def first(self, realm: str, fits: Callable[[str], bool], after: str, count: int) -> list[str]:
-        """Return channel names that sort after the name ``after`` and satisfy ``fits``.
+    async def first(self, realm: str, predicate: Callable[[str], bool], after: str, count: int) -> list[str]:
+        """Return channel names that sort after the name ``after`` and satisfy ``predicate``.
 
         The result contains the first ``count`` such names from each store. Raises ``RelayError``.
         """
         result: list[str] = []
         for catalog in list(self._catalogs()):
-            cursor, missing = after, count
+            cursor = after
+            missing = count
             while missing:
-                names, cursor = await _result(catalog.names, realm, cursor)
-                matching, _ = await page(self._clock, names, fits, after, missing)
+                names, cursor = await _run_query(catalog.names, realm, cursor)
+                matching, _ = await page(self._clock, names, predicate, after, missing)
                 result += matching
                 missing -= len(matching)
                 if not cursor:
@@ -47,13 +48,25 @@ class StoredChannels:
 
         Channels with no stored publications are omitted. Raises ``RelayError``.
         """
+        if not names:
+            return {}
+
         result: dict[str, int] = {}
-        for catalog in list(self._catalogs()) if names else ():
-            result |= await _result(catalog.counts, realm, names)
+        for catalog in list(self._catalogs()):
+            result |= await _run_query(catalog.counts, realm, names)
         return result
 
 
-def _result(query: Callable[[str, Any, Callable[[T | RelayError], None]], None], realm: str, what: Any) -> Deferred[T]:
+def _run_query(
+    query: Callable[[str, Any, Callable[[T | RelayError], None]], None], realm: str, argument: Any
+) -> Deferred[T]:
     result: Deferred[T] = Deferred()
-    query(realm, what, lambda found: result.errback(found) if isinstance(found, RelayError) else result.callback(found))
+
+    def done(outcome: T | RelayError) -> None:
+        if isinstance(outcome, RelayError):
+            result.errback(outcome)
+        else:
+            result.callback(outcome)
+
+    query(realm, argument, done)
     return result

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema import tokens as table
+from relay.admin.schema import tokens as schema
 from relay.admin.schema.tokens import CheckToken, IssueToken, TokenIssued, TokenSeen
 from relay.config.auth import Jwt
 from relay.core.auth.token_issuer import issuer, make_token
@@ -34,36 +34,39 @@ class TokenOperations:
         self._issuers = issuers
         self._identify = identify
         self._wall = wall
-        dispatcher.register(table.ISSUE_TOKEN, self._issue)
-        dispatcher.register(table.CHECK_TOKEN, self._check)
+        dispatcher.register(schema.ISSUE_TOKEN, self._issue)
+        dispatcher.register(schema.CHECK_TOKEN, self._check)
 
     def _issue(self, request: IssueToken, caller: Caller) -> TokenIssued:
         try:
             entry = issuer(self._issuers(), request.issuer)
         except ConfigError as error:
             raise Unsupported(str(error)) from None
+
         realm = "" if caller.realm in ("", "default") else caller.realm
         token, claims = make_token(entry, request.user, request.permissions, request.lifetime_s, self._wall(), realm)
         return TokenIssued(token=token, id=claims["jti"], expires_at_ms=claims["exp"] * 1000)
 
     async def _check(self, request: CheckToken, caller: Caller) -> TokenSeen:
         try:
-            found = await self._identify(request.token)
+            identity = await self._identify(request.token)
         except RelayError as error:
             return TokenSeen(valid=False, why=str(error))
-        if caller.realm not in ("", found.realm):
+
+        if caller.realm not in ("", identity.realm):
             return TokenSeen(valid=False, why="the token belongs to another realm")
-        if found.channel:
-            why = f"it is a subscription token for the channel {found.channel}, which cannot be used to log in"
-            return TokenSeen(valid=False, why=why, user=found.user, realm=found.realm, id=found.token_id)
+        if identity.channel:
+            reason = f"it is a subscription token for the channel {identity.channel}, which cannot be used to log in"
+            return TokenSeen(valid=False, why=reason, user=identity.user, realm=identity.realm, id=identity.token_id)
+
         return TokenSeen(
             valid=True,
-            user=found.user,
-            realm=found.realm,
-            issuer=found.method,
-            id=found.token_id,
-            role=found.role,
-            expires_at_ms=int((found.expires_at or 0) * 1000),
-            subscriptions=found.subscriptions,
-            permissions=msgspec.to_builtins(found.permissions.permit),
+            user=identity.user,
+            realm=identity.realm,
+            issuer=identity.method,
+            id=identity.token_id,
+            role=identity.role,
+            expires_at_ms=int((identity.expires_at or 0) * 1000),
+            subscriptions=identity.subscriptions,
+            permissions=msgspec.to_builtins(identity.permissions.permit),
         )

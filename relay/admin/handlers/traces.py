@@ -18,7 +18,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.fanout.streams import FanoutStream
 from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
 from relay.admin.monitoring.trace_assembly import TraceAssembler, TraceFragment
-from relay.admin.schema import traces as table
+from relay.admin.schema import traces as schema
 from relay.admin.schema.traces import Follow, TraceShown
 from relay.wire.internode import node_of
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.config.api import Api
     from relay.core.hub import Hub
 
-_FRAGMENT: Final = msgspec.msgpack.Decoder(TraceFragment)
+_FRAGMENT_DECODER: Final = msgspec.msgpack.Decoder(TraceFragment)
 
 
 class TraceOperations:
@@ -44,8 +44,8 @@ class TraceOperations:
         self._hub = hub
         self._coordinator = coordinator
         self._tracer = MessageTracer(hub, config, now)
-        self._number = 0
-        dispatcher.register_stream(table.FOLLOW, self.follow)
+        self._last_number = 0
+        dispatcher.register_stream(schema.FOLLOW, self.follow)
 
     def configure(self, config: Api) -> None:
         """Apply new limits."""
@@ -59,25 +59,27 @@ class TraceOperations:
         """
         self._tracer.check()
         if caller.forwarded:
-            return self._fragments(TraceSubscriber(request, caller, self._hub))
-        return self._follow(request, caller)
+            return self._stream_fragments(TraceSubscriber(request, caller, self._hub))
+        return self._stream_traces(request, caller)
 
-    async def _follow(self, request: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
+    async def _stream_traces(self, request: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
         """Yield complete traces, assembled from the steps that each node recorded."""
-        hub, coordinator = self._hub, self._coordinator
+        hub = self._hub
+        coordinator = self._coordinator
         subscriber = TraceSubscriber(request, caller, hub)
         if hub.remote_nodes is None or coordinator is None:
-            async with aclosing(self._fragments(subscriber)) as fragments:
+            async with aclosing(self._stream_fragments(subscriber)) as fragments:
                 async for fragment in fragments:
                     yield self._assign_number(fragment.shown)
             return
-        local_node, nodes = coordinator.select_nodes(table.FOLLOW, request)
+
+        local_node, nodes = coordinator.select_nodes(schema.FOLLOW, request)
         assembler = TraceAssembler(hub.wheel, subscriber.wake)
 
         def on_reply(node: int, packed: bytes) -> None:
-            assembler.add(str(node_of(node)), _FRAGMENT.decode(packed))
+            assembler.add(str(node_of(node)), _FRAGMENT_DECODER.decode(packed))
 
-        streams = FanoutStream(hub, coordinator, table.FOLLOW, request, caller, on_reply)
+        streams = FanoutStream(hub, coordinator, schema.FOLLOW, request, caller, on_reply)
         try:
             self._tracer.add_subscriber(subscriber)
             streams.poll()
@@ -86,16 +88,18 @@ class TraceOperations:
                     fragment = self._tracer.next_fragment(subscriber)
                     if local_node in nodes:
                         assembler.add(str(node_of(local_node)), fragment)
+
                 while assembler.ready:
                     trace = assembler.ready.popleft()
-                    skipped, assembler.skipped = trace.skipped + assembler.skipped, 0
+                    skipped = trace.skipped + assembler.skipped
+                    assembler.skipped = 0
                     yield self._assign_number(structs.replace(trace, skipped=skipped, missing=streams.missing))
                 await subscriber.wait_for_traces()
         finally:
             streams.stop()
             self._tracer.remove_subscriber(subscriber)
 
-    async def _fragments(self, subscriber: TraceSubscriber) -> AsyncGenerator[TraceFragment, None]:
+    async def _stream_fragments(self, subscriber: TraceSubscriber) -> AsyncGenerator[TraceFragment, None]:
         try:
             self._tracer.add_subscriber(subscriber)
             while True:
@@ -106,5 +110,5 @@ class TraceOperations:
             self._tracer.remove_subscriber(subscriber)
 
     def _assign_number(self, trace: TraceShown) -> TraceShown:
-        self._number += 1
-        return structs.replace(trace, number=self._number)
+        self._last_number += 1
+        return structs.replace(trace, number=self._last_number)

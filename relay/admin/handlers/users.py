@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.pagination import keys_to_scan, name_filter, page
-from relay.admin.schema import users as table
+from relay.admin.schema import users as schema
 from relay.admin.schema.users import AskUser, ListUsers, MembershipShown, UserPage, UserSeen, UserShown
 from relay.core.queues.enqueue import inbox_of
 from relay.errors import RelayError
@@ -28,46 +28,52 @@ class UserOperations:
         self._users = router.presence.users
         self._queues = router.queues.registry
         self._memberships = memberships
-        dispatcher.register(table.LIST_USERS, self._list)
-        dispatcher.register(table.SHOW_USER, self._show)
+        dispatcher.register(schema.LIST_USERS, self._list)
+        dispatcher.register(schema.SHOW_USER, self._show)
 
     async def _list(self, request: ListUsers, caller: Caller) -> UserPage:
         realm = self._hub.realms.get(caller.realm or "default")
-        known = {} if realm is None else realm.users
-        rank = (lambda user: len(known.get(user, ()))) if request.order == "sessions" else None
-        found, after = await page(
+        users = {} if realm is None else realm.users
+
+        def count_sessions(user: str) -> int:
+            return len(users.get(user, ()))
+
+        rank = count_sessions if request.order == "sessions" else None
+        names, next_cursor = await page(
             self._hub.clock,
-            keys_to_scan(known, "", caller.only_rows),
+            keys_to_scan(users, "", caller.only_rows),
             name_filter("", request.search),
             request.after,
             request.limit,
             rank,
         )
+
         rows = [
             UserShown(
                 user=user,
-                sessions=len(known[user]),
-                connected=sum(each.peer is not None for each in known[user]),
-                since_at_ms=int(min(each.started_at for each in known[user]) * 1000),
+                sessions=len(users[user]),
+                connected=sum(session.peer is not None for session in users[user]),
+                since_at_ms=int(min(session.started_at for session in users[user]) * 1000),
             )
-            for user in found
-            if known.get(user)
+            for user in names
+            if users.get(user)
         ]
-        return UserPage(users=tuple(rows), next=after)
+        return UserPage(users=tuple(rows), next=next_cursor)
 
     async def _show(self, request: AskUser, caller: Caller) -> UserSeen:
         realm = caller.realm or "default"
         lookup: Deferred[UserPresence | RelayError] = Deferred()
         self._users.find(realm, request.user, lookup.callback)
-        found = await lookup
-        if isinstance(found, RelayError):
-            raise found
+        presence = await lookup
+        if isinstance(presence, RelayError):
+            raise presence
+
         inbox = self._queues.find(realm, inbox_of(request.user))
         memberships = self._memberships.channel_roles(realm, request.user)
         return UserSeen(
-            online=found.online,
-            sessions=found.sessions,
-            last_seen_at_ms=found.last_seen,
+            online=presence.online,
+            sessions=presence.sessions,
+            last_seen_at_ms=presence.last_seen,
             memberships=tuple(MembershipShown(channel=channel, role=role) for channel, role in memberships.items()),
             inbox=0 if inbox is None else inbox.waiting,
             inbox_dead=0 if inbox is None else inbox.dead,

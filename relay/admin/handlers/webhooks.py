@@ -7,7 +7,7 @@ from typing import Protocol
 from urllib.parse import urlsplit
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema import webhooks as table
+from relay.admin.schema import webhooks as schema
 from relay.admin.schema.webhooks import ListWebhooks, OneWebhook, WebhookAsked, WebhookShown, WebhooksShown
 from relay.errors import NotFound
 
@@ -25,24 +25,25 @@ class WebhookBackend(Protocol):
 class WebhookOperations:
     """Handles the ``webhook.*`` operations."""
 
-    def __init__(self, dispatcher: AdminDispatcher, calls: WebhookBackend) -> None:
-        self._calls = calls
-        dispatcher.register(table.LIST_WEBHOOKS, self._list)
-        dispatcher.register(table.RETRY_WEBHOOK, self._retry)
+    def __init__(self, dispatcher: AdminDispatcher, backend: WebhookBackend) -> None:
+        self._backend = backend
+        dispatcher.register(schema.LIST_WEBHOOKS, self._list)
+        dispatcher.register(schema.RETRY_WEBHOOK, self._retry)
 
     def _list(self, request: ListWebhooks, caller: Caller) -> WebhooksShown:
         return WebhooksShown(webhooks=tuple(self._visible_webhooks(caller)))
 
     def _retry(self, request: OneWebhook, caller: Caller) -> WebhookAsked:
-        found = [each for each in self._visible_webhooks(caller) if each.webhook == request.webhook]
-        if not found:
+        matches = [webhook for webhook in self._visible_webhooks(caller) if webhook.webhook == request.webhook]
+        if not matches:
             raise NotFound(f"there is no webhook {request.webhook!r} in the configuration (webhooks)")
-        for each in found:
-            self._calls.retry_now(each.realm, each.webhook)
-        return WebhookAsked(waiting=sum(each.waiting for each in found))
+
+        for webhook in matches:
+            self._backend.retry_now(webhook.realm, webhook.webhook)
+        return WebhookAsked(waiting=sum(webhook.waiting for webhook in matches))
 
     def _visible_webhooks(self, caller: Caller) -> list[WebhookShown]:
-        return [each for each in self._calls.describe_webhooks() if caller.realm in ("", each.realm)]
+        return [webhook for webhook in self._backend.describe_webhooks() if caller.realm in ("", webhook.realm)]
 
 
 def without_secrets(url: str) -> str:

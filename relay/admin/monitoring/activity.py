@@ -53,7 +53,7 @@ class ChannelActivity(Sampler):
         self._hub = hub
         self._paths = [0] if lane is None else lane.paths
         self._until_s = 0.0
-        self._samples = 0
+        self._sample_count = 0
         self._rates: dict[Key, deque[float]] = {}
 
     def watch(self) -> None:
@@ -66,13 +66,14 @@ class ChannelActivity(Sampler):
 
     def names(self, realm: str) -> list[str]:
         """Return the channels that have had publications recently."""
-        return [name for each, name in self._rates if each == realm]
+        return [name for channel_realm, name in self._rates if channel_realm == realm]
 
     def rates(self, realm: str, name: str, samples: int) -> tuple[float, ...]:
         """Return up to ``samples`` recent rates, oldest first. They are 0 for a channel that was not counted."""
-        known = tuple(self._rates.get((realm, name), ()))
-        samples = min(samples, self._samples)
-        return ((0.0,) * samples + known)[len(known) :]
+        recorded = tuple(self._rates.get((realm, name), ()))
+        samples = min(samples, self._sample_count)
+        padded = (0.0,) * samples + recorded
+        return padded[len(padded) - samples :]
 
     def per_minute(self, realm: str, name: str) -> int:
         """Return the latest rate, in publications per minute."""
@@ -84,14 +85,19 @@ class ChannelActivity(Sampler):
         if counter is None:
             return
         if self._sampled_s > self._until_s:
-            self._hub.metrics.publications, self._rates, self._samples = None, {}, 0
+            self._hub.metrics.publications = None
+            self._rates = {}
+            self._sample_count = 0
             return
-        counts, rates = counter.take(), self._rates
-        self._samples += 1
+
+        counts = counter.take()
+        rates = self._rates
+        self._sample_count += 1
         for key in counts.keys() - rates.keys():
             rates[key] = deque(maxlen=SAMPLES_MAX)
         for key, series in rates.items():
             series.append(round(counts.get(key, 0) / elapsed_s, DIGITS))
+
         active = (key for key, series in rates.items() if any(series))
         busiest = nlargest(CHANNELS_MAX, active, key=lambda key: rates[key][-1])
         self._rates = {key: rates[key] for key in busiest}
@@ -124,12 +130,12 @@ class QueueActivity(Sampler):
 
     def _sample(self, elapsed_s: float) -> None:
         for key, counts in self._registry.counts.series.items():
-            put, acked = self._totals.get(key, (0, 0))
+            put_before, acked_before = self._totals.get(key, (0, 0))
             self._totals[key] = counts.put, counts.acked
             queue = self._registry.queues.get(key)
             sample = QueueSample(
-                round((counts.put - put) / elapsed_s, DIGITS),
-                round((counts.acked - acked) / elapsed_s, DIGITS),
+                round((counts.put - put_before) / elapsed_s, DIGITS),
+                round((counts.acked - acked_before) / elapsed_s, DIGITS),
                 0 if queue is None else queue.waiting,
             )
             self._samples.setdefault(key, deque(maxlen=SAMPLES_MAX)).append(sample)

@@ -37,14 +37,17 @@ class LogBuffer:
         """Format and store a log event."""
         if not self._predicate(event):
             return
+
         self.count += 1
-        level, failure = event.get("log_level"), event.get("log_failure")
+        level = event.get("log_level")
+        failure = event.get("log_failure")
         text = message_of(event)
         if isinstance(failure, Failure):
             text = f"{text}\n{redact(failure.getTraceback())}"
         if len(text) > LINE_CHARS_MAX:
             # Cut out the middle, because the end of a traceback names the error.
             text = f"{text[: LINE_CHARS_MAX // 2]}\n…\n{text[-LINE_CHARS_MAX // 2 :]}"
+
         self._lines.append(
             LineShown(
                 number=self.count,
@@ -61,11 +64,13 @@ class LogBuffer:
         A line matches if it is at ``level`` or above, has a sequence number greater than ``after``, and contains
         ``search``.
         """
-        levels, part = LEVELS[LEVELS.index(level) :], search.casefold()
-        found: deque[LineShown] = deque()
+        levels = LEVELS[LEVELS.index(level) :]
+        search = search.casefold()
+
+        matches: deque[LineShown] = deque()
         for line in reversed(self._lines):
-            if line.number <= after or len(found) == limit:
+            if line.number <= after or len(matches) == limit:
                 break
-            if line.level in levels and (not part or part in f"{line.logger}: {line.text}".casefold()):
-                found.appendleft(line)
-        return tuple(found)
+            if line.level in levels and (not search or search in f"{line.logger}: {line.text}".casefold()):
+                matches.appendleft(line)
+        return tuple(matches)

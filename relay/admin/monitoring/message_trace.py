@@ -99,16 +99,15 @@ class MessageTrace:
         self.body = message.body
         self.codec = message.codec
         self.seq = message.seq
-        self.fields = {each: message.get(each, "") for each in SHOWN}
+        self.fields = {field: message.get(field, "") for field in SHOWN}
         self.user = user
         self.session = session
         self.at_ms = at_ms
         self.last = now
         self.steps: list[StepShown] = []
         self.subscribers: list[TraceSubscriber] = []
-        self.fragment_subscribers: list[
-            TraceSubscriber
-        ] = []  # Subscribers that want it only as part of another node's trace.
+        # These subscribers want it only as part of another node's trace.
+        self.fragment_subscribers: list[TraceSubscriber] = []
         self.correlation_id = ""
         self.first = False  # Whether this node accepted the message.
         self.nodes = 0  # The number of nodes it was forwarded to.
@@ -139,25 +138,26 @@ class TraceSubscriber:
 
     def matches_sender(self, realm: str, message: Message, user: str, session: str) -> bool:
         """Return True if a message sent by this user and session matches the filter."""
-        request, get = self._filter, message.get
+        request = self._filter
+        get = message.get
         if realm != self._realm:
             return False
         if request.user and request.user not in (user, get(kinds.USER)):
             return False
         if request.session and request.session not in (session, get(kinds.SESSION)):
             return False
-        return self._names(message)
+        return self._matches_names(message)
 
     def selects(self, kind: int, name: str) -> bool:
         """Return whether a message with this kind and name could match the filter, ignoring who sent it."""
-        return kind in KINDS and self._names(Message(kind, name))
+        return kind in KINDS and self._matches_names(Message(kind, name))
 
     def needs_fragment(self, realm: str, message: Message) -> bool:
         """Return whether this subscriber may need the steps that this node records for a forwarded message.
 
         Those steps become part of a trace that began on another node.
         """
-        return realm == self._realm and self._names(message)
+        return realm == self._realm and self._matches_names(message)
 
     def matches_receivers(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
         """Return whether the message matches the filter because of who receives it.
@@ -165,31 +165,35 @@ class TraceSubscriber:
         That is the case if the filter's user or session is among ``receivers``, and its other conditions also hold.
         """
         request = self._filter
-        if realm != self._realm or not self._names(message):
+        if realm != self._realm or not self._matches_names(message):
             return False
         if request.session:
             session = self._hub.sessions.get(request.session)
             return session is not None and session in receivers
         if request.user:
             realm_state = self._hub.realms.get(realm)
-            return realm_state is not None and any(
-                each in receivers for each in realm_state.users.get(request.user, ())
-            )
+            if realm_state is not None:
+                return any(session in receivers for session in realm_state.users.get(request.user, ()))
         return False
 
-    def _names(self, message: Message) -> bool:
+    def _matches_names(self, message: Message) -> bool:
         """Return True if a message matches the channel, procedure and queue filters, and the caller may see it."""
-        request, kind, name = self._filter, message.kind, message.name
-        if request.channel and not (kind in CHANNEL_KINDS and _fits(request.channel, name)):
+        request = self._filter
+        kind = message.kind
+        name = message.name
+        if request.channel and not (kind in CHANNEL_KINDS and _matches_pattern(request.channel, name)):
             return False
-        if request.procedure and not (
-            kind in PROCEDURE_KINDS and _fits(request.procedure, message.get(kinds.PROCEDURE, name))
-        ):
-            return False
-        if request.queue and not _fits(request.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
-            return False
+        if request.procedure:
+            procedure = message.get(kinds.PROCEDURE, name)
+            if kind not in PROCEDURE_KINDS or not _matches_pattern(request.procedure, procedure):
+                return False
+        if request.queue:
+            queue = name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")
+            if not _matches_pattern(request.queue, queue):
+                return False
+
         targets = (name, message.get(kinds.QUEUE), message.get(kinds.PROCEDURE))
-        return all(is_allowed(self._permissions, "subscribe", "channel", each) for each in targets if each)
+        return all(is_allowed(self._permissions, "subscribe", "channel", target) for target in targets if target)
 
     def put(self, trace: MessageTrace) -> None:
         """Buffer a finished trace, or count it as skipped if the buffer is full."""
@@ -225,7 +229,7 @@ class MessageTracer(MessageObserver):
         self.config = config
         self.now = now
         self._subscribers: list[TraceSubscriber] = []
-        self._open: dict[tuple[Session, int], MessageTrace] = {}
+        self._awaiting_reply: dict[tuple[Session, int], MessageTrace] = {}
         """Traces that are waiting for a reply, keyed by the requesting session and the request's sequence number."""
         self._one_way_traces: deque[MessageTrace] = deque()
         """Traces of messages that expect no reply."""
@@ -252,6 +256,7 @@ class MessageTracer(MessageObserver):
         if len(self._subscribers) > 1:
             self._hub.observers.changed()
             return
+
         self._budget = self.config.traced_per_s_max
         self._timer = self._hub.wheel.after(TICK_S, self._tick)
         self._hub.observers.add(self)
@@ -264,44 +269,55 @@ class MessageTracer(MessageObserver):
         if self._subscribers:
             self._hub.observers.changed()
             return
+
         self._hub.observers.remove(self)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._open.clear()
+        self._awaiting_reply.clear()
         self._one_way_traces.clear()
 
     def _tick(self) -> None:
         """Reset the number of messages that may be traced this second, and report traces that have timed out."""
         self._timer = self._hub.wheel.after(TICK_S, self._tick)
         self._budget = self.config.traced_per_s_max
-        latest = self.now() - TIMEOUT_S
-        for key, trace in list(self._open.items()):
-            if trace.last < latest:
-                del self._open[key]
+
+        cutoff = self.now() - TIMEOUT_S
+        for key, trace in list(self._awaiting_reply.items()):
+            if trace.last < cutoff:
+                del self._awaiting_reply[key]
                 self._finish(trace)
-        while self._one_way_traces and (
-            self._one_way_traces[0].done or self._one_way_traces[0].last < self.now() - TICK_S
-        ):
+
+        while self._one_way_traces:
+            oldest = self._one_way_traces[0]
+            if not oldest.done and oldest.last >= self.now() - TICK_S:
+                break
             self._finish(self._one_way_traces.popleft())
 
     # --- MessageObserver callbacks -------------------------------------------------------------------------------
 
     def selects(self, kind: int, name: str) -> bool:
-        return any(each.selects(kind, name) for each in self._subscribers)
+        return any(subscriber.selects(kind, name) for subscriber in self._subscribers)
 
     def accepted(self, session: Session, message: Message) -> None:
         if message.kind not in KINDS or (not session.id and message.kind in READS):
             return
-        realm, user, id_ = session.realm.name, session.user, session.id
-        left = self._budget
-        trace = self._new_trace(message, user, id_, lambda each: each.matches_sender(realm, message, user, id_))
-        if trace is None and left > 0:
+
+        realm = session.realm.name
+        user = session.user
+        session_id = session.id
+        is_within_budget = self._budget > 0
+        trace = self._new_trace(
+            message, user, session_id, lambda subscriber: subscriber.matches_sender(realm, message, user, session_id)
+        )
+        if trace is None and is_within_budget:
             return
+
         # None marks a message that was over the rate limit, so that it is not counted again on delivery.
         message.fields = {**(message.fields or {}), kinds.FOLLOWED: trace}
         if trace is None:
             return
+
         trace.first = True
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is not None:
@@ -309,13 +325,16 @@ class MessageTracer(MessageObserver):
             trace.correlation_id = f"{remote_nodes.node} {trace.at_ms} {self._last_correlation_number}"
         trace.step(trace.last, "accepted")
         if message.seq:
-            self._open[session, message.seq] = trace
+            self._awaiting_reply[session, message.seq] = trace
         else:
             self._one_way_traces.append(trace)
 
     def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
-        for each in args:
-            trace = getattr(each, "fields", None) and each.fields.get(kinds.FOLLOWED)
+        for argument in args:
+            if not getattr(argument, "fields", None):
+                continue
+
+            trace = argument.fields.get(kinds.FOLLOWED)
             if trace:
                 trace.step(self.now(), "hook", label)
                 fields = getattr(result, "fields", trace.fields)
@@ -351,22 +370,26 @@ class MessageTracer(MessageObserver):
         if message.sender is not None:
             realm = message.sender.realm
         fields = message.fields
-        found = None if fields is None else fields.get(kinds.FOLLOWED)
-        if isinstance(found, MessageTrace):
-            self._join(found, message, receivers, realm)
-            return found
-        if found is None and fields is not None and kinds.FOLLOWED in fields:
-            return None
-        trace = self._trace_unsolicited(message, receivers, realm, found or "")
-        if found:
+        trace_or_id = None if fields is None else fields.get(kinds.FOLLOWED)
+        if isinstance(trace_or_id, MessageTrace):
+            self._add_receiver_subscribers(trace_or_id, message, receivers, realm)
+            return trace_or_id
+        if trace_or_id is None and fields is not None and kinds.FOLLOWED in fields:
+            return None  # The message was over the rate limit when it was accepted.
+
+        trace = self._trace_unsolicited(message, receivers, realm, trace_or_id or "")
+        if trace_or_id:
             # The message came from another node. Attach the trace, so that its later steps here are added to it.
             message.fields = {**(fields or {}), kinds.FOLLOWED: trace}
         return trace
 
-    def _join(self, trace: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
+    def _add_receiver_subscribers(
+        self, trace: MessageTrace, message: Message, receivers: Iterable[Session], realm: str
+    ) -> None:
         """Attach ``trace`` to each subscriber whose filter matches one of the message's receivers."""
-        others = [each for each in self._subscribers if each not in trace.subscribers]
-        trace.subscribers += [each for each in others if each.matches_receivers(realm, message, receivers)]
+        for subscriber in self._subscribers:
+            if subscriber not in trace.subscribers and subscriber.matches_receivers(realm, message, receivers):
+                trace.subscribers.append(subscriber)
 
     def _trace_unsolicited(
         self, message: Message, receivers: Iterable[Session], realm: str, correlation_id: str
@@ -377,23 +400,28 @@ class MessageTracer(MessageObserver):
         """
         if message.kind not in KINDS:
             return None
+
         sender = message.sender
         if sender is None:  # A stored message names its sender in these fields.
-            user, id_ = message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION, "")
+            user = message.get(kinds.FROM_USER, "")
+            session_id = message.get(kinds.FROM_SESSION, "")
         else:
-            user, id_ = sender.user, sender.session
-        first = next(iter(receivers), None)
-        realm_name = realm or (first.realm.name if first is not None else "")
-        trace = self._new_trace(
-            message,
-            user,
-            id_,
-            lambda each: (
-                each.matches_sender(realm_name, message, user, id_)
-                or each.matches_receivers(realm_name, message, receivers)
-            ),
-            (lambda each: each.needs_fragment(realm_name, message)) if correlation_id else None,
-        )
+            user = sender.user
+            session_id = sender.session
+
+        first_receiver = next(iter(receivers), None)
+        if not realm and first_receiver is not None:
+            realm = first_receiver.realm.name
+
+        def wants_trace(subscriber: TraceSubscriber) -> bool:
+            if subscriber.matches_sender(realm, message, user, session_id):
+                return True
+            return subscriber.matches_receivers(realm, message, receivers)
+
+        def needs_fragment(subscriber: TraceSubscriber) -> bool:
+            return subscriber.needs_fragment(realm, message)
+
+        trace = self._new_trace(message, user, session_id, wants_trace, needs_fragment if correlation_id else None)
         if trace is not None:
             trace.seq = 0  # No local session is waiting for a reply.
             trace.correlation_id = correlation_id
@@ -414,20 +442,20 @@ class MessageTracer(MessageObserver):
         if message.flags & kinds.MORE:
             return
         if message.seq:
-            trace = self._open.get((session, message.seq))
+            trace = self._awaiting_reply.get((session, message.seq))
         else:
-            candidates = (
-                each for each in self._one_way_traces if (each.session, each.name) == (session.id, message.name)
-            )
+            key = (session.id, message.name)
+            candidates = (trace for trace in self._one_way_traces if (trace.session, trace.name) == key)
             trace = next(candidates, None)
         if trace is None:
             return
+
         if message.kind == kinds.ERROR:
             trace.step(self.now(), "refused", redact(message.body[:BODY_BYTES_MAX].decode("utf-8", "replace")))
         else:
             trace.offset = message.get(kinds.OFFSET, trace.offset)
             trace.step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
-        self._open.pop((session, message.seq), None)
+        self._awaiting_reply.pop((session, message.seq), None)
         self._finish(trace)
 
     # --- helpers -------------------------------------------------------------------------------------------------
@@ -447,33 +475,39 @@ class MessageTracer(MessageObserver):
             needs_fragment: Selects further subscribers, which need these steps only to complete a trace that began on
                 another node.
         """
-        subscribers = [each for each in self._subscribers if matches(each)]
-        others = (
-            [each for each in self._subscribers if each not in subscribers and needs_fragment(each)]
-            if needs_fragment
-            else []
-        )
-        if not subscribers and not others:
+        subscribers = []
+        fragment_subscribers = []
+        for subscriber in self._subscribers:
+            if matches(subscriber):
+                subscribers.append(subscriber)
+            elif needs_fragment is not None and needs_fragment(subscriber):
+                fragment_subscribers.append(subscriber)
+        if not subscribers and not fragment_subscribers:
             return None
+
         if self._budget <= 0:
-            for each in subscribers:
-                each.skipped += 1
+            for subscriber in subscribers:
+                subscriber.skipped += 1
             return None
+
         self._budget -= 1
         trace = MessageTrace(message, user, session, int(self._hub.wall() * 1000), self.now())
-        trace.subscribers, trace.fragment_subscribers = subscribers, others
+        trace.subscribers = subscribers
+        trace.fragment_subscribers = fragment_subscribers
         return trace
 
     def _finish(self, trace: MessageTrace) -> None:
         if not trace.done:
             trace.done = True
-            for each in {*trace.subscribers, *trace.fragment_subscribers}:
-                each.put(trace)
+            for subscriber in {*trace.subscribers, *trace.fragment_subscribers}:
+                subscriber.put(trace)
 
     def next_fragment(self, subscriber: TraceSubscriber) -> TraceFragment:
         """Remove a subscriber's oldest buffered trace, and return it as a fragment (one node's part of a trace)."""
         trace = subscriber.traces.popleft()
-        skipped, subscriber.skipped = subscriber.skipped, 0
+        skipped = subscriber.skipped
+        subscriber.skipped = 0
+
         correlation_ids = (trace.correlation_id,) if trace.nodes or not trace.first else ()
         if trace.offset:
             # The offset in a history or queue identifies the message on every node.
@@ -487,11 +521,12 @@ class MessageTracer(MessageObserver):
         )
 
     def _describe(self, trace: MessageTrace, skipped: int) -> TraceShown:
-        last = trace.steps[-1].step if trace.steps else "accepted"
-        outcome: Literal["done", "refused", "waiting"] = "refused" if last == "refused" else "done"
-        if trace.seq and last not in ("answered", "refused"):
+        last_step = trace.steps[-1].step if trace.steps else "accepted"
+        outcome: Literal["done", "refused", "waiting"] = "refused" if last_step == "refused" else "done"
+        if trace.seq and last_step not in ("answered", "refused"):
             outcome = "waiting"
-        value: dict[str, Any] = _body_fields(trace)
+
+        body_fields: dict[str, Any] = _body_fields(trace)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
         return TraceShown(
             number=0,
@@ -506,10 +541,10 @@ class MessageTracer(MessageObserver):
             size=len(trace.body),
             steps=tuple(trace.steps),
             outcome=outcome,
-            took_us=sum(each.took_us for each in trace.steps),
+            took_us=sum(step.took_us for step in trace.steps),
             skipped=skipped,
             trace_id=parent.trace_id if parent is not None else "",
-            **value,
+            **body_fields,
         )
 
 
@@ -523,5 +558,5 @@ def _body_fields(trace: MessageTrace) -> dict[str, Any]:
     return value_of(redact_bytes(trace.body), trace.codec)
 
 
-def _fits(pattern: str, name: str) -> bool:
+def _matches_pattern(pattern: str, name: str) -> bool:
     return name == pattern or matches(pattern, name)

@@ -127,14 +127,16 @@ class RejectionLog:
 
     def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
         """Record a closed connection, unless it was closed for an ordinary reason."""
-        if reason not in ORDINARY:
-            session_fields = (
-                {} if session is None else {"user": session.user, "session": session.id, "realm": session.realm.name}
-            )
-            name = kinds.CLOSE_REASONS[reason][0]
-            self.record(
-                "connection", name, text, address=peer.address, listener=peer.listener, logged=False, **session_fields
-            )
+        if reason in ORDINARY:
+            return
+
+        session_fields = {}
+        if session is not None:
+            session_fields = {"user": session.user, "session": session.id, "realm": session.realm.name}
+        label = kinds.CLOSE_REASONS[reason][0]
+        self.record(
+            "connection", label, text, address=peer.address, listener=peer.listener, logged=False, **session_fields
+        )
 
     def arrival(self, address: str, listener: str, reason: int) -> None:
         """Record a connection that admission control closed immediately."""
@@ -178,11 +180,17 @@ class RejectionLog:
             name: The channel or other target involved.
             logged: Whether the caller writes its own line to the log.
         """
-        text, now_ms = redact(text[: 2 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX], int(self._wall() * 1000)
+        now_ms = int(self._wall() * 1000)
+        text = redact(text[: 2 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX]
         # A rejected client chose these, and their length may be the very reason for the rejection.
-        name, user, realm = name[:NAME_BYTES_MAX], user[:NAME_BYTES_MAX], realm[:NAME_BYTES_MAX]
-        others = None if logged or self._log_throttle is None else self._log_throttle.check((what, label, kind))
-        if others is not None:
+        name = name[:NAME_BYTES_MAX]
+        user = user[:NAME_BYTES_MAX]
+        realm = realm[:NAME_BYTES_MAX]
+
+        suppressed = None
+        if not logged and self._log_throttle is not None:
+            suppressed = self._log_throttle.check((what, label, kind))
+        if suppressed is not None:
             log.info(
                 "{subject} rejected ({label}): {text!r}; name {name!r}, user {user!r}, address {address}{others}",
                 subject=kind or what,
@@ -191,13 +199,15 @@ class RejectionLog:
                 name=name,
                 user=user,
                 address=address or "local",
-                others=and_others(others),
+                others=and_others(suppressed),
             )
+
         key = (what, label, text, name, user or address, realm)
-        before = self._rows.pop(key, None)
+        previous = self._rows.pop(key, None)
         self._number += 1
         while len(self._rows) >= self.count_max:
             del self._rows[next(iter(self._rows))]
+
         self._rows[key] = RefusalShown(
             number=self._number,
             what=what,
@@ -205,15 +215,15 @@ class RejectionLog:
             text=text,
             kind=kind,
             name=name,
-            cure=suggest_fix(what, label, text) if before is None else before.cure,
+            cure=suggest_fix(what, label, text) if previous is None else previous.cure,
             user=user,
             session=session,
             realm=realm,
             address=address,
             listener=listener,
-            count=1 if before is None else before.count + 1,
+            count=1 if previous is None else previous.count + 1,
             at_ms=now_ms,
-            first_at_ms=now_ms if before is None else before.first_at_ms,
+            first_at_ms=now_ms if previous is None else previous.first_at_ms,
         )
 
 

@@ -50,12 +50,14 @@ class TimeSeries:
 
     def record(self) -> None:
         """Record a sample. Call this once per second."""
-        now = self._read()
-        before, self._previous = self._previous, now
-        if before is None:
+        current = self._read()
+        previous = self._previous
+        self._previous = current
+        if previous is None:
             return
-        counted = [new - old for new, old in zip(now[:COUNTED], before[:COUNTED], strict=True)]
-        self.seconds.append(Sample._make([*counted, *now[COUNTED:]]))
+
+        increments = [new - old for new, old in zip(current[:COUNTED], previous[:COUNTED], strict=True)]
+        self.seconds.append(Sample._make([*increments, *current[COUNTED:]]))
         self._sample_count += 1
         if self._sample_count % MINUTE == 0:
             self.minutes.append(_aggregate(list(self.seconds)[-MINUTE:]))
@@ -64,5 +66,5 @@ class TimeSeries:
 def _aggregate(samples: list[Sample]) -> Sample:
     """Combine samples into one, with the mean rate of each counter and the maximum of each gauge."""
     columns = list(zip(*samples, strict=True))
-    counted = [sum(column) / len(samples) for column in columns[:COUNTED]]
-    return Sample._make([*counted, *map(max, columns[COUNTED:])])
+    means = [sum(column) / len(samples) for column in columns[:COUNTED]]
+    return Sample._make([*means, *map(max, columns[COUNTED:])])

@@ -69,88 +69,91 @@ class TraceAssembler:
     def __init__(self, wheel: TimerWheel, wake: Callable[[], object]) -> None:
         self._wheel = wheel
         self._wake = wake
-        self._first: dict[str, PendingFragment] = {}
+        self._main_fragments: dict[str, PendingFragment] = {}
         self._unmatched: dict[str, list[PendingFragment]] = {}
-        self._waiting = 0
+        self._pending_count = 0
         self.ready: deque[TraceShown] = deque()
         self.skipped = 0
 
     def add(self, node: str, fragment: TraceFragment) -> None:
         """Add a fragment from ``node``."""
         pending = PendingFragment(node, fragment)
-        if not fragment.marks or self._waiting >= WAITING_MAX:
-            self._show(pending)
+        if not fragment.marks or self._pending_count >= WAITING_MAX:
+            self._emit(pending)
         elif fragment.first:
-            self._begin(pending)
+            self._add_main_fragment(pending)
         else:
-            self._add(pending)
+            self._add_remote_fragment(pending)
 
-    def _begin(self, pending: PendingFragment) -> None:
+    def _add_main_fragment(self, pending: PendingFragment) -> None:
         for correlation_id in pending.fragment.marks:
             for other in self._unmatched.pop(correlation_id, ()):
                 if not other.merged:
                     other.merged = True
                     pending.remote_fragments.append((other.node, other.fragment))
-            self._first[correlation_id] = pending
-        if pending.complete:
-            self._end(pending)
-        else:
-            self._wait(WAIT_S, lambda: self._end(pending))
+            self._main_fragments[correlation_id] = pending
 
-    def _add(self, other: PendingFragment) -> None:
-        found = next(
-            (self._first[correlation_id] for correlation_id in other.fragment.marks if correlation_id in self._first),
-            None,
-        )
-        if found is not None:
-            found.remote_fragments.append((other.node, other.fragment))
-            if found.complete:
-                self._end(found)
-            return
+        if pending.complete:
+            self._stop_waiting(pending)
+        else:
+            self._wait(WAIT_S, lambda: self._stop_waiting(pending))
+
+    def _add_remote_fragment(self, other: PendingFragment) -> None:
+        for correlation_id in other.fragment.marks:
+            main = self._main_fragments.get(correlation_id)
+            if main is not None:
+                main.remote_fragments.append((other.node, other.fragment))
+                if main.complete:
+                    self._stop_waiting(main)
+                return
+
         for correlation_id in other.fragment.marks:
             self._unmatched.setdefault(correlation_id, []).append(other)
-        self._wait(CALL_S if other.fragment.shown.kind == "call" else WAIT_S, lambda: self._end(other))
+        timeout_s = CALL_S if other.fragment.shown.kind == "call" else WAIT_S
+        self._wait(timeout_s, lambda: self._stop_waiting(other))
 
     def _wait(self, seconds: float, function: Callable[[], object]) -> None:
-        self._waiting += 1
+        self._pending_count += 1
 
         def expired() -> None:
-            self._waiting -= 1
+            self._pending_count -= 1
             function()
 
         self._wheel.after(seconds, expired)
 
-    def _end(self, pending: PendingFragment) -> None:
+    def _stop_waiting(self, pending: PendingFragment) -> None:
         """Stop waiting for related fragments, and emit this one unless it is already part of a trace."""
         for correlation_id in pending.fragment.marks:
-            if self._first.get(correlation_id) is pending:
-                del self._first[correlation_id]
-            left = [each for each in self._unmatched.pop(correlation_id, ()) if each is not pending and not each.merged]
-            if left:
-                self._unmatched[correlation_id] = left
+            if self._main_fragments.get(correlation_id) is pending:
+                del self._main_fragments[correlation_id]
+            unmatched = self._unmatched.pop(correlation_id, ())
+            remaining = [other for other in unmatched if other is not pending and not other.merged]
+            if remaining:
+                self._unmatched[correlation_id] = remaining
+
         if not pending.merged:
             pending.merged = True
-            self._show(pending)
+            self._emit(pending)
 
-    def _show(self, pending: PendingFragment) -> None:
+    def _emit(self, pending: PendingFragment) -> None:
         if not (pending.fragment.first or pending.fragment.wanted):
             return
         if len(self.ready) >= WAITING_MAX:
             self.skipped += 1
             return
+
         steps = _steps_of(pending.node, pending.fragment)
         remote = [step for other in pending.remote_fragments for step in _steps_of(*other)]
         # Insert the remote steps where the message left the first node, so that the reply comes after them.
-        index = max((at for at, each in enumerate(steps, 1) if each.step in ("nodes", "stored")), default=len(steps))
-        steps[index:index] = remote
-        skipped = pending.fragment.shown.skipped + sum(
-            fragment.shown.skipped for _, fragment in pending.remote_fragments
-        )
-        self.ready.append(
-            structs.replace(pending.fragment.shown, node=pending.node, steps=tuple(steps), skipped=skipped)
-        )
+        departures = [index for index, step in enumerate(steps, 1) if step.step in ("nodes", "stored")]
+        insert_at = max(departures, default=len(steps))
+        steps[insert_at:insert_at] = remote
+
+        trace = pending.fragment.shown
+        skipped = trace.skipped + sum(fragment.shown.skipped for _, fragment in pending.remote_fragments)
+        self.ready.append(structs.replace(trace, node=pending.node, steps=tuple(steps), skipped=skipped))
         self._wake()
 
 
 def _steps_of(node: str, fragment: TraceFragment) -> list[StepShown]:
-    return [structs.replace(each, node=node) for each in fragment.shown.steps]
+    return [structs.replace(step, node=node) for step in fragment.shown.steps]

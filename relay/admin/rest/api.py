@@ -85,18 +85,19 @@ class RestApi:
 
     def routes(self, openapi: bool = True) -> list[Route]:
         """Return the API's routes, for a ``Site``. If ``openapi`` is true, also serve the OpenAPI document."""
-        found = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
+        routes = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
         for operation in OPERATIONS.values():
             post = partial(self._handle_post, operation)
-            found.append(self._route("POST", operation.name, post))
+            routes.append(self._route("POST", operation.name, post))
             if operation.reads:
-                found.append(self._route("GET", operation.name, partial(self._handle_get, operation)))
+                routes.append(self._route("GET", operation.name, partial(self._handle_get, operation)))
             if operation.name in SHORT:
-                found.append(self._route("POST", f"{operation.name}/*", partial(self._handle_shorthand, operation)))
-        found.append(self._route("POST", "login", self._login))
-        found.append(self._route("POST", "ticket", self._ticket))
-        found.append(self._route("", "*", self._unknown))
-        return found
+                routes.append(self._route("POST", f"{operation.name}/*", partial(self._handle_shorthand, operation)))
+
+        routes.append(self._route("POST", "login", self._handle_login))
+        routes.append(self._route("POST", "ticket", self._handle_ticket))
+        routes.append(self._route("", "*", self._handle_unknown))
+        return routes
 
     def _route(self, method: str, path: str, handler: Handler) -> Route:
         return Route(method, PREFIX + path, handler, self._limits, problems.from_http_error)
@@ -106,14 +107,15 @@ class RestApi:
     def _handle_post(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a POST whose body is the encoded request."""
         if request.media_type in MSGPACK:
-            return self._respond(operation, request, partial(msgspec.msgpack.decode, type=operation.request), True)
-        return self._respond(operation, request, lambda data: _read(operation.request, data or b"{}"))
+            decode = partial(msgspec.msgpack.decode, type=operation.request)
+            return self._respond(operation, request, decode, is_msgpack=True)
+        return self._respond(operation, request, lambda data: _decode_json(operation.request, data or b"{}"))
 
     def _handle_get(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a GET whose query string holds the request."""
 
         def read(data: bytes) -> Any:
-            return msgspec.convert(_parameters(request.query, operation.request), operation.request, strict=False)
+            return msgspec.convert(_parse_query(request.query, operation.request), operation.request, strict=False)
 
         return self._respond(operation, request, read)
 
@@ -122,10 +124,11 @@ class RestApi:
         path_field = SHORT[operation.name]
 
         def read(data: bytes) -> Any:
-            codec = _codec(request.media_type, data)
+            codec = _detect_codec(request.media_type, data)
             if not request.query:
                 return operation.request(**{path_field: request.rest, "data": data, "codec": codec})
-            fields = _parameters(request.query, operation.request)
+
+            fields = _parse_query(request.query, operation.request)
             reserved = {path_field, "data", "codec", "text", "body"} & fields.keys()
             if reserved:
                 raise HttpError(
@@ -138,70 +141,73 @@ class RestApi:
         return self._respond(operation, request, read)
 
     async def _respond(
-        self, operation: Operation[Any, Any], request: Request, read: Callable[[bytes], Any], packed: bool = False
+        self, operation: Operation[Any, Any], request: Request, read: Callable[[bytes], Any], is_msgpack: bool = False
     ) -> Response:
         """Run an operation and encode its reply. The caller is authenticated before the body is read."""
-        found = self.keys.caller(request)
-        caller = found if isinstance(found, Caller) else await found
+        result = self.keys.caller(request)
+        caller = result if isinstance(result, Caller) else await result
         caller = with_trace_context(caller, request)
+
         data = request.read_nowait()  # Most bodies have already arrived, which saves a coroutine.
         if data is None:
             data = await request.read()
+
         try:
             if operation.follows:
                 replies = self._dispatcher.follow(operation, read(data), caller)
-                return events(_events(self.keys.while_valid(caller, replies)))
+                return events(_to_events(self.keys.while_valid(caller, replies)))
             reply = await self._dispatcher.execute(operation, read(data), caller)
         except msgspec.ValidationError as error:
             return problems.from_validation_error(error, operation.request)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise HttpError(400, f"the body is not {'MessagePack' if packed else 'JSON'}: {error}") from None
+            raise HttpError(400, f"the body is not {'MessagePack' if is_msgpack else 'JSON'}: {error}") from None
         except errors.RelayError as error:
             return problems.from_error(error)
-        if packed:
+
+        if is_msgpack:
             return Response(msgspec.msgpack.encode(reply), headers=[(b"Content-Type", MSGPACK[0]), NO_STORE])
         return Response(msgspec.json.encode(reply) + b"\n", headers=[JSON, NO_STORE])
 
-    async def _login(self, request: Request) -> Response:
+    async def _handle_login(self, request: Request) -> Response:
         """Exchange the caller's API key for a temporary one."""
-        found = self.keys.caller(request)
-        caller = found if isinstance(found, Caller) else await found
+        result = self.keys.caller(request)
+        caller = result if isinstance(result, Caller) else await result
         answer = {"key": self.keys.login(caller, request), "who": caller.name, "may": sorted(caller.permissions)}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
-    async def _ticket(self, request: Request) -> Response:
+    async def _handle_ticket(self, request: Request) -> Response:
         """Issue a short-lived, single-use key, because a browser's EventSource cannot send headers.
 
         A client token can be exchanged for a ticket too.
         """
-        found = self.keys.caller(request, True)
-        caller = found if isinstance(found, Caller) else await found
+        result = self.keys.caller(request, client=True)
+        caller = result if isinstance(result, Caller) else await result
         answer = {"ticket": self.keys.issue(caller, TICKET_S, once=True), "expires_in_s": TICKET_S}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
-    async def _unknown(self, request: Request) -> Response:
+    async def _handle_unknown(self, request: Request) -> Response:
         """Respond with 404, suggesting the closest operation name."""
         name = request.path.removeprefix(PREFIX)
-        close = difflib.get_close_matches(name, OPERATIONS, 1)
-        hint = f"did you mean {PREFIX}{close[0]}?" if close else f"see {PREFIX}openapi.json"
+        suggestions = difflib.get_close_matches(name, OPERATIONS, 1)
+        hint = f"did you mean {PREFIX}{suggestions[0]}?" if suggestions else f"see {PREFIX}openapi.json"
         raise HttpError(404, f"there is no such operation; {hint}")
 
 
-async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:
+async def _to_events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:
     """Convert a stream of replies to server-sent events.
 
     An error is reported as a final ``error`` event, because the HTTP status has already been sent.
     """
     try:
-        async with aclosing(replies) as found:
-            async for reply in found:
+        async with aclosing(replies):
+            async for reply in replies:
                 yield ServerSentEvent(msgspec.json.encode(reply).decode())
     except errors.RelayError as error:
         problem = {"error": error.label, "message": str(error)}
         yield ServerSentEvent(msgspec.json.encode(problem).decode(), name="error")
 
 
-def _read(request_type: type[msgspec.Struct], data: bytes) -> Any:
+def _decode_json(request_type: type[msgspec.Struct], data: bytes) -> Any:
     """Decode a JSON request, accepting 5.0 for an integer because some languages write it that way."""
     try:
         return msgspec.json.decode(data, type=request_type)
@@ -211,21 +217,22 @@ def _read(request_type: type[msgspec.Struct], data: bytes) -> Any:
         return msgspec.convert(floats_to_ints(msgspec.json.decode(data)), request_type)
 
 
-def _parameters(query: str, request_type: type[msgspec.Struct]) -> dict[str, str]:
+def _parse_query(query: str, request_type: type[msgspec.Struct]) -> dict[str, str]:
     """Parse a query string into fields of ``request_type``. Raise ``HttpError`` if it is malformed."""
     try:
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=PARAMETERS_MAX)
     except ValueError as error:
         raise HttpError(400, f"the query cannot be read: {error}") from None
+
     pairs = known_parameters(pairs, (*request_type.__struct_encode_fields__, TICKET))
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
         raise HttpError(400, "the query repeats a field")
-    found.pop(TICKET, None)
-    return found
+    fields.pop(TICKET, None)
+    return fields
 
 
-def _codec(media_type: bytes, data: bytes) -> str:
+def _detect_codec(media_type: bytes, data: bytes) -> str:
     """Return the codec for a message body. Raise ``HttpError`` if the body does not match its content type."""
     if media_type in GUESSED:
         if _is_json(data):

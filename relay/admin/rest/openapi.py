@@ -32,7 +32,7 @@ PARAMETER_CHARS_MAX: Final = 4096
 
 def _requires(*names: str) -> Schema:
     """Return a schema that requires every field in ``names`` to be present and non-empty."""
-    return {"required": list(names), "properties": {each: {"minLength": 1} for each in names}}
+    return {"required": list(names), "properties": {name: {"minLength": 1} for name in names}}
 
 
 def _min_level_schema(level: int) -> Schema:
@@ -41,25 +41,25 @@ def _min_level_schema(level: int) -> Schema:
 
 _TO_INBOX: Final = {**_requires("user"), "not": {"anyOf": [_requires("session"), _requires("device")]}}
 _EVERYBODY: Final[Schema] = {"required": ["everybody"], "properties": {"everybody": {"const": True}}}
-_WHICH: Final[Schema] = {"anyOf": [*(_requires(each) for each in Sessions.__struct_fields__), _EVERYBODY]}
-_ONE: Final = ("user", "session", "device")
-_SEVERAL: Final[Schema] = {
+_SELECTS_SESSIONS: Final[Schema] = {"anyOf": [*(_requires(name) for name in Sessions.__struct_fields__), _EVERYBODY]}
+_RECIPIENT_FIELDS: Final = ("user", "session", "device")
+_CONFLICTING_TARGETS: Final[Schema] = {
     "anyOf": [
-        *(_requires("queue", each) for each in _ONE),
-        {"allOf": [_EVERYBODY, {"anyOf": [_requires(each) for each in ("queue", *_ONE)]}]},
+        *(_requires("queue", name) for name in _RECIPIENT_FIELDS),
+        {"allOf": [_EVERYBODY, {"anyOf": [_requires(name) for name in ("queue", *_RECIPIENT_FIELDS)]}]},
     ]
 }
 """A JSON schema that matches a push request with conflicting targets."""
 RULES: Final[dict[str, Schema]] = {
-    "session.end": _WHICH,
-    "session.refresh": _WHICH,
+    "session.end": _SELECTS_SESSIONS,
+    "session.refresh": _SELECTS_SESSIONS,
     "token.revoke": {"oneOf": [_requires("token"), _requires("user")]},
     "push": {
         "allOf": [
             {"if": _min_level_schema(2), "then": _requires("idempotency_key")},
             {"if": _min_level_schema(1), "then": {"anyOf": [_requires("queue"), _TO_INBOX]}},
             {"if": _requires("device"), "then": _requires("user")},
-            {"not": _SEVERAL},
+            {"not": _CONFLICTING_TARGETS},
         ]
     },
 }
@@ -81,33 +81,32 @@ def document(shorthands: Mapping[str, str]) -> bytes:
         shorthands: The operations that also have a short URL, such as ``publish/CHANNEL``. Each maps to the request
             field that is taken from the URL path.
     """
-    rows = [each for each in OPERATIONS.values() if not each.follows]
-    types = [*(each.request for each in rows), *(each.reply for each in rows), Problem, Listener]
+    operations = [operation for operation in OPERATIONS.values() if not operation.follows]
+    request_types = [operation.request for operation in operations]
+    reply_types = [operation.reply for operation in operations]
+    types = [*request_types, *reply_types, Problem, Listener]
     references, schemas = msgspec.json.schema_components(types, ref_template=TEMPLATE)
-    # An invalid step fails on its own while the batch succeeds, so steps do not get the constraints added below.
-    step = schemas[Step.__name__]["properties"]
-    for name, kind in (("publish", Publish), ("push", Push), ("call", Call)):
-        schemas[f"{kind.__name__}{Step.__name__}"] = dict(schemas[kind.__name__])
-        step[name]["$ref"] = TEMPLATE.format(name=f"{kind.__name__}{Step.__name__}")
-    for operation in rows:
-        if issubclass(operation.request, Content):
-            schemas[operation.request.__name__]["not"] = {"anyOf": [{"required": list(each)} for each in BODIES]}
-        schemas[operation.request.__name__].update(RULES.get(operation.name, {}))
+    reference_to = dict(zip(types, references, strict=True))
+    _add_constraints(schemas, operations)
+
     # The command line sends the settings as text. Other clients should send an object, which can be validated.
     settings = schemas[StartListener.__name__]["properties"]["settings"]
-    settings["anyOf"] = [{"type": "null"}, references[-1]]
+    settings["anyOf"] = [{"type": "null"}, reference_to[Listener]]
+
     paths: dict[str, Schema] = {}
-    for number, operation in enumerate(rows):
-        request_schema, reply_schema = references[number], references[len(rows) + number]
+    for operation in operations:
         schema = schemas[operation.request.__name__]
-        path = paths[f"/{operation.name}"] = {"post": _post(operation, schema, request_schema, reply_schema)}
+        reply_schema = reference_to[operation.reply]
+        methods = {"post": _post_operation(operation, schema, reference_to[operation.request], reply_schema)}
         if operation.reads:
-            path["get"] = _get(operation, schema, reply_schema)
+            methods["get"] = _get_operation(operation, schema, reply_schema)
+        paths[f"/{operation.name}"] = methods
+
         if operation.name in shorthands:
             path_field = shorthands[operation.name]
-            paths[f"/{operation.name}/{{{path_field}}}"] = {
-                "post": _shorthand_operation(operation, path_field, reply_schema)
-            }
+            shorthand = _shorthand_operation(operation, path_field, reply_schema)
+            paths[f"/{operation.name}/{{{path_field}}}"] = {"post": shorthand}
+
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -121,6 +120,22 @@ def document(shorthands: Mapping[str, str]) -> bytes:
             },
         }
     )
+
+
+def _add_constraints(schemas: dict[str, Schema], operations: list[Operation[Any, Any]]) -> None:
+    """Add the constraints between fields to the schemas of the requests."""
+    # An invalid step fails on its own while the batch succeeds, so steps get unconstrained copies of the schemas.
+    step_fields = schemas[Step.__name__]["properties"]
+    for name, request_type in (("publish", Publish), ("push", Push), ("call", Call)):
+        copy_name = f"{request_type.__name__}{Step.__name__}"
+        schemas[copy_name] = dict(schemas[request_type.__name__])
+        step_fields[name]["$ref"] = TEMPLATE.format(name=copy_name)
+
+    for operation in operations:
+        schema = schemas[operation.request.__name__]
+        if issubclass(operation.request, Content):
+            schema["not"] = {"anyOf": [{"required": list(pair)} for pair in BODIES]}
+        schema.update(RULES.get(operation.name, {}))
 
 
 def _common_fields(operation: Operation[Any, Any], reply_schema: Schema, suffix: str = "") -> Schema:
@@ -138,24 +153,26 @@ def _common_fields(operation: Operation[Any, Any], reply_schema: Schema, suffix:
     }
 
 
-def _post(operation: Operation[Any, Any], schema: Schema, request_schema: Schema, reply_schema: Schema) -> Schema:
+def _post_operation(
+    operation: Operation[Any, Any], schema: Schema, request_schema: Schema, reply_schema: Schema
+) -> Schema:
     media: Schema = {"schema": request_schema}
     example = EXAMPLES.get(operation.name)
     if example is not None:
         media = {**media, "example": example}
-    needed = bool(schema.get("required")) or operation.name in RULES
+    is_body_required = bool(schema.get("required")) or operation.name in RULES
     body = {
-        "required": needed,
+        "required": is_body_required,
         "content": {"application/json": media, "application/msgpack": {"schema": request_schema}},
     }
     return {**_common_fields(operation, reply_schema), "requestBody": body}
 
 
-def _get(operation: Operation[Any, Any], schema: Schema, reply_schema: Schema) -> Schema:
+def _get_operation(operation: Operation[Any, Any], schema: Schema, reply_schema: Schema) -> Schema:
     parameters = [
-        {"name": name, "in": "query", "required": name in schema.get("required", ()), "schema": each}
-        for name, each in schema["properties"].items()
-        if each.get("type") != "object" and each.get("maxLength", 0) <= PARAMETER_CHARS_MAX
+        {"name": name, "in": "query", "required": name in schema.get("required", ()), "schema": field_schema}
+        for name, field_schema in schema["properties"].items()
+        if field_schema.get("type") != "object" and field_schema.get("maxLength", 0) <= PARAMETER_CHARS_MAX
     ]
     return {**_common_fields(operation, reply_schema, ".get"), "parameters": parameters}
 

@@ -56,10 +56,10 @@ WORDS: Final = {
     NAME_PATTERN: "a name is expected, without control characters, and not a pattern",
     PATTERN_PATTERN: "a name or pattern is expected, without control characters, and with ** only at its end",
 }
-_AT: Final = re.compile(r"(?P<what>.*) - at (?P<key>`key` in )?`(?P<at>\$[^`]*)`", re.DOTALL)
-_STEP: Final = re.compile(r"\.(\w+)|\[[^]]*\]")
-_ENUM: Final = re.compile(r"Invalid enum value (.*)", re.DOTALL)
-_UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
+_ERROR_LOCATION: Final = re.compile(r"(?P<what>.*) - at (?P<key>`key` in )?`(?P<at>\$[^`]*)`", re.DOTALL)
+_PATH_SEGMENT: Final = re.compile(r"\.(\w+)|\[[^]]*\]")
+_INVALID_ENUM: Final = re.compile(r"Invalid enum value (.*)", re.DOTALL)
+_UNKNOWN_FIELD: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -75,10 +75,10 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: str = ""
 
 
-def from_http_error(refused: HttpError) -> Response:
+def from_http_error(error: HttpError) -> Response:
     """Return the response for an HTTP-level error."""
-    problem = Problem(title=_title(refused.status), status=int(refused.status), detail=refused.message)
-    return _response(problem, refused.headers)
+    problem = Problem(title=_title(error.status), status=int(error.status), detail=error.message)
+    return _response(problem, error.headers)
 
 
 def from_error(error: errors.RelayError) -> Response:
@@ -88,8 +88,8 @@ def from_error(error: errors.RelayError) -> Response:
 
 def problem_of(error: errors.RelayError) -> Problem:
     """Convert a protocol error to a ``Problem``, for either HTTP or gRPC."""
-    status = next((STATUSES[each] for each in type(error).__mro__ if each in STATUSES), 500)
-    detail, at = _split(str(error))
+    status = next((STATUSES[cls] for cls in type(error).__mro__ if cls in STATUSES), 500)
+    detail, path = _split_location(str(error))
     return Problem(
         type=f"{ERROR}{error.label}",
         title=error.label.replace("_", " "),
@@ -98,7 +98,7 @@ def problem_of(error: errors.RelayError) -> Problem:
         code=errors.number_of(error),
         temporary=error.temporary,
         outcome=error.outcome,
-        at=at,
+        at=path,
     )
 
 
@@ -109,17 +109,25 @@ def from_validation_error(error: msgspec.ValidationError, request_type: type[msg
 
 def validation_problem(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Problem:
     """Convert a validation error to a ``Problem`` with a readable message, for either HTTP or gRPC."""
-    detail, at = _split(str(error))
+    detail, path = _split_location(str(error))
     if detail.startswith("Expected `str` matching regex"):
-        detail = next((explanation for regex, explanation in WORDS.items() if repr(regex)[1:-1] in detail), detail)
-    if match := _ENUM.fullmatch(detail):
-        detail = f"{_allowed_values(str(error), request_type)} is expected, not {match[1]}"
-    unknown = _UNKNOWN.match(detail)
-    if unknown is not None and not at:
+        for regex, explanation in WORDS.items():
+            if repr(regex)[1:-1] in detail:
+                detail = explanation
+                break
+
+    invalid_choice = _INVALID_ENUM.fullmatch(detail)
+    if invalid_choice is not None:
+        detail = f"{_allowed_values(str(error), request_type)} is expected, not {invalid_choice[1]}"
+
+    unknown = _UNKNOWN_FIELD.match(detail)
+    if unknown is not None and not path:
         fields = request_type.__struct_fields__
-        close = difflib.get_close_matches(unknown[1], fields, 1)
-        hint = f"did you mean {close[0]}?" if close else f"valid fields: {', '.join(fields)}"
-        detail, at = f"unknown field {unknown[1]}; {hint}", f"$.{unknown[1]}"
+        suggestions = difflib.get_close_matches(unknown[1], fields, 1)
+        hint = f"did you mean {suggestions[0]}?" if suggestions else f"valid fields: {', '.join(fields)}"
+        detail = f"unknown field {unknown[1]}; {hint}"
+        path = f"$.{unknown[1]}"
+
     return Problem(
         type=f"{ERROR}{errors.BadBody.label}",
         title="invalid request",
@@ -127,47 +135,55 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
         detail=detail,
         code=errors.BadBody.code,
         outcome="not_done",
-        at=at or "$",
+        at=path or "$",
     )
 
 
 def _allowed_values(message: str, request_type: type[msgspec.Struct]) -> str:
     """Describe the values allowed at the location of an "Invalid enum value" error."""
-    match = _AT.fullmatch(message)
-    kinds = _kinds(inspect.type_info(request_type))
-    for name in [] if match is None else _STEP.findall(match["at"]):
-        kinds = _child_types(kinds, name)
-    if match is not None and match["key"]:
-        kinds = [inner for each in kinds if isinstance(each, inspect.DictType) for inner in _kinds(each.key_type)]
-    allowed = [str(value) for each in kinds if isinstance(each, inspect.LiteralType) for value in each.values if value]
+    match = _ERROR_LOCATION.fullmatch(message)
+    types = _expand_type(inspect.type_info(request_type))
+    if match is not None:
+        for name in _PATH_SEGMENT.findall(match["at"]):
+            types = _child_types(types, name)
+        if match["key"]:
+            key_types = [type_info.key_type for type_info in types if isinstance(type_info, inspect.DictType)]
+            types = [member for key_type in key_types for member in _expand_type(key_type)]
+
+    allowed = []
+    for type_info in types:
+        if isinstance(type_info, inspect.LiteralType):
+            allowed += [str(value) for value in type_info.values if value]
     return f"one of {', '.join(allowed)}" if allowed else "a different value"
 
 
-def _child_types(kinds: list[inspect.Type], name: str) -> list[inspect.Type]:
+def _child_types(types: list[inspect.Type], name: str) -> list[inspect.Type]:
     """Return the possible types of the struct field ``name``, or of the items of a list or dict."""
     result: list[inspect.Type] = []
-    for each in kinds:
-        if isinstance(each, inspect.StructType):
-            result += [inner for field in each.fields if field.encode_name == name for inner in _kinds(field.type)]
-        elif isinstance(each, inspect.VarTupleType):
-            result += _kinds(each.item_type)
-        elif isinstance(each, inspect.DictType):
-            result += _kinds(each.value_type)
+    for parent in types:
+        if isinstance(parent, inspect.StructType):
+            for field in parent.fields:
+                if field.encode_name == name:
+                    result += _expand_type(field.type)
+        elif isinstance(parent, inspect.VarTupleType):
+            result += _expand_type(parent.item_type)
+        elif isinstance(parent, inspect.DictType):
+            result += _expand_type(parent.value_type)
     return result
 
 
-def _kinds(type_info: inspect.Type) -> list[inspect.Type]:
+def _expand_type(type_info: inspect.Type) -> list[inspect.Type]:
     """Strip the metadata from a type, and expand a union into its members."""
     while isinstance(type_info, inspect.Metadata):
         type_info = type_info.type
     if isinstance(type_info, inspect.UnionType):
-        return [inner for each in type_info.types for inner in _kinds(each)]
+        return [inner for member in type_info.types for inner in _expand_type(member)]
     return [type_info]
 
 
-def _split(message: str) -> tuple[str, str]:
+def _split_location(message: str) -> tuple[str, str]:
     """Split a msgspec error message into its text and the JSON path it names."""
-    match = _AT.fullmatch(message)
+    match = _ERROR_LOCATION.fullmatch(message)
     return (message, "") if match is None else (match["what"], match["at"])
 
 

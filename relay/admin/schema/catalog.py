@@ -69,6 +69,6 @@ SUBJECTS: Final = (
 )
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
-    each.name: each for subject in SUBJECTS for each in vars(subject).values() if isinstance(each, Operation)
+    value.name: value for subject in SUBJECTS for value in vars(subject).values() if isinstance(value, Operation)
 }
 """Every operation, by name."""

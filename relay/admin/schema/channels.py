@@ -71,7 +71,7 @@ class ChannelPage(FromNodes, frozen=True, kw_only=True):
 class AskChannel(Request, frozen=True, kw_only=True):
     """Request for the details of a channel, which need not have subscribers."""
 
-    channel: Annotated[str, pattern(1, "the channel, or a subscribed pattern", True)]
+    channel: Annotated[str, pattern(1, "the channel, or a subscribed pattern", required=True)]
 
 
 class ChannelSeen(FromNodes, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class ChannelSeen(FromNodes, frozen=True, kw_only=True):
 class AskPresence(Request, frozen=True, kw_only=True):
     """Request for a channel's presence list."""
 
-    channel: Annotated[str, name(1, "the channel", True)]
+    channel: Annotated[str, name(1, "the channel", required=True)]
     count_only: Annotated[bool, field(2, "return only the count, no list")] = False
 
 
@@ -110,7 +110,7 @@ class MembersShown(Reply, frozen=True, kw_only=True):
 class AskHistory(Request, frozen=True, kw_only=True):
     """Request for a page of a channel's history."""
 
-    channel: Annotated[str, name(1, "the channel", True)]
+    channel: Annotated[str, name(1, "the channel", required=True)]
     after: Annotated[Number, field(2, "only publications after this offset")] = 0
     before: Annotated[Number, field(3, "only publications before this offset; 0: no limit")] = 0
     since_time: Annotated[Number, field(4, "only publications accepted at this time or later, Unix time in ms")] = 0
@@ -147,7 +147,7 @@ class HistoryPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
 class PurgeHistory(Request, frozen=True, kw_only=True):
     """Request to delete a channel's history."""
 
-    channel: Annotated[str, name(1, "the channel", True)]
+    channel: Annotated[str, name(1, "the channel", required=True)]
 
 
 class HistoryPurged(Reply, frozen=True, kw_only=True):
@@ -157,8 +157,8 @@ class HistoryPurged(Reply, frozen=True, kw_only=True):
 class Member(Request, frozen=True, kw_only=True):
     """Identifies a user's subscription to a channel."""
 
-    channel: Annotated[str, pattern(1, "the channel, or a pattern of channels", True)]
-    user: Annotated[str, name(2, "the user", True)]
+    channel: Annotated[str, pattern(1, "the channel, or a pattern of channels", required=True)]
+    user: Annotated[str, name(2, "the user", required=True)]
 
 
 class Subscribe(Member, frozen=True, kw_only=True):

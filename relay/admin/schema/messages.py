@@ -37,7 +37,7 @@ class Content(Request, frozen=True, kw_only=True):
 class Publish(Content, frozen=True, kw_only=True):
     """Request to publish a message to a channel's subscribers."""
 
-    channel: Annotated[str, name(20, "the channel", True)]
+    channel: Annotated[str, name(20, "the channel", required=True)]
     tags: Annotated[dict[Label, str], field(21, "tags that subscribers can filter on")] = {}
     conflation_key: Annotated[str, field(22, "a newer message with the same key replaces one that is still unsent")] = (
         ""
@@ -73,7 +73,7 @@ class Push(Content, frozen=True, kw_only=True):
     """Request to send a one-way message to a user, a device, a session, all sessions, a queue or a procedure."""
 
     name: Annotated[
-        str, name(20, "message name that receivers see; without a target, the procedure to send it to", True)
+        str, name(20, "message name that receivers see; without a target, the procedure to send it to", required=True)
     ]
     user: Annotated[str, name(21, "send it to all devices of this user")] = ""
     device: Annotated[str, field(22, "send it only to this device of the user")] = ""
@@ -92,7 +92,7 @@ class Push(Content, frozen=True, kw_only=True):
 class EnqueueRequest(Content, frozen=True, kw_only=True):
     """Request to add a message to a queue."""
 
-    queue: Annotated[str, name(25, "the queue", True)]
+    queue: Annotated[str, name(25, "the queue", required=True)]
     name: Annotated[str, name(20, "message name that the consumer sees; default: the queue's name")] = ""
     deliver_at: _DeliverAt = 0
     priority: _Priority = None
@@ -111,7 +111,7 @@ class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
 class Call(Content, frozen=True, kw_only=True):
     """Request to call a procedure, a user or a session (RPC)."""
 
-    name: Annotated[str, name(20, "the procedure", True)]
+    name: Annotated[str, name(20, "the procedure", required=True)]
     user: Annotated[str, field(21, "call this user; the newest session answers")] = ""
     session: Annotated[str, field(22, "call this session")] = ""
     deadline_ms: Annotated[
@@ -157,8 +157,8 @@ class Step(Request, frozen=True, kw_only=True):
 
     def redacted(self) -> Step:
         """Remove the body and metadata, for logging."""
-        values = {each: getattr(self, each) for each in self.__struct_fields__}
-        return Step(**{name: each.redacted() for name, each in values.items() if each is not UNSET})
+        values = {name: getattr(self, name) for name in self.__struct_fields__}
+        return Step(**{name: request.redacted() for name, request in values.items() if request is not UNSET})
 
 
 class Batch(Request, frozen=True, kw_only=True):
@@ -168,7 +168,7 @@ class Batch(Request, frozen=True, kw_only=True):
 
     def redacted(self) -> Batch:
         """Remove the bodies and metadata, for logging."""
-        return Batch(steps=tuple(each.redacted() for each in self.steps))
+        return Batch(steps=tuple(step.redacted() for step in self.steps))
 
 
 class Stepped(Reply, frozen=True, kw_only=True, omit_defaults=True):

@@ -54,7 +54,7 @@ class ProcedurePage(FromNodes, frozen=True, kw_only=True):
 class AskProcedure(Request, frozen=True, kw_only=True):
     """Request for the details of a procedure."""
 
-    procedure: Annotated[str, pattern(1, "the procedure, or a registered pattern", True)]
+    procedure: Annotated[str, pattern(1, "the procedure, or a registered pattern", required=True)]
 
 
 class ProviderShown(Reply, frozen=True, kw_only=True):

@@ -71,7 +71,7 @@ class QueuePage(FromNodes, frozen=True, kw_only=True):
 class OneQueue(Request, frozen=True, kw_only=True):
     """Identifies a queue."""
 
-    queue: Annotated[str, name(1, "the queue", True)]
+    queue: Annotated[str, name(1, "the queue", required=True)]
 
 
 class Peek(OneQueue, frozen=True, kw_only=True):

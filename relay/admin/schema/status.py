@@ -54,22 +54,22 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
 
     def finalized(self) -> Self:
         """Check the merged views and fill in ``well`` and ``troubles``."""
-        views = {each.node: each.sees for each in self.views}
-        silent = [f"node {each.node} does not answer: {each.why}" for each in self.missing]
+        views = {view.node: view.sees for view in self.views}
+        silent = [f"node {missing.node} does not answer: {missing.why}" for missing in self.missing]
         reported = [
-            f"node {view.node}: {each.message}" if view.node else each.message
+            f"node {view.node}: {problem.message}" if view.node else problem.message
             for view in self.views
-            for each in view.health.problems
+            for problem in view.health.problems
         ]
-        found = tuple(dict.fromkeys([*silent, *reported, *_link_problems(views), *_all_group_problems(views)]))
-        return structs.replace(self, well=not found, troubles=found)
+        troubles = tuple(dict.fromkeys([*silent, *reported, *_link_problems(views), *_all_group_problems(views)]))
+        return structs.replace(self, well=not troubles, troubles=troubles)
 
 
 def _link_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
     for node, view in views.items():
-        seen = {each.node: each for each in view.nodes}
+        links = {link.node: link for link in view.nodes}
         for other in views.keys() - {node}:
-            link = seen.get(other)
+            link = links.get(other)
             if link is None or not link.up:
                 yield f"node {node} does not reach node {other}"
             elif link.via and link.address:
@@ -81,40 +81,54 @@ def _all_group_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
 
     Every node's view is checked, because each node uses its own list of members to count votes.
     """
-    groups = {node: {each.group: each for each in view.groups} for node, view in views.items()}
-    keys = max((each[KEYS] for each in groups.values() if KEYS in each), key=lambda each: each.applied, default=None)
-    numbers = {number for each in groups.values() for number in each}
+    groups_by_node: dict[str, dict[int, GroupSeen]] = {}
+    for node, view in views.items():
+        groups_by_node[node] = {group.group: group for group in view.groups}
+    numbers = {number for groups in groups_by_node.values() for number in groups}
+
+    # The most advanced replica of the key-value group defines the cluster's membership.
+    membership = max(_replicas_of(KEYS, groups_by_node).values(), key=lambda group: group.applied, default=None)
     for node, view in views.items():
         if view.by != "cluster":
             continue
-        if keys is None or not view.begun:
+        if membership is None or not view.begun:
             yield f"node {node} has not bootstrapped: it is waiting for the other founding voters"
-        elif node not in (*keys.voters, *keys.learners):
+        elif node not in (*membership.voters, *membership.learners):
             yield f"node {node} is running but is not a member of the cluster: it was removed, or not added yet"
         else:
-            if missing := sorted(numbers - groups[node].keys()):
+            missing = sorted(numbers - groups_by_node[node].keys())
+            if missing:
                 yield f"node {node} does not have the groups {_join(missing)} yet"
-            for group in groups[node].values():
-                yield from _group_problems(node, group, keys)
+            for group in groups_by_node[node].values():
+                yield from _group_problems(node, group, membership)
+
     for number in sorted(numbers):
-        copies = {node: each[number] for node, each in groups.items() if number in each}
-        committed = max(each.committed for each in copies.values())
-        for node, copy in copies.items():
-            if committed - copy.applied > BEHIND_MAX:
-                yield f"node {node} is {committed - copy.applied} entries behind in group {number}"
+        replicas = _replicas_of(number, groups_by_node)
+        committed = max(replica.committed for replica in replicas.values())
+        for node, replica in replicas.items():
+            if committed - replica.applied > BEHIND_MAX:
+                yield f"node {node} is {committed - replica.applied} entries behind in group {number}"
 
 
-def _group_problems(node: str, group: GroupSeen, keys: GroupSeen) -> Iterator[str]:
+def _replicas_of(number: int, groups_by_node: dict[str, dict[int, GroupSeen]]) -> dict[str, GroupSeen]:
+    return {node: groups[number] for node, groups in groups_by_node.items() if number in groups}
+
+
+def _group_problems(node: str, group: GroupSeen, membership: GroupSeen) -> Iterator[str]:
     where = f"group {group.group} on node {node}"
     if not group.voters:
         yield f"{where} is waiting for its first snapshot"
         return
     if not group.leader:
         yield f"{where} has no leader and cannot accept writes"
-    if replaced := sorted({*group.voters, *group.outgoing} - set(keys.voters)):
+
+    replaced = sorted({*group.voters, *group.outgoing} - set(membership.voters))
+    if replaced:
         yield f"{where} still counts node {_join(replaced)}, which is no longer a voter: do not stop another node yet"
-    if new := sorted(set(keys.voters) - set(group.voters)):
-        yield f"{where} does not count the voter {_join(new)} yet: do not stop another node yet"
+
+    uncounted = sorted(set(membership.voters) - set(group.voters))
+    if uncounted:
+        yield f"{where} does not count the voter {_join(uncounted)} yet: do not stop another node yet"
 
 
 def _join(numbers: Iterable[object]) -> str:

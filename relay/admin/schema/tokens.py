@@ -30,7 +30,7 @@ PATTERNS_MAX: Final = 100
 class IssueToken(Request, frozen=True, kw_only=True):
     """Request to sign a token with a secret from the configuration."""
 
-    user: Annotated[str, name(1, "the user who logs in with it", True)]
+    user: Annotated[str, name(1, "the user who logs in with it", required=True)]
     lifetime_s: Annotated[float, field(2, "lifetime in seconds", ge=1, le=SECONDS_MAX)] = 3600.0
     permissions: Annotated[
         dict[Action, Annotated[tuple[Pattern, ...], field(0, "names and patterns", max_length=PATTERNS_MAX)]],

@@ -42,10 +42,10 @@ class TunnelsShown(FromNodes, frozen=True, kw_only=True):
 class OpenTunnel(Request, frozen=True, kw_only=True):
     """Request to make a client open a tunnel. The client refuses unless it has been set up to allow the target."""
 
-    tunnel: Annotated[str, name(1, "name of the tunnel", True)]
-    user: Annotated[str, name(2, "the client's user", True)]
+    tunnel: Annotated[str, name(1, "name of the tunnel", required=True)]
+    user: Annotated[str, name(2, "the client's user", required=True)]
     kind: Annotated[Literal["tcp", "udp", "http"], field(3, "protocol of the service")]
-    target: Annotated[str, name(4, "`PORT` or `HOST:PORT`, seen from the client", True)]
+    target: Annotated[str, name(4, "`PORT` or `HOST:PORT`, seen from the client", required=True)]
     device: Annotated[str, name(5, "only this device of the user")] = ""
     port: Annotated[int, field(6, "the node's port for tcp and udp; 0: any", ge=0, le=65_535)] = 0
     node: Annotated[str, NODE_FIELD] = ""
@@ -60,7 +60,7 @@ class TunnelOpened(Reply, frozen=True, kw_only=True):
 class CloseTunnel(Request, frozen=True, kw_only=True):
     """Request to stop accepting connections to a tunnel. Existing connections stay open."""
 
-    tunnel: Annotated[str, name(1, "name of the tunnel", True)]
+    tunnel: Annotated[str, name(1, "name of the tunnel", required=True)]
     node: Annotated[str, ONE_OF_ALL] = ""
 
 

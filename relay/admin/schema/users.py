@@ -51,7 +51,7 @@ class UserPage(FromNodes, frozen=True, kw_only=True):
 class AskUser(Request, frozen=True, kw_only=True):
     """Request for the state of a user, who may be offline."""
 
-    user: Annotated[str, name(1, "the user", True)]
+    user: Annotated[str, name(1, "the user", required=True)]
 
 
 class MembershipShown(Reply, frozen=True, kw_only=True):

@@ -44,7 +44,7 @@ class WebhooksShown(FromNodes, frozen=True, kw_only=True):
 class OneWebhook(Request, frozen=True, kw_only=True):
     """Identifies a webhook."""
 
-    webhook: Annotated[str, name(1, "name of the webhook", True)]
+    webhook: Annotated[str, name(1, "name of the webhook", required=True)]
 
 
 class WebhookAsked(FromNodes, frozen=True, kw_only=True):

@@ -10,9 +10,11 @@ from prometheus_client.parser import text_string_to_metric_families as plain_tex
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import MetricsEndpoint
-from relay.admin.site import ALL_PAGES, STATIC, site
+from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, site
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import Answer, Talk
+
+ALL_PAGES = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
 
 
 class SiteTests(SynchronousTestCase):
