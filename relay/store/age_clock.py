@@ -15,7 +15,7 @@ timestamp 11:30 on that day has therefore not expired yet.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 STEP_MS: Final = 250
 """The smallest change of the wall clock that counts as a jump (a step) rather than as a gradual correction."""
@@ -26,6 +26,13 @@ STEPS_MAX: Final = 100
 
 Before the oldest remembered step, the wall clock is assumed to have run without any jumps.
 """
+
+
+class _Step(NamedTuple):
+    """A jump of the wall clock: its monotonic time, and the wall clock's offset from the monotonic clock after it."""
+
+    steady_ms: int
+    offset_ms: int
 
 
 class AgeClock:
@@ -39,9 +46,9 @@ class AgeClock:
     def __init__(self, wall_ms: Callable[[], int], steady_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
-        now, wall = steady_ms(), wall_ms()
-        self._steps: tuple[tuple[int, int], ...] = ((now, wall - now),) if wall else ()
-        """One pair for each step: its monotonic time, and the wall clock's offset from the monotonic clock after it."""
+        now = steady_ms()
+        wall = wall_ms()
+        self._steps: tuple[_Step, ...] = (_Step(now, wall - now),) if wall else ()
 
     def before_ms(self, length_ms: int) -> int:
         """Return the lowest time that the wall clock showed during the last ``length_ms``.
@@ -53,20 +60,26 @@ class AgeClock:
         steps = self._steps
         if not wall:
             return -length_ms
-        if not steps or abs(wall - now - steps[-1][1]) >= STEP_MS:
+
+        if not steps or abs(wall - now - steps[-1].offset_ms) >= STEP_MS:
             # Two threads may detect the same step. Recording it once or twice is equally harmless.
-            steps = self._steps = (*steps[1 - STEPS_MAX :], (now, wall - now))
+            steps = (*steps[1 - STEPS_MAX :], _Step(now, wall - now))
+            self._steps = steps
+
         # Fast path: the clock has never been stepped.
         if len(steps) == 1:
             return wall - length_ms
-        since, least = now - length_ms, wall
-        for start, ahead in reversed(steps):
-            least = min(least, max(start, since) + ahead)
-            if start <= since:
-                return least
+
+        window_start = now - length_ms
+        lowest = wall
+        for step in reversed(steps):
+            lowest = min(lowest, max(step.steady_ms, window_start) + step.offset_ms)
+            if step.steady_ms <= window_start:
+                return lowest
+
         # Data from before the first reading was stamped by an earlier process or by another node. If this process
         # started with a clock that was ahead and has since been corrected, that data has the corrected time.
-        return min(least, since + steps[0][1], wall - length_ms)
+        return min(lowest, window_start + steps[0].offset_ms, wall - length_ms)
 
     def end_ms(self, length_ms: int) -> int:
         """Return the time to use as "now" when checking whether an item has expired.

@@ -45,11 +45,11 @@ It prevents a corrupt length field from causing a huge memory allocation.
 """
 PART_SUFFIX: Final = ".part"
 
-_HEAD: Final = Struct("<8sI")
+_HEADER: Final = Struct("<8sI")
 _FRAME: Final = Struct("<II")
 _encode: Final = msgspec.msgpack.Encoder().encode
-_ORIGIN: Final = msgspec.msgpack.Decoder(Origin)
-_RECORD: Final[msgspec.msgpack.Decoder[Record]] = msgspec.msgpack.Decoder(Record)
+_ORIGIN_DECODER: Final = msgspec.msgpack.Decoder(Origin)
+_RECORD_DECODER: Final[msgspec.msgpack.Decoder[Record]] = msgspec.msgpack.Decoder(Record)
 
 T = TypeVar("T")
 
@@ -88,10 +88,10 @@ class Contents(msgspec.Struct):
                 self.publications += len(record.rows)
                 self.last_values += record.retained is not None
             case QueueRecord():
-                dead = sum(each.reason is not None for each in record.rows)
+                dead_letters = sum(row.reason is not None for row in record.rows)
                 self.queues += bool(record.last)
-                self.messages += len(record.rows) - dead
-                self.dead_letters += dead
+                self.messages += len(record.rows) - dead_letters
+                self.dead_letters += dead_letters
             case LastValueRecord():
                 self.last_values += 1
             case SessionRecord():
@@ -102,17 +102,19 @@ class Contents(msgspec.Struct):
 
 def encode_backup(origin: Origin, records: Iterable[Record]) -> Iterator[bytes]:
     """Yield the bytes of a backup file, a record at a time."""
-    head = _HEAD.pack(MAGIC, VERSION)
-    digest = hashlib.sha256(head)
-    yield head
-    for each in chain([origin], records):
-        data = _encode(each)
+    header = _HEADER.pack(MAGIC, VERSION)
+    digest = hashlib.sha256(header)
+    yield header
+
+    for record in chain([origin], records):
+        data = _encode(record)
         frame = _FRAME.pack(len(data), crc32c(data)) + data
         digest.update(frame)
         yield frame
-    end = _FRAME.pack(0, 0)
-    digest.update(end)
-    yield end + digest.digest()
+
+    trailer = _FRAME.pack(0, 0)
+    digest.update(trailer)
+    yield trailer + digest.digest()
 
 
 class BackupReader:
@@ -125,36 +127,37 @@ class BackupReader:
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        head = file.read(_HEAD.size)
-        if len(head) < _HEAD.size or not head.startswith(MAGIC):
+        header = file.read(_HEADER.size)
+        if len(header) < _HEADER.size or not header.startswith(MAGIC):
             raise BadBackup(f"{file.name} is not a backup made by `relay cluster backup`")
-        version = _HEAD.unpack(head)[1]
+        version = _HEADER.unpack(header)[1]
         if version != VERSION:
             raise BadBackup(f"{file.name} has format {version}, but this relay reads {VERSION}; use a newer relay")
-        self._digest = hashlib.sha256(head)
-        self.offset = len(head)
-        self.origin = self._decode(_ORIGIN, self._frame())
+
+        self._digest = hashlib.sha256(header)
+        self.offset = len(header)
+        self.origin = self._decode(_ORIGIN_DECODER, self._read_frame())
 
     def __iter__(self) -> Iterator[Record]:
-        while data := self._frame():
-            yield self._decode(_RECORD, data)
+        while data := self._read_frame():
+            yield self._decode(_RECORD_DECODER, data)
         expected = self._digest.digest()
         if self._read(len(expected)) != expected or self._file.read(1):
-            raise self._damaged("the file fails its checksum")
+            raise self._damage_error("the file fails its checksum")
 
-    def _frame(self) -> bytes:
+    def _read_frame(self) -> bytes:
         size, crc = _FRAME.unpack(self._read(_FRAME.size))
         if size > RECORD_BYTES_MAX:
-            raise self._damaged("a record has an invalid size")
+            raise self._damage_error("a record has an invalid size")
         data = self._read(size)
         if crc32c(data) != crc:
-            raise self._damaged("a record fails its checksum")
+            raise self._damage_error("a record fails its checksum")
         return data
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)
         if len(data) < size:
-            raise self._damaged("the file is incomplete")
+            raise self._damage_error("the file is incomplete")
         self._digest.update(data)
         self.offset += size
         return data
@@ -163,9 +166,9 @@ class BackupReader:
         try:
             return decoder.decode(data)
         except msgspec.DecodeError as error:
-            raise self._damaged(f"a record cannot be decoded: {error}") from None
+            raise self._damage_error(f"a record cannot be decoded: {error}") from None
 
-    def _damaged(self, reason: str) -> BadBackup:
+    def _damage_error(self, reason: str) -> BadBackup:
         return BadBackup(f"{self._file.name} is damaged near byte {self.offset} ({reason}); use another backup")
 
 
@@ -189,16 +192,17 @@ def is_backup(path: str) -> bool:
 @contextmanager
 def replacing(path: str) -> Iterator[BinaryIO]:
     """Open a private temporary file, which durably replaces ``path`` if the ``with`` block succeeds."""
-    part = path + PART_SUFFIX
+    temporary_path = path + PART_SUFFIX
     with suppress(FileNotFoundError):
-        os.unlink(part)
+        os.unlink(temporary_path)
+
     try:
-        with open(part, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        with open(temporary_path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        os.replace(part, path)
+        os.replace(temporary_path, path)
     finally:
         with suppress(FileNotFoundError):
-            os.unlink(part)
+            os.unlink(temporary_path)
     OsFileSystem().sync_directory(os.path.dirname(path) or ".")

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import os.path
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import LoopingCall
@@ -26,6 +26,7 @@ from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISes
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
+from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
     from relay.store.memory.history_transfer import TransferableHistory
@@ -38,8 +39,6 @@ class StoreFactory:
     """Owns a node's stores: creates, opens, periodically trims and closes them.
 
     Args:
-        data: The data directory.
-        reactor: Provides ``IReactorTime`` and ``callFromThread``.
         now_s: Returns Unix time in seconds. Called from any thread.
         steady_s: Returns monotonic time in seconds, from any thread. Pass None if ``now_s`` never jumps.
     """
@@ -47,14 +46,14 @@ class StoreFactory:
     def __init__(
         self,
         options: Store,
-        data: str,
-        reactor: Any,
+        data_directory: str,
+        reactor: IReactor,
         now_s: Callable[[], float],
         random_bytes: Callable[[int], bytes] = os.urandom,
         steady_s: Callable[[], float] | None = None,
     ) -> None:
         self._options = options
-        self._data = data
+        self._data_directory = data_directory
         self._reactor = reactor
         self._now_s = now_s
         self._random_bytes = random_bytes
@@ -69,22 +68,22 @@ class StoreFactory:
     @property
     def history_memory(self) -> IHistory:
         """The history store for channels whose publications may be lost when the node stops."""
-        return self._in_memory().history
+        return self._memory_store().history
 
     @property
     def history_durable(self) -> IHistory:
         """The history store that writes publications to disk before acknowledging them. Raises ``ConfigError``."""
-        return self._durable().history
+        return self._durable_store().history
 
     @property
     def queue_store(self) -> IQueueStore:
         """The durable store for queues. Raises ``ConfigError``."""
-        return self._durable().queues
+        return self._durable_store().queues
 
     @property
     def presence(self) -> IPresence:
         """The durable store for last-seen times. Raises ``ConfigError``."""
-        return self._durable().presence
+        return self._durable_store().presence
 
     @property
     def last_values(self) -> ILastValues | None:
@@ -92,18 +91,18 @@ class StoreFactory:
 
         It is None unless the store is SQLite. Raises ``ConfigError``.
         """
-        store = self._durable()
+        store = self._durable_store()
         return None if isinstance(store, MemoryStore) else store.last_values
 
     @property
     def sessions(self) -> ISessionStore | None:
         """The store for persistent sessions, or None without SQLite. Raises ``ConfigError``."""
-        store = self._durable()
+        store = self._durable_store()
         return None if isinstance(store, MemoryStore) else store.sessions
 
     def catalogs(self) -> list[IHistoryCatalog]:
         """Return the catalogs of the history stores that are in use."""
-        return [each.history for each in (self._memory, self._sqlite) if each is not None]
+        return [store.history for store in (self._memory, self._sqlite) if store is not None]
 
     def transferable_history(self, now_s: Callable[[], float]) -> TransferableHistory:
         """Create an in-memory history that can be moved to another process.
@@ -120,22 +119,23 @@ class StoreFactory:
         def now_ms() -> int:
             return int(now_s() * 1000)
 
-        budget, ages = self._in_memory().budget, AgeClock(now_ms, self._steady_ms or now_ms)
-        return TransferableHistory(self._options, budget, now_ms, self._random_bytes, ages).begin()
+        quota = self._memory_store().budget
+        age_clock = AgeClock(now_ms, self._steady_ms or now_ms)
+        return TransferableHistory(self._options, quota, now_ms, self._random_bytes, age_clock).begin()
 
-    def _in_memory(self) -> MemoryStore:
+    def _memory_store(self) -> MemoryStore:
         if self._memory is None:
             self._memory = MemoryStore(self._options, self._now_ms, self._random_bytes, self._age_clock)
         return self._memory
 
-    def _durable(self) -> MemoryStore | SqliteStore:
+    def _durable_store(self) -> MemoryStore | SqliteStore:
         if self._options.kind == "memory":
-            return self._in_memory()
+            return self._memory_store()
         if self._sqlite is None:
             from relay.store.sqlite.store import SqliteStore
 
-            path = os.path.join(self._data, self._options.file)
-            store = SqliteStore(path, self._options, self._now_ms, self._random_bytes, past=self._age_clock)
+            path = os.path.join(self._data_directory, self._options.file)
+            store = SqliteStore(path, self._options, self._now_ms, self._random_bytes, age_clock=self._age_clock)
             if self._ticker is not None:
                 self._open(store)
             self._sqlite = store
@@ -164,11 +164,11 @@ class StoreFactory:
         """Open the stores requested so far and start periodic trimming. Raises ``ConfigError``."""
         if self._sqlite is not None:
             self._open(self._sqlite)
-        ticker = self._ticker = LoopingCall(self._tick)
-        ticker.clock = self._reactor
-        ticker.start(self._options.trim_interval_s, now=False).addErrback(
-            lambda failure: log.failure("failed to trim the stores", failure)
-        )
+
+        self._ticker = LoopingCall(self._tick)
+        self._ticker.clock = self._reactor
+        ticking = self._ticker.start(self._options.trim_interval_s, now=False)
+        ticking.addErrback(lambda failure: log.failure("failed to trim the stores", failure))
 
     def stop(self) -> Deferred[None]:
         """Write pending data and close the stores. The Deferred fires when they are closed."""

@@ -96,6 +96,7 @@ class OsFile:
         data = os.pread(self._fd, length, offset)
         if len(data) == length or not data:
             return data
+
         pieces = [data]  # pread returns at most 2 GiB, and less after a signal
         received = len(data)
         while received < length:
@@ -108,9 +109,9 @@ class OsFile:
 
     def write(self, offset: int, data: bytes) -> None:
         """Write all of ``data`` at ``offset``."""
-        done = os.pwrite(self._fd, data, offset)
-        while done < len(data):
-            done += os.pwrite(self._fd, memoryview(data)[done:], offset + done)
+        written = os.pwrite(self._fd, data, offset)
+        while written < len(data):
+            written += os.pwrite(self._fd, memoryview(data)[written:], offset + written)
 
     def zero_fill(self, length: int) -> None:
         """Reserve ``length`` bytes, so that a full disk is noticed early, then write zeros and sync in steps."""
@@ -156,6 +157,7 @@ class OsFileSystem:
                 with contextlib.suppress(PermissionError):  # an unreadable parent means that we did not create it
                     self.sync_directory(parent or ".")
             return
+
         self.make_directory(parent)
         os.mkdir(path, 0o700)
         self.sync_directory(parent or ".")
@@ -166,7 +168,8 @@ class OsFileSystem:
 
     def open(self, path: str, *, writable: bool) -> File:
         """Open an existing file. Raises FileNotFoundError."""
-        return OsFile(os.open(path, (os.O_RDWR if writable else os.O_RDONLY) | os.O_CLOEXEC))
+        access = os.O_RDWR if writable else os.O_RDONLY
+        return OsFile(os.open(path, access | os.O_CLOEXEC))
 
     def lock(self, path: str) -> File:
         """Take an exclusive flock. Raises BlockingIOError if another process holds it."""

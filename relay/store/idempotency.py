@@ -16,20 +16,21 @@ from relay.errors import Conflict
 from relay.interfaces.records import HistoryAppend, QueuePut
 
 
-def is_known(item: HistoryAppend | QueuePut, found: tuple[int, int] | None) -> int:
+def is_known(item: HistoryAppend | QueuePut, original: tuple[int, int] | None) -> int:
     """Check whether the idempotency key of ``item`` has been used before.
 
     If it has, set ``item.repeated`` for a duplicate, or ``item.error`` if the content is different.
 
     Args:
-        found: The position (offset or message number) and digest stored under the key, or None.
+        original: The position (offset or message number) and digest stored under the key, or None.
 
     Returns:
         The position of the original message, or 0 if the key is new.
     """
-    if found is None:
+    if original is None:
         return 0
-    position, digest = found
+
+    position, digest = original
     if digest and item.digest and digest != item.digest:
         item.error = Conflict(f"the idempotency key was already used for a different message ({position})")
     else:

@@ -37,16 +37,17 @@ class StorageQuota:
         if self.bytes_max and self.bytes + size > self.bytes_max:
             return f"the store is full: it holds {self.bytes} of {self.bytes_max} bytes"
         if self.realm_bytes_max:
-            held = self.realms.get(realm, 0)
-            if held + size > self.realm_bytes_max:
-                return f"the realm's limit is reached: {held} of {self.realm_bytes_max} bytes (store.realm_bytes_max)"
+            realm_bytes = self.realms.get(realm, 0)
+            if realm_bytes + size > self.realm_bytes_max:
+                limit = self.realm_bytes_max
+                return f"the realm's limit is reached: {realm_bytes} of {limit} bytes (store.realm_bytes_max)"
         return ""
 
     def add(self, realm: str, size: int) -> None:
         """Charge ``size`` bytes to ``realm``. A negative size releases them."""
         self.bytes += size
-        held = self.realms.get(realm, 0) + size
-        if held:
-            self.realms[realm] = held
+        realm_bytes = self.realms.get(realm, 0) + size
+        if realm_bytes:
+            self.realms[realm] = realm_bytes
         else:
             self.realms.pop(realm, None)

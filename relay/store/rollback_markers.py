@@ -84,16 +84,18 @@ class RollbackMarkers:
         ``generation`` holds the ID and counter that were found in the data file. The reason is a clause for use in a
         log message, such as "it is a backup".
         """
-        marks = [mark for _, mark in self.read()]
+        markers = [marker for _, marker in self.read()]
         if generation is not None and not generation.lineage:
             return "it is a backup"
-        if not marks:
+        if not markers:
             return "" if generation is None else "it was copied here"
-        if generation is None or any(mark.generation.lineage != generation.lineage for mark in marks):
+        if generation is None or any(marker.generation.lineage != generation.lineage for marker in markers):
             return "another file was here"
-        if any(mark.generation.counter > generation.counter for mark in marks):
+        if any(marker.generation.counter > generation.counter for marker in markers):
             return "it is older than the file that was here"
-        return "" if all(mark.own for mark in marks) else "it was copied here with its directory"
+        if not all(marker.own for marker in markers):
+            return "it was copied here with its directory"
+        return ""
 
     def exist(self) -> bool:
         """Return whether any marker exists."""
@@ -105,10 +107,11 @@ class RollbackMarkers:
         The marker records ``generation``, so the data file must already have reached that generation. If the disk is
         full, the latest marker is reused instead. Raises ``OSError``.
         """
-        others = [path for path, _ in self.read()]
+        old_paths = [path for path, _ in self.read()]
         path = f"{self.path}{MARK_SUFFIX}{generation.counter}"
         files = OsFileSystem()
         self.lineage = generation.lineage
+
         try:
             self._file = files.create(path + ".new")
             self._inode = _inode(path + ".new")
@@ -117,14 +120,15 @@ class RollbackMarkers:
             files.rename(path + ".new", path)
             files.sync_directory(os.path.dirname(path) or ".")
         except OSError as error:
-            if error.errno not in NO_ROOM or not others:
+            if error.errno not in NO_ROOM or not old_paths:
                 raise
-            self._file = files.open(others[0], writable=True)
-            self._inode = _inode(others[0])
+            self._file = files.open(old_paths[0], writable=True)
+            self._inode = _inode(old_paths[0])
             return
-        for other in others:
-            if other != path:
-                files.unlink(other)
+
+        for old_path in old_paths:
+            if old_path != path:
+                files.unlink(old_path)
 
     def write(self, counter: int, copied: int) -> None:
         """Record the data file's progress in the marker.
@@ -155,17 +159,18 @@ class RollbackMarkers:
 
     def read(self) -> list[tuple[str, RollbackMarker]]:
         """Return a (path, marker) pair for each readable marker, newest first."""
-        found = []
+        markers = []
         for path in glob.glob(f"{glob.escape(self.path)}{MARK_SUFFIX}*"):
             with open(path, "rb") as file:
                 parts = file.read(CONTENT_BYTES_MAX).split()
             with contextlib.suppress(ValueError):  # incompletely written
                 lineage, counter, copied, *inode = map(int, parts)
-                found.append(
-                    (path, RollbackMarker(FileGeneration(lineage, counter), copied, tuple(inode) == _inode(path)))
-                )
-        found.sort(key=lambda each: -each[1].generation.counter)
-        return found
+                is_original = tuple(inode) == _inode(path)
+                marker = RollbackMarker(FileGeneration(lineage, counter), copied, is_original)
+                markers.append((path, marker))
+
+        markers.sort(key=lambda entry: entry[1].generation.counter, reverse=True)
+        return markers
 
 
 def _inode(path: str) -> tuple[int, int]:

@@ -26,6 +26,7 @@ from __future__ import annotations
 import hashlib
 import os.path
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import count
 from struct import Struct
 from typing import NamedTuple
@@ -53,6 +54,7 @@ _HEADER = Struct("<8sIIQQI")
 _CRC = Struct("<I")
 _CHUNK = Struct("<II")
 _TRAILER = Struct("<IIQ")
+_TOTAL = Struct("<Q")
 _DIGEST_BYTES = 32
 _HEADER_BYTES = _HEADER.size + _CRC.size
 
@@ -83,10 +85,11 @@ class SnapshotId(NamedTuple):
             numbers = [int(part, 16) for part in parts]
         except ValueError:
             return None
+
         if len(numbers) != 3:
             return None
-        found = cls(*numbers)
-        return found if found.file_name == name else None
+        snapshot_id = cls(*numbers)
+        return snapshot_id if snapshot_id.file_name == name else None
 
 
 @attrs.frozen
@@ -107,45 +110,48 @@ class SnapshotInfo:
 class SnapshotWriter:
     """Writes one snapshot: ``write`` the chunks in order, then ``commit`` or ``abort``. It may run in a thread."""
 
-    def __init__(self, store: SnapshotStore, identity: SnapshotId, conf_state: ConfState) -> None:
+    def __init__(self, store: SnapshotStore, snapshot_id: SnapshotId, conf_state: ConfState) -> None:
         self._store = store
-        self.id = identity
+        self.id = snapshot_id
         self._conf_state = conf_state
-        self._path = os.path.join(store.directory, identity.file_name)
-        self._temporary = f"{self._path}.{next(store.numbers)}{TEMPORARY_SUFFIX}"
+        self._path = os.path.join(store.directory, snapshot_id.file_name)
+        self._temporary_path = f"{self._path}.{next(store.numbers)}{TEMPORARY_SUFFIX}"
         self._digest = hashlib.sha256()
         self._offset = 0
         self._chunks = 0
         self._bytes = 0
-        self._file: File | None = store.files.create(self._temporary)
+        self._file: File | None = store.files.create(self._temporary_path)
+
         metadata = encode_conf_state(conf_state)
         if len(metadata) > METADATA_BYTES_MAX:
             self.abort()
             raise ValueError(f"the Raft configuration is too large: {len(metadata)} bytes")
-        fixed = _HEADER.pack(_MAGIC, VERSION, identity.group, identity.position, identity.term, len(metadata))
-        self._put(fixed + _CRC.pack(crc32c(metadata, crc32c(fixed))) + metadata)
+        header = _HEADER.pack(_MAGIC, VERSION, snapshot_id.group, snapshot_id.position, snapshot_id.term, len(metadata))
+        self._append(header + _CRC.pack(crc32c(metadata, crc32c(header))) + metadata)
 
     def write(self, chunk: bytes) -> None:
         """Append a chunk of at most 1 MiB. If the disk is full, abort and raise SnapshotFull."""
         if not 0 < len(chunk) <= CHUNK_BYTES_MAX:
             raise ValueError(f"invalid chunk size: {len(chunk)} bytes")
-        self._put(_CHUNK.pack(len(chunk), crc32c(chunk)) + chunk)
+        self._append(_CHUNK.pack(len(chunk), crc32c(chunk)) + chunk)
         self._chunks += 1
         self._bytes += len(chunk)
 
     def commit(self) -> SnapshotInfo:
         """Make the snapshot durable under its final name, and delete all but the newest two."""
-        self._put(_TRAILER.pack(0, self._chunks, self._bytes))
+        self._append(_TRAILER.pack(0, self._chunks, self._bytes))
         digest = self._digest.digest()
-        self._put(digest)
-        file = self._open_file()
+        self._append(digest)
+
+        file = self._require_file()
         self._file = None
         files = self._store.files
         with self._store.fatal():
             file.sync()
             file.close()
-            files.rename(self._temporary, self._path)
+            files.rename(self._temporary_path, self._path)
             files.sync_directory(self._store.directory)
+
         self._store.prune(self.id.group)
         return SnapshotInfo(self.id, self._conf_state, self._chunks, self._bytes, digest)
 
@@ -154,16 +160,16 @@ class SnapshotWriter:
         if self._file is not None:
             self._file.close()
             self._file = None
-            self._store.files.unlink(self._temporary)
+            self._store.files.unlink(self._temporary_path)
 
-    def _open_file(self) -> File:
+    def _require_file(self) -> File:
         if self._file is None:
             raise LogStopped("the snapshot was already committed or aborted")
         return self._file
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         try:
-            self._open_file().write(self._offset, data)
+            self._require_file().write(self._offset, data)
         except OSError as error:
             self.abort()
             if error.errno in NO_ROOM:
@@ -176,9 +182,9 @@ class SnapshotWriter:
 class SnapshotReader:
     """Reads a snapshot file, verifying each chunk and finally the total length and digest."""
 
-    def __init__(self, files: FileSystem, path: str, identity: SnapshotId) -> None:
+    def __init__(self, files: FileSystem, path: str, snapshot_id: SnapshotId) -> None:
         self._path = path
-        self._id = identity
+        self._id = snapshot_id
         self._file = files.open(path, writable=False)
         self._digest = hashlib.sha256()
         self._offset = 0
@@ -193,26 +199,29 @@ class SnapshotReader:
         """Yield the chunks. Raises LogDamaged at the first sign of corruption."""
         chunks = total = 0
         while True:
-            length, second = _CHUNK.unpack(self._read_exactly(_CHUNK.size))
+            length, crc = _CHUNK.unpack(self._read_exactly(_CHUNK.size))
             if not length:
+                stated_chunks = crc  # the trailer has the number of chunks in place of a CRC
                 break
             if length > CHUNK_BYTES_MAX:
-                raise self._damaged(f"invalid chunk size: {length} bytes")
+                raise self._damage_error(f"invalid chunk size: {length} bytes")
             chunk = self._read_exactly(length)
-            if crc32c(chunk) != second:
-                raise self._damaged("a chunk fails its checksum")
+            if crc32c(chunk) != crc:
+                raise self._damage_error("a chunk fails its checksum")
             chunks += 1
             total += length
             yield chunk
-        (stated_total,) = Struct("<Q").unpack(self._read_exactly(8))
-        if (second, stated_total) != (chunks, total):
-            raise self._damaged(f"{chunks} chunks of {total} bytes, not {second} of {stated_total}")
+
+        (stated_total,) = _TOTAL.unpack(self._read_exactly(_TOTAL.size))
+        if (stated_chunks, stated_total) != (chunks, total):
+            raise self._damage_error(f"{chunks} chunks of {total} bytes, not {stated_chunks} of {stated_total}")
+
         expected = self._digest.digest()
         digest = self._read_exactly(_DIGEST_BYTES)
         if digest != expected:
-            raise self._damaged("the digest does not match")
+            raise self._damage_error("the digest does not match")
         if self._file.size() != self._offset:
-            raise self._damaged("there is extra data after the digest")
+            raise self._damage_error("there is extra data after the digest")
         self.info = SnapshotInfo(self._id, self.conf_state, chunks, total, digest)
 
     def close(self) -> None:
@@ -220,29 +229,31 @@ class SnapshotReader:
         self._file.close()
 
     def _read_header(self) -> ConfState:
-        head = self._read_exactly(_HEADER_BYTES)
-        magic, version, group, index, term, length = _HEADER.unpack_from(head)
+        header = self._read_exactly(_HEADER_BYTES)
+        magic, version, group, index, term, length = _HEADER.unpack_from(header)
         if magic != _MAGIC or version != VERSION or length > METADATA_BYTES_MAX:
-            raise self._damaged("not a snapshot, or an unsupported version")
+            raise self._damage_error("not a snapshot, or an unsupported version")
+
         metadata = self._read_exactly(length)
-        if _CRC.unpack_from(head, _HEADER.size)[0] != crc32c(metadata, crc32c(head[: _HEADER.size])):
-            raise self._damaged("the header fails its checksum")
+        (stored_crc,) = _CRC.unpack_from(header, _HEADER.size)
+        if stored_crc != crc32c(metadata, crc32c(header[: _HEADER.size])):
+            raise self._damage_error("the header fails its checksum")
         if (group, index, term) != self._id:
-            raise self._damaged("the file has the name of another snapshot")
+            raise self._damage_error("the file has the name of another snapshot")
         try:
             return decode_conf_state(metadata)
         except ValueError as error:
-            raise self._damaged(str(error)) from None
+            raise self._damage_error(str(error)) from None
 
     def _read_exactly(self, length: int) -> bytes:
         data = self._file.read(self._offset, length)
         if len(data) < length:
-            raise self._damaged("the file ends too early")
+            raise self._damage_error("the file ends too early")
         self._digest.update(data)
         self._offset += length
         return data
 
-    def _damaged(self, reason: str) -> LogDamaged:
+    def _damage_error(self, reason: str) -> LogDamaged:
         return LogDamaged(self._path, self._offset, reason)
 
 
@@ -275,21 +286,24 @@ class SnapshotStore:
 
     def kept(self, group: int) -> list[SnapshotId]:
         """List the snapshots of ``group``, newest first, without verifying them."""
-        names = self.files.list(self.directory)
-        found = [identity for name in names if (identity := SnapshotId.from_name(name)) and identity.group == group]
-        return sorted(found, reverse=True)
+        snapshots = []
+        for name in self.files.list(self.directory):
+            snapshot_id = SnapshotId.from_name(name)
+            if snapshot_id is not None and snapshot_id.group == group:
+                snapshots.append(snapshot_id)
+        return sorted(snapshots, reverse=True)
 
     def create(self, group: int, index: int, term: int, conf_state: ConfState) -> SnapshotWriter:
         """Begin a snapshot of the state after the entry at ``index``."""
         return SnapshotWriter(self, SnapshotId(group, index, term), conf_state)
 
-    def read(self, identity: SnapshotId) -> SnapshotReader:
+    def read(self, snapshot_id: SnapshotId) -> SnapshotReader:
         """Open a snapshot. Raises FileNotFoundError, and LogDamaged when its header is damaged."""
-        return SnapshotReader(self.files, os.path.join(self.directory, identity.file_name), identity)
+        return SnapshotReader(self.files, os.path.join(self.directory, snapshot_id.file_name), snapshot_id)
 
-    def verify(self, identity: SnapshotId) -> SnapshotInfo:
+    def verify(self, snapshot_id: SnapshotId) -> SnapshotInfo:
         """Read a snapshot from end to end. Raises LogDamaged."""
-        reader = self.read(identity)
+        reader = self.read(snapshot_id)
         try:
             for _ in reader:
                 pass
@@ -304,12 +318,12 @@ class SnapshotStore:
         Corrupt snapshots are renamed, so that they do not count towards the two that are kept.
         """
         damaged: list[LogDamaged] = []
-        for identity in self.kept(group):
+        for snapshot_id in self.kept(group):
             try:
-                return self.verify(identity), damaged
+                return self.verify(snapshot_id), damaged
             except LogDamaged as error:
                 damaged.append(error)
-                self._quarantine(identity)
+                self._quarantine(snapshot_id)
         return None, damaged
 
     def oldest_kept(self, group: int) -> int:
@@ -321,37 +335,22 @@ class SnapshotStore:
         """Remove all but the newest two snapshots of ``group``."""
         old = self.kept(group)[SNAPSHOTS_KEPT:]
         with self.fatal():
-            for identity in old:
-                self.files.unlink(os.path.join(self.directory, identity.file_name))
+            for snapshot_id in old:
+                self.files.unlink(os.path.join(self.directory, snapshot_id.file_name))
             if old:
                 self.files.sync_directory(self.directory)
 
-    def remove_group(self, group: int) -> None:
-        """Delete all snapshots of a group that no longer runs on this node."""
-        with self.fatal():
-            for identity in self.kept(group):
-                self.files.unlink(os.path.join(self.directory, identity.file_name))
-            self.files.sync_directory(self.directory)
-
-    def _quarantine(self, identity: SnapshotId) -> None:
-        path = os.path.join(self.directory, identity.file_name)
+    def _quarantine(self, snapshot_id: SnapshotId) -> None:
+        path = os.path.join(self.directory, snapshot_id.file_name)
         with self.fatal():
             self.files.rename(path, path + DAMAGED_SUFFIX)
             self.files.sync_directory(self.directory)
 
-    def fatal(self) -> _Fatal:
-        """Return a context manager that treats any disk error as fatal to the process."""
-        return _Fatal(self._on_fatal)
-
-
-class _Fatal:
-    def __init__(self, on_fatal: Callable[[BaseException], object]) -> None:
-        self._on_fatal = on_fatal
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, OSError):
+    @contextmanager
+    def fatal(self) -> Iterator[None]:
+        """Treat any disk error in the ``with`` block as fatal to the process."""
+        try:
+            yield
+        except OSError as error:
             self._on_fatal(error)
             raise LogStopped(f"the write-ahead log failed: {error}") from error

@@ -329,7 +329,7 @@ class SlotStores:
         return os.path.join(self._directory, f"{number}.db")
 
     def _open(self, number: int) -> SqliteReplica:
-        view = SqliteReplica(self._path(number), self._options, self._now_ms, past=self._age_clock)
+        view = SqliteReplica(self._path(number), self._options, self._now_ms, age_clock=self._age_clock)
         view.open()
         self._views.append(view)
         return view

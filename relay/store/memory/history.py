@@ -63,8 +63,8 @@ see the excess.
 UNLIMITED: Final = 1 << 63
 FRAME_OVERHEAD_BYTES_MAX: Final = HEADER_BYTES + NAME_BYTES_MAX + FIELD_SECTION_BYTES_MAX
 
-_OFFSET: Final = attrgetter("offset")
-_AT: Final = attrgetter("at_ms")
+_BY_OFFSET: Final = attrgetter("offset")
+_BY_TIME: Final = attrgetter("at_ms")
 _OFFSET_FIELD: Final = kinds.OFFSET
 _EPOCH_FIELD: Final = kinds.EPOCH
 
@@ -149,9 +149,17 @@ class ChannelLog:
     def limit(self, retention: Retention) -> None:
         """Set the retention limits."""
         self.retention = retention
-        most, bytes_max = retention.messages_max, retention.bytes_max
-        self.slack = min(most // SLACK_SHARE, SLACK_MAX) if most else SLACK_MAX
-        self.bytes_most = bytes_max + min(bytes_max // SLACK_SHARE, SLACK_BYTES_MAX) if bytes_max else UNLIMITED
+        messages_max = retention.messages_max
+        if messages_max:
+            self.slack = min(messages_max // SLACK_SHARE, SLACK_MAX)
+        else:
+            self.slack = SLACK_MAX
+
+        bytes_max = retention.bytes_max
+        if bytes_max:
+            self.bytes_most = bytes_max + min(bytes_max // SLACK_SHARE, SLACK_BYTES_MAX)
+        else:
+            self.bytes_most = UNLIMITED
         self.room = 0
 
     def drop_first(self) -> int:
@@ -160,39 +168,40 @@ class ChannelLog:
         start = self.start
         size: int = publications[start].size
         publications[start] = None
-        self.start = start = start + 1
+        start += 1
+        self.start = start
         if start >= CUT_MIN and start * 2 >= len(publications):
             del publications[:start]
             self.start = 0
         self.bytes -= size
         return size + OVERHEAD_BYTES
 
-    def trim(self, retention: Retention, more: int, more_bytes: int, past: AgeClock) -> int:
-        """Trim to ``retention``, leaving space for ``more`` publications totalling ``more_bytes``.
+    def trim(self, retention: Retention, incoming: int, incoming_bytes: int, age_clock: AgeClock) -> int:
+        """Trim to ``retention``, leaving space for ``incoming`` publications totalling ``incoming_bytes``.
 
         Returns:
             The quota bytes freed.
         """
         freed = 0
         if retention.messages_max:
-            surplus = min(self.count, self.count + more - retention.messages_max)
+            surplus = min(self.count, self.count + incoming - retention.messages_max)
             if surplus > 0:
-                freed += self._drop(surplus)
+                freed += self._drop_oldest(surplus)
         if retention.bytes_max:
-            while self.count and self.bytes + more_bytes > retention.bytes_max:
+            while self.count and self.bytes + incoming_bytes > retention.bytes_max:
                 freed += self.drop_first()
         if retention.age_ms_max:
-            oldest_ms = past.before_ms(retention.age_ms_max)
+            oldest_ms = age_clock.before_ms(retention.age_ms_max)
             while self.count and self.publications[self.start].at_ms < oldest_ms:
                 freed += self.drop_first()
         return freed
 
-    def _drop(self, count: int) -> int:
+    def _drop_oldest(self, count: int) -> int:
         """Remove the oldest ``count`` publications and return the quota bytes freed."""
         publications = self.publications
         start = self.start
         end = start + count
-        size: int = sum([each.size for each in publications[start:end]])
+        size: int = sum([publication.size for publication in publications[start:end]])
         if end * 2 >= len(publications):
             del publications[:end]
             self.start = 0
@@ -204,13 +213,46 @@ class ChannelLog:
 
     def drop_expired(self, now_ms: int) -> int:
         """Remove all expired publications and return the quota bytes freed."""
-        before = self.size
-        kept = [each for each in islice(self.publications, self.start, None) if not 0 < each.expires_ms <= now_ms]
-        self.publications = kept
+        size_before = self.size
+        self.publications = list(self.iter_unexpired(now_ms))
         self.start = 0
-        self.bytes = sum(each.size for each in kept)
-        self.expires_next_ms = min((each.expires_ms for each in kept if each.expires_ms), default=0)
-        return before - self.size
+        self.bytes = sum(publication.size for publication in self.publications)
+
+        expiry_times = (publication.expires_ms for publication in self.publications if publication.expires_ms)
+        self.expires_next_ms = min(expiry_times, default=0)
+        return size_before - self.size
+
+    def iter_unexpired(self, now_ms: int) -> Iterator[Publication | UnencodedPublication]:
+        """Yield the publications that have not expired, oldest first."""
+        for publication in islice(self.publications, self.start, None):
+            if not 0 < publication.expires_ms <= now_ms:
+                yield publication
+
+    def read_page(self, query: HistoryQuery, now_ms: int) -> tuple[Publication, ...]:
+        """Return the unexpired publications that ``query`` selects, up to its limits."""
+        publications = self.publications
+        low = bisect_right(publications, query.after, self.start, key=_BY_OFFSET)
+        if query.since_ms:
+            low = max(low, bisect_left(publications, query.since_ms, self.start, key=_BY_TIME))
+        high = len(publications)
+        if query.before:
+            high = bisect_left(publications, query.before, self.start, key=_BY_OFFSET)
+        indexes = range(high - 1, low - 1, -1) if query.backwards else range(low, high)
+
+        name = self.name.encode()
+        page: list[Publication] = []
+        bytes_left = query.bytes_max or READ_BYTES_MAX
+        for index in indexes:
+            if len(page) >= query.limit or bytes_left <= 0:
+                break
+            publication = publications[index]
+            if 0 < publication.expires_ms <= now_ms:
+                continue
+            bytes_left -= publication.size
+            if type(publication) is not Publication:
+                publication = publication.encoded(name)
+            page.append(publication)
+        return tuple(page)
 
 
 @implementer(IEventHistory, IHistoryCatalog)
@@ -230,26 +272,27 @@ class MemoryHistory:
     def __init__(
         self,
         options: Store,
-        budget: StorageQuota,
+        quota: StorageQuota,
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
-        past: AgeClock,
+        age_clock: AgeClock,
     ) -> None:
         self._options = options
-        self._quota = budget
+        self._quota = quota
         # While usage plus the body stays below this, any frame fits. Realm limits force a check of every one.
-        self._fast_path_bytes_max = (
-            -1 if budget.realm_bytes_max else budget.bytes_max - FRAME_OVERHEAD_BYTES_MAX - OVERHEAD_BYTES
-        )
+        if quota.realm_bytes_max:
+            self._fast_path_bytes_max = -1
+        else:
+            self._fast_path_bytes_max = quota.bytes_max - FRAME_OVERHEAD_BYTES_MAX - OVERHEAD_BYTES
         self._now_ms = now_ms
-        self._age_clock = past
+        self._age_clock = age_clock
         self._random_bytes = random_bytes
         self._realms: dict[str, dict[str, ChannelLog]] = {}
-        self._channels = 0
+        self._channel_count = 0
         self._next_number = 1
-        self._keys = IdempotencyCache(options.keys_max, past)
-        self._sweeping: Iterator[ChannelLog] = iter(())
-        self._forgotten = [0] * SLOTS
+        self._keys = IdempotencyCache(options.keys_max, age_clock)
+        self._sweep_cursor: Iterator[ChannelLog] = iter(())
+        self._purge_counters = [0] * SLOTS
 
     # --- IHistoryCatalog ------------------------------------------------------------------------------------------
 
@@ -257,14 +300,19 @@ class MemoryHistory:
         done((list(self._realms.get(realm, ())), ""))  # Filtering or sorting a large table would block the reactor.
 
     def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
-        found = filter(None, map(self._realms.get(realm, {}).get, names))
-        done({each.name: min(each.count, each.retention.messages_max or UNLIMITED) for each in found if each.count})
+        channels = self._realms.get(realm, {})
+        counts = {}
+        for name in names:
+            channel = channels.get(name)
+            if channel is not None and channel.count:
+                counts[name] = min(channel.count, channel.retention.messages_max or UNLIMITED)
+        done(counts)
 
     # --- IHistory -------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         realms = self._realms
-        budget = self._quota
+        quota = self._quota
         for append in batch:
             channels = realms.get(append.realm)
             channel = channels.get(append.channel) if channels is not None else None
@@ -272,15 +320,17 @@ class MemoryHistory:
                 channel = self._create_channel(append)
                 if channel is None:
                     continue
-            if append.key and self._repeated(channel, append):
+            if append.key and self._detect_duplicate(channel, append):
                 continue
+
             frame = append.frame
             size = len(frame) + OVERHEAD_BYTES
             retention = append.retention
             # Fast path, here and below: most publications fit, are not retained and do not expire.
-            if budget.bytes + size > budget.bytes_max or budget.realm_bytes_max or append.retained:
+            if quota.bytes + size > quota.bytes_max or quota.realm_bytes_max or append.retained:
                 if not self._check_quota(channel, append, size):
                     continue
+
             offset = channel.last + 1
             publications = channel.publications
             publication = Publication(offset, append.at_ms, append.expires_ms, frame)
@@ -292,6 +342,7 @@ class MemoryHistory:
             append.epoch = channel.epoch
             if append.expires_ms or append.key or append.retained:
                 self._record_extras(channel, append, publication)
+
             if retention is not channel.retention:
                 channel.limit(retention)
             if retention.messages_max and len(publications) - channel.start > retention.messages_max:
@@ -303,23 +354,20 @@ class MemoryHistory:
             ):
                 size -= channel.trim(retention, 0, 0, self._age_clock)
             if size:
-                budget.add(append.realm, size)
+                quota.add(append.realm, size)
         done(batch)
 
     def keep(self, realm: str, event: Message, at_ms: int, retention: Retention) -> None:
         """Store one event and set its offset and epoch fields. This is the fast path of ``append``."""
         channels = self._realms.get(realm)
         channel = channels.get(event.name) if channels is not None else None
-        budget = self._quota
+        quota = self._quota
         body = event.body
         # Most publications fit, and go to an existing channel whose retention is unchanged.
-        if (
-            channel is None
-            or channel.retention is not retention
-            or budget.bytes + len(body) > self._fast_path_bytes_max
-        ):
+        if channel is None or channel.retention is not retention or quota.bytes + len(body) > self._fast_path_bytes_max:
             self._keep_slow_path(realm, event, at_ms, retention)
             return
+
         sender = event.sender
         section = b"" if sender is None else sender.binary
         size = channel.head_bytes + len(section) + len(body)
@@ -327,21 +375,23 @@ class MemoryHistory:
         channel.publications.append(UnencodedPublication(offset, at_ms, size, event.codec, event.flags, section, body))
         channel.last = offset
         channel.used_ms = at_ms
-        held = channel.bytes + size
-        channel.bytes = held
-        counted = size + OVERHEAD_BYTES
-        budget.bytes += counted
+        channel_bytes = channel.bytes + size
+        channel.bytes = channel_bytes
+
+        charged_bytes = size + OVERHEAD_BYTES
+        quota.bytes += charged_bytes
         try:
-            budget.realms[realm] += counted
+            quota.realms[realm] += charged_bytes
         except KeyError:  # all of the realm's data has expired or been trimmed
-            budget.realms[realm] = counted
+            quota.realms[realm] = charged_bytes
         event.fields = {_OFFSET_FIELD: offset, _EPOCH_FIELD: channel.epoch}
-        room = channel.room
-        if room and held <= channel.bytes_most:
-            channel.room = room - 1
+
+        appends_left = channel.room
+        if appends_left and channel_bytes <= channel.bytes_most:
+            channel.room = appends_left - 1
         else:
             channel.room = channel.slack
-            budget.add(realm, -channel.trim(retention, 0, 0, self._age_clock))
+            quota.add(realm, -channel.trim(retention, 0, 0, self._age_clock))
 
     def has_room(self, realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
         log = self._realms.get(realm, {}).get(channel)
@@ -354,8 +404,12 @@ class MemoryHistory:
     def keep_all(
         self, realm: str, channel: str, sender: Sender, bodies: Sequence[bytes], codecs: Sequence[int], at_ms: int
     ) -> tuple[int, str]:
-        log, count, section = self._realms[realm][channel], len(bodies), sender.binary
-        first, head_bytes = log.last + 1, log.head_bytes + len(section)
+        log = self._realms[realm][channel]
+        count = len(bodies)
+        section = sender.binary
+        first = log.last + 1
+        head_bytes = log.head_bytes + len(section)
+
         sizes = [head_bytes + len(body) for body in bodies]
         log.publications += map(
             UnencodedPublication,
@@ -367,11 +421,13 @@ class MemoryHistory:
             repeat(section),
             bodies,
         )
+
         log.last += count
         log.used_ms = at_ms
         size = sum(sizes)
         log.bytes += size
         self._quota.add(realm, size + count * OVERHEAD_BYTES)
+
         log.room -= count
         if log.room < 0 or log.bytes > log.bytes_most:
             log.room = log.slack
@@ -381,40 +437,28 @@ class MemoryHistory:
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         channel = self._realms.get(wanted.realm, {}).get(wanted.channel)
         if channel is None:
-            done(HistoryResult("", 1, 0, forgotten=self._forgotten[slot(wanted.realm, wanted.channel)]))
+            done(HistoryResult("", 1, 0, forgotten=self._purge_counters[slot(wanted.realm, wanted.channel)]))
             return
+
         now_ms = self._now_ms()
         self._quota.add(wanted.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
-        publications = channel.publications
-        first = next((each.offset for each in self._live(channel, channel.start, now_ms)), channel.last + 1)
+        oldest = next(channel.iter_unexpired(now_ms), None)
+        first = channel.last + 1 if oldest is None else oldest.offset
         retained = channel.retained
         if retained is not None and 0 < retained.expires_ms <= now_ms:
             retained = None
-        low = bisect_right(publications, wanted.after, channel.start, key=_OFFSET)
-        if wanted.since_ms:
-            low = max(low, bisect_left(publications, wanted.since_ms, channel.start, key=_AT))
-        high = len(publications)
-        if wanted.before:
-            high = bisect_left(publications, wanted.before, channel.start, key=_OFFSET)
-        name = channel.name.encode()
-        indexes = range(high - 1, low - 1, -1) if wanted.backwards else range(low, high)
-        found: list[Publication] = []
-        room = wanted.bytes_max or READ_BYTES_MAX
-        for index in indexes:
-            if len(found) >= wanted.limit or room <= 0:
-                break
-            each = publications[index]
-            if not 0 < each.expires_ms <= now_ms:
-                room -= each.size
-                found.append(each if type(each) is Publication else each.encoded(name))
-        report_purges = self.always_reports_purges or not wanted.after
-        forgotten = self._forgotten[slot(wanted.realm, wanted.channel)] if report_purges else 0
-        done(HistoryResult(channel.epoch, first, channel.last, tuple(found), retained, None, forgotten))
+
+        purge_count = 0
+        if self.always_reports_purges or not wanted.after:
+            purge_count = self._purge_counters[slot(wanted.realm, wanted.channel)]
+
+        page = channel.read_page(wanted, now_ms)
+        done(HistoryResult(channel.epoch, first, channel.last, page, retained, forgotten=purge_count))
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
-        found = self._realms.get(realm, {}).get(channel)
-        if found is not None:
-            self._forget(found)
+        log = self._realms.get(realm, {}).get(channel)
+        if log is not None:
+            self._delete_channel(log)
         done(None)
 
     # --- trimming -------------------------------------------------------------------------------------------------
@@ -423,39 +467,46 @@ class MemoryHistory:
         """Trim old and expired publications from the next batch of channels, and delete long-idle channels."""
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
-        left = SWEEP_MESSAGES
+        scan_budget = SWEEP_MESSAGES
         idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
+
         for _ in range(SWEEP_CHANNELS):
-            channel = next(self._sweeping, None)
+            channel = next(self._sweep_cursor, None)
             if channel is None:
-                self._sweeping = iter([each for channels in self._realms.values() for each in channels.values()])
+                self._sweep_cursor = iter(self._list_channels())
                 return
+
             if channel.expires_next_ms and channel.expires_next_ms <= now_ms:
-                left -= channel.count
+                scan_budget -= channel.count
                 self._quota.add(channel.realm, -channel.drop_expired(now_ms))
             self._quota.add(channel.realm, -channel.trim(channel.retention, 0, 0, self._age_clock))
             retained = channel.retained
             if retained is not None and 0 < retained.expires_ms <= now_ms:
-                self._retain(channel, None)
+                self._set_last_value(channel, None)
+
             if not channel.count and channel.retained is None and channel.used_ms < idle_ms:
-                self._forget(channel)
-            if left <= 0:
+                self._delete_channel(channel)
+            if scan_budget <= 0:
                 return
 
     # --- slow paths -----------------------------------------------------------------------------------------------
 
+    def _list_channels(self) -> list[ChannelLog]:
+        return [channel for channels in self._realms.values() for channel in channels.values()]
+
     def _create_channel(self, append: HistoryAppend) -> ChannelLog | None:
         """Create the channel for its first publication. At a limit, set ``append.error`` and return None."""
-        if self._channels >= self._options.channels_max:
-            append.error = Full(f"the store has {self._channels} channels, the maximum (store.channels_max)")
+        if self._channel_count >= self._options.channels_max:
+            append.error = Full(f"the store has {self._channel_count} channels, the maximum (store.channels_max)")
             return None
-        refused = self._quota.refuses(append.realm, len(append.frame) + OVERHEAD_BYTES)
-        if refused:
-            append.error = Full(refused)
+        refusal = self._quota.refuses(append.realm, len(append.frame) + OVERHEAD_BYTES)
+        if refusal:
+            append.error = Full(refusal)
             return None
+
         channel = ChannelLog(append.realm, append.channel, self._next_number, self._random_bytes(EPOCH_BYTES).hex())
         self._next_number += 1
-        self._channels += 1
+        self._channel_count += 1
         self._realms.setdefault(append.realm, {})[append.channel] = channel
         return channel
 
@@ -467,20 +518,25 @@ class MemoryHistory:
             raise append.error
         event.fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
 
-    def _forget(self, channel: ChannelLog) -> None:
+    def _delete_channel(self, channel: ChannelLog) -> None:
         channels = self._realms[channel.realm]
         if channels.get(channel.name) is not channel:
             return
+
         del channels[channel.name]
         if not channels:
             del self._realms[channel.realm]
-        self._channels -= 1
-        self._forgotten[slot(channel.realm, channel.name)] += 1
-        self._retain(channel, None)
+        self._channel_count -= 1
+        self._purge_counters[slot(channel.realm, channel.name)] += 1
+        self._set_last_value(channel, None)
         self._quota.add(channel.realm, -channel.size)
-        channel.publications, channel.start, channel.bytes = [], 0, 0  # a sweep in progress may still visit it
 
-    def _repeated(self, channel: ChannelLog, append: HistoryAppend) -> bool:
+        # A sweep in progress may still visit the channel.
+        channel.publications = []
+        channel.start = 0
+        channel.bytes = 0
+
+    def _detect_duplicate(self, channel: ChannelLog, append: HistoryAppend) -> bool:
         window_ms = append.key_until_ms - append.at_ms
         append.offset = is_known(append, self._keys.find(channel.number, append.key, window_ms))
         append.epoch = channel.epoch
@@ -495,14 +551,15 @@ class MemoryHistory:
             size *= 2  # once in the history, once as the last value
             if channel.retained is not None:
                 size -= len(channel.retained.frame) + OVERHEAD_BYTES
-        refused = self._quota.refuses(append.realm, size)
-        if refused:
+
+        refusal = self._quota.refuses(append.realm, size)
+        if refusal:
             freed = channel.trim(append.retention, 1, len(append.frame), self._age_clock)
             self._quota.add(append.realm, -freed)
-            refused = self._quota.refuses(append.realm, size)
-        if refused:
-            append.error = Full(refused)
-        return not refused
+            refusal = self._quota.refuses(append.realm, size)
+        if refusal:
+            append.error = Full(refusal)
+        return not refusal
 
     def _record_extras(self, channel: ChannelLog, append: HistoryAppend, publication: Publication) -> None:
         """Record the publication's expiry, idempotency key and last value, if it has any."""
@@ -512,18 +569,14 @@ class MemoryHistory:
         if append.key:
             self._keys.add(channel.number, append.key, publication.offset, append.key_until_ms, append.digest)
         if append.retained:
-            self._retain(channel, publication)
+            self._set_last_value(channel, publication)
 
-    def _retain(self, channel: ChannelLog, publication: Publication | None) -> None:
+    def _set_last_value(self, channel: ChannelLog, publication: Publication | None) -> None:
         if channel.retained is not None:
             self._quota.add(channel.realm, -len(channel.retained.frame) - OVERHEAD_BYTES)
         if publication is not None:
             self._quota.add(channel.realm, len(publication.frame) + OVERHEAD_BYTES)
         channel.retained = publication
-
-    @staticmethod
-    def _live(channel: ChannelLog, start: int, now_ms: int) -> Iterator[Publication]:
-        return (each for each in islice(channel.publications, start, None) if not 0 < each.expires_ms <= now_ms)
 
 
 def _noop(batch: Sequence[HistoryAppend]) -> None:

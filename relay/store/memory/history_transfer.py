@@ -17,7 +17,7 @@ from relay.store.purge_counters import SLOTS
 from relay.store.quota import OVERHEAD_BYTES
 
 PIECE_BYTES: Final = 262_144
-ERA_BYTES: Final = 4
+COUNTER_SEED_BYTES: Final = 4
 
 
 class ChannelRecord(msgspec.Struct, array_like=True, tag=0):
@@ -79,38 +79,46 @@ class TransferableHistory(MemoryHistory):
 
     def begin(self) -> TransferableHistory:
         """Randomize the purge counters and return self. Call this before first use."""
-        self._forgotten = [1 + int.from_bytes(self._random_bytes(ERA_BYTES))] * SLOTS
+        self._purge_counters = [1 + int.from_bytes(self._random_bytes(COUNTER_SEED_BYTES))] * SLOTS
         return self
 
     def __len__(self) -> int:
-        return self._channels
+        return self._channel_count
 
     def pieces(self) -> Iterator[bytes]:
         """Yield the whole history in serialized chunks. Do not append or sweep during iteration."""
-        piece: list[object] = []
-        size = 0
-        for each in self._all():
-            more = OVERHEAD_BYTES + (len(each.frame) if type(each) is PublicationRecord else 0)
-            if piece and size + more > PIECE_BYTES:
-                yield _encode(piece)
-                piece, size = [], 0
-            piece.append(each)
-            size += more
-        yield _encode(piece)
+        chunk: list[object] = []
+        chunk_bytes = 0
+        for record in self._iter_records():
+            record_bytes = OVERHEAD_BYTES
+            if type(record) is PublicationRecord:
+                record_bytes += len(record.frame)
 
-    def _all(self) -> Iterator[ChannelRecord | PublicationRecord | KeyRecord | CountersRecord]:
-        yield CountersRecord(self._next_number, self._forgotten)
-        for channel in [each for channels in self._realms.values() for each in channels.values()]:
+            if chunk and chunk_bytes + record_bytes > PIECE_BYTES:
+                yield _encode(chunk)
+                chunk = []
+                chunk_bytes = 0
+            chunk.append(record)
+            chunk_bytes += record_bytes
+        yield _encode(chunk)
+
+    def _iter_records(self) -> Iterator[ChannelRecord | PublicationRecord | KeyRecord | CountersRecord]:
+        yield CountersRecord(self._next_number, self._purge_counters)
+
+        for channel in self._list_channels():
             name = channel.name
             yield ChannelRecord(
                 channel.realm, name, channel.number, channel.epoch, channel.last, channel.retention, channel.used_ms
             )
-            for each in channel.publications[channel.start :]:
-                whole = each if type(each) is Publication else each.encoded(name.encode())
-                yield PublicationRecord(whole.offset, whole.at_ms, whole.expires_ms, whole.frame)
+            for stored in channel.publications[channel.start :]:
+                publication = stored if type(stored) is Publication else stored.encoded(name.encode())
+                yield PublicationRecord(
+                    publication.offset, publication.at_ms, publication.expires_ms, publication.frame
+                )
             value = channel.retained
             if value is not None:
-                yield PublicationRecord(value.offset, value.at_ms, value.expires_ms, value.frame, True)
+                yield PublicationRecord(value.offset, value.at_ms, value.expires_ms, value.frame, retained=True)
+
         for key in self._keys:
             yield KeyRecord(*key)
 
@@ -118,23 +126,30 @@ class TransferableHistory(MemoryHistory):
         """Import the next chunk from ``pieces``, ignoring limits. Raises ``msgspec.DecodeError``."""
         for record in _decode(piece):
             if type(record) is PublicationRecord and self._importing is not None:
-                self._put(self._importing, record)
+                self._import_publication(self._importing, record)
             elif type(record) is ChannelRecord:
-                channel = self._importing = ChannelLog(record.realm, record.name, record.number, record.epoch)
-                channel.last, channel.used_ms = record.last, record.used_ms
-                channel.limit(record.retention)
-                self._realms.setdefault(record.realm, {})[record.name] = channel
-                self._channels += 1
+                self._importing = self._import_channel(record)
             elif type(record) is KeyRecord:
                 self._keys.add(record.owner, record.key, record.place, record.until_ms, record.digest)
             elif type(record) is CountersRecord:
-                self._next_number, self._forgotten = record.next_number, record.forgotten
+                self._next_number = record.next_number
+                self._purge_counters = record.forgotten
 
-    def _put(self, channel: ChannelLog, record: PublicationRecord) -> None:
+    def _import_channel(self, record: ChannelRecord) -> ChannelLog:
+        channel = ChannelLog(record.realm, record.name, record.number, record.epoch)
+        channel.last = record.last
+        channel.used_ms = record.used_ms
+        channel.limit(record.retention)
+        self._realms.setdefault(record.realm, {})[record.name] = channel
+        self._channel_count += 1
+        return channel
+
+    def _import_publication(self, channel: ChannelLog, record: PublicationRecord) -> None:
         publication = Publication(record.offset, record.at_ms, record.expires_ms, record.frame)
         if record.retained:
-            self._retain(channel, publication)
+            self._set_last_value(channel, publication)
             return
+
         channel.publications.append(publication)
         channel.bytes += len(record.frame)
         self._quota.add(channel.realm, len(record.frame) + OVERHEAD_BYTES)
@@ -143,5 +158,5 @@ class TransferableHistory(MemoryHistory):
 
     def clear(self) -> None:
         """Delete all channels and release their quota."""
-        for channel in [each for channels in self._realms.values() for each in channels.values()]:
-            self._forget(channel)
+        for channel in self._list_channels():
+            self._delete_channel(channel)

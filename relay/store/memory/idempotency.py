@@ -14,24 +14,24 @@ class IdempotencyCache:
     Keys are scoped by ``owner``, the number of the channel or queue.
     """
 
-    __slots__ = ("_age_clock", "_found", "_keys_max", "_order")
+    __slots__ = ("_age_clock", "_entries", "_keys_max", "_order")
 
-    def __init__(self, keys_max: int, past: AgeClock) -> None:
+    def __init__(self, keys_max: int, age_clock: AgeClock) -> None:
         self._keys_max = keys_max
-        self._age_clock = past
-        self._found: dict[tuple[int, str], tuple[int, int, int]] = {}
+        self._age_clock = age_clock
+        self._entries: dict[tuple[int, str], tuple[int, int, int]] = {}  # (owner, key): (position, until_ms, digest)
         # In insertion order. An entry whose deadline differs from the one in the dict has been replaced.
         self._order: deque[tuple[int, str, int]] = deque()
 
     def __len__(self) -> int:
-        return len(self._found)
+        return len(self._entries)
 
     def __iter__(self) -> Iterator[tuple[int, str, int, int, int]]:
         """Yield every key as the arguments of ``add``, oldest first."""
         for owner, key, until_ms in self._order:
-            found = self._found.get((owner, key))
-            if found is not None and found[1] == until_ms:
-                yield owner, key, *found
+            position, current_until_ms, digest = self._entries.get((owner, key), (0, None, 0))
+            if current_until_ms == until_ms:
+                yield owner, key, position, until_ms, digest
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
         """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
@@ -39,16 +39,17 @@ class IdempotencyCache:
         ``window_ms`` is the time for which keys are currently remembered (the idempotency window). The cache records
         each key's expiry time but not its window, so the expiry check assumes that the window has not changed.
         """
-        position, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
-        # Fast path: a new key.
-        return (position, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
+        position, until_ms, digest = self._entries.get((owner, key), (0, 0, 0))
+        if until_ms and until_ms > self._age_clock.end_ms(window_ms):
+            return position, digest
+        return None
 
     def add(self, owner: int, key: str, position: int, until_ms: int, digest: int) -> None:
         """Store ``position`` under ``key``, evicting the oldest key if the cache is full."""
-        self._found[owner, key] = position, until_ms, digest
+        self._entries[owner, key] = position, until_ms, digest
         self._order.append((owner, key, until_ms))
         while len(self._order) > self._keys_max:
-            self._forget_oldest()
+            self._evict_oldest()
 
     def sweep(self, keys_max: int) -> None:
         """Evict up to ``keys_max`` expired keys, oldest first.
@@ -58,13 +59,14 @@ class IdempotencyCache:
         """
         order = self._order
         now_ms = self._age_clock.end_ms(KEYS_MS)
-        for _ in range(keys_max):
-            if not order or order[0][2] > now_ms:
+        for _ in range(min(keys_max, len(order))):
+            _, _, until_ms = order[0]
+            if until_ms > now_ms:
                 return
-            self._forget_oldest()
+            self._evict_oldest()
 
-    def _forget_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         owner, key, until_ms = self._order.popleft()
-        found = self._found.get((owner, key))
-        if found is not None and found[1] == until_ms:
-            del self._found[owner, key]
+        _, current_until_ms, _ = self._entries.get((owner, key), (0, None, 0))
+        if current_until_ms == until_ms:
+            del self._entries[owner, key]

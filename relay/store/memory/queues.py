@@ -63,9 +63,13 @@ class MessagesByNumber:
         number = item.number
         self._by_number[number] = item
         self.bytes += len(item.frame) + OVERHEAD_BYTES
+
         if not numbers or numbers[-1] < number:
             numbers.append(number)
-        elif (index := bisect_right(numbers, number)) == 0 or numbers[index - 1] != number:
+            return
+
+        index = bisect_right(numbers, number)
+        if index == 0 or numbers[index - 1] != number:
             insort(numbers, number)
 
     def pop(self, number: int) -> QueueItem:
@@ -73,7 +77,7 @@ class MessagesByNumber:
         item = self._by_number.pop(number)
         self.bytes -= len(item.frame) + OVERHEAD_BYTES
         if len(self._numbers) > 2 * len(self._by_number) + CUT_MIN:
-            self._numbers = [each for each in self._numbers if each in self._by_number]
+            self._numbers = [candidate for candidate in self._numbers if candidate in self._by_number]
         return item
 
     def replace(self, number: int, item: QueueItem) -> None:
@@ -113,6 +117,18 @@ class MemoryQueue:
         """The bytes charged to the quota."""
         return self.waiting.bytes + self.dead.bytes
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the queue has messages or is paused."""
+        return bool(self.waiting or self.dead or self.paused)
+
+    def get_state(self) -> QueueState:
+        """Return the queue's counters."""
+        first = next((item.number for item in self.waiting.after(0)), 0)
+        return QueueState(
+            self.realm, self.name, len(self.waiting), len(self.dead), self.bytes, first, self.last, self.paused
+        )
+
 
 @implementer(IQueueStore)
 class MemoryQueues:
@@ -122,43 +138,47 @@ class MemoryQueues:
     are deleted when their number nears the limit.
     """
 
-    def __init__(self, options: Store, budget: StorageQuota, now_ms: Callable[[], int], past: AgeClock) -> None:
+    def __init__(self, options: Store, quota: StorageQuota, now_ms: Callable[[], int], age_clock: AgeClock) -> None:
         self._options = options
-        self._quota = budget
+        self._quota = quota
         self._now_ms = now_ms
         self._realms: dict[str, dict[str, MemoryQueue]] = {}
-        self._queues = 0
+        self._queue_count = 0
         self._next_id = 1
-        self._floor = 0  # the highest message number used by any deleted queue
-        self._keys = IdempotencyCache(options.keys_max, past)
-        self._sweeping: Iterator[MemoryQueue] = iter(())
+        self._number_floor = 0  # the highest message number used by any deleted queue
+        self._keys = IdempotencyCache(options.keys_max, age_clock)
+        self._sweep_cursor: Iterator[MemoryQueue] = iter(())
 
     # --- IQueueStore ----------------------------------------------------------------------------------------------
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        budget = self._quota
+        quota = self._quota
         for put in batch:
             size = len(put.frame) + OVERHEAD_BYTES
-            queue = self._get(put.realm, put.queue)
+            queue = self._get_queue(put.realm, put.queue)
             if queue is not None and put.key:
                 put.number = is_known(put, self._keys.find(queue.id, put.key, put.key_until_ms - put.at_ms))
                 if put.number:
                     continue
-            refused = budget.refuses(put.realm, size)
+
+            refusal = quota.refuses(put.realm, size)
             if put.queue_bytes_max and (queue.bytes if queue is not None else 0) + size > put.queue_bytes_max:
-                refused = f"the queue is full: its limit is {put.queue_bytes_max} bytes"
-            if not refused and queue is None:
+                refusal = f"the queue is full: its limit is {put.queue_bytes_max} bytes"
+            if not refusal and queue is None:
                 queue = self._create_queue(put.realm, put.queue)
-                refused = (
-                    "" if queue is not None else f"the store has {self._queues} queues, the limit (store.queues_max)"
-                )
-            if refused or queue is None:
-                put.error = Full(refused)
+                if queue is None:
+                    refusal = f"the store has {self._queue_count} queues, the limit (store.queues_max)"
+            if refusal or queue is None:
+                put.error = Full(refusal)
                 continue
-            number = put.number = queue.last = queue.last + 1
-            fields = put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame
-            queue.waiting.add(QueueItem(number, *fields))
-            budget.add(put.realm, size)
+
+            number = queue.last + 1
+            queue.last = number
+            put.number = number
+            queue.waiting.add(
+                QueueItem(number, put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame)
+            )
+            quota.add(put.realm, size)
             if put.expires_ms:
                 queue.expires = True
             if put.key:
@@ -170,12 +190,12 @@ class MemoryQueues:
         self, batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None
     ) -> None:
         for settlement in batch:
-            queue = self._get(settlement.realm, settlement.queue)
-            of_dead = settlement.action in (REVIVED, REMOVED)
-            if queue is None or settlement.number not in (queue.dead if of_dead else queue.waiting):
+            queue = self._get_queue(settlement.realm, settlement.queue)
+            is_dead_letter = settlement.action in (REVIVED, REMOVED)
+            if queue is None or settlement.number not in (queue.dead if is_dead_letter else queue.waiting):
                 settlement.error = NotFound(f"there is no message {settlement.number} in queue {settlement.queue}")
                 continue
-            self._settle(queue, settlement)
+            self._apply_settlement(queue, settlement)
         if done is not None:
             done(batch)
 
@@ -188,62 +208,48 @@ class MemoryQueues:
         dead: bool,
         done: Callable[[Sequence[QueueItem] | RelayError], None],
     ) -> None:
-        found = self._get(realm, queue)
+        stored_queue = self._get_queue(realm, queue)
         items: list[QueueItem] = []
-        if found is not None and limit > 0:
+        if stored_queue is not None and limit > 0:
             now_ms = self._now_ms()
-            room = READ_BYTES_MAX
-            for item in (found.dead if dead else found.waiting).after(after):
+            bytes_left = READ_BYTES_MAX
+            messages = stored_queue.dead if dead else stored_queue.waiting
+            for item in messages.after(after):
                 if not dead and 0 < item.expires_ms <= now_ms:
                     continue
                 items.append(item)
-                room -= len(item.frame)
-                if len(items) >= limit or room <= 0:
+                bytes_left -= len(item.frame)
+                if len(items) >= limit or bytes_left <= 0:
                     break
         done(items)
 
     def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
-        done(
-            [
-                QueueState(
-                    realm,
-                    name,
-                    len(each.waiting),
-                    len(each.dead),
-                    each.bytes,
-                    next((item.number for item in each.waiting.after(0)), 0),
-                    each.last,
-                    each.paused,
-                )
-                for realm, queues in self._realms.items()
-                for name, each in queues.items()
-                if each.waiting or each.dead or each.paused
-            ]
-        )
+        done([queue.get_state() for queue in self._list_queues() if queue.is_in_use])
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
-        found = self._get(realm, queue)
-        if found is None:
+        stored_queue = self._get_queue(realm, queue)
+        if stored_queue is None:
             done(0)
             return
-        items = found.dead if dead else found.waiting
+
+        items = stored_queue.dead if dead else stored_queue.waiting
         self._quota.add(realm, -items.bytes)
         if dead:
-            found.dead = MessagesByNumber()
+            stored_queue.dead = MessagesByNumber()
         else:
-            found.waiting = MessagesByNumber()
+            stored_queue.waiting = MessagesByNumber()
         done(len(items))
 
     def pause(self, realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
         """Pause or resume a queue. Fails with ``Full`` if creating the queue would exceed ``queues_max``."""
-        found = self._get(realm, queue)
-        if found is None and paused:
-            found = self._create_queue(realm, queue)
-            if found is None:
-                done(Full(f"the store has {self._queues} queues, the limit (store.queues_max)"))
+        stored_queue = self._get_queue(realm, queue)
+        if stored_queue is None and paused:
+            stored_queue = self._create_queue(realm, queue)
+            if stored_queue is None:
+                done(Full(f"the store has {self._queue_count} queues, the limit (store.queues_max)"))
                 return
-        if found is not None:
-            found.paused = paused
+        if stored_queue is not None:
+            stored_queue.paused = paused
         done(None)
 
     # --- trimming -------------------------------------------------------------------------------------------------
@@ -252,68 +258,76 @@ class MemoryQueues:
         """Remove expired messages from the next batch of queues."""
         now_ms = self._now_ms()
         self._keys.sweep(self._options.trim_rows)
-        left = SWEEP_MESSAGES
-        nearly_full = self._queues >= self._options.queues_max * FORGET_SHARE
+        scan_budget = SWEEP_MESSAGES
+        is_nearly_full = self._queue_count >= self._options.queues_max * FORGET_SHARE
+
         for _ in range(SWEEP_QUEUES):
-            queue = next(self._sweeping, None)
+            queue = next(self._sweep_cursor, None)
             if queue is None:
-                self._sweeping = iter([each for queues in self._realms.values() for each in queues.values()])
+                self._sweep_cursor = iter(self._list_queues())
                 return
-            if nearly_full and not (queue.waiting or queue.dead or queue.paused) and queue.keys_until_ms <= now_ms:
-                self._forget(queue)
+
+            if is_nearly_full and not queue.is_in_use and queue.keys_until_ms <= now_ms:
+                self._delete_queue(queue)
             if not queue.expires:
                 continue
-            left -= len(queue.waiting)
-            expiring = [each for each in queue.waiting.after(0) if each.expires_ms]
+
+            scan_budget -= len(queue.waiting)
+            expiring = [item for item in queue.waiting.after(0) if item.expires_ms]
             queue.expires = bool(expiring)
             for item in expiring:
                 if item.expires_ms + EXPIRED_GRACE_MS <= now_ms:
                     queue.waiting.pop(item.number)
                     self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
-            if left <= 0:
+            if scan_budget <= 0:
                 return
 
     # --- helpers --------------------------------------------------------------------------------------------------
 
-    def _get(self, realm: str, name: str) -> MemoryQueue | None:
+    def _list_queues(self) -> list[MemoryQueue]:
+        return [queue for queues in self._realms.values() for queue in queues.values()]
+
+    def _get_queue(self, realm: str, name: str) -> MemoryQueue | None:
         queues = self._realms.get(realm)
         return queues.get(name) if queues is not None else None
 
     def _create_queue(self, realm: str, name: str) -> MemoryQueue | None:
-        if self._queues >= self._options.queues_max:
+        if self._queue_count >= self._options.queues_max:
             return None
-        self._queues += 1
-        queue = self._realms.setdefault(realm, {})[name] = MemoryQueue(realm, name, self._next_id, self._floor)
+        self._queue_count += 1
+        queue = MemoryQueue(realm, name, self._next_id, last=self._number_floor)
+        self._realms.setdefault(realm, {})[name] = queue
         self._next_id += 1
         return queue
 
-    def _forget(self, queue: MemoryQueue) -> None:
-        self._floor = max(self._floor, queue.last)
+    def _delete_queue(self, queue: MemoryQueue) -> None:
+        self._number_floor = max(self._number_floor, queue.last)
         queues = self._realms[queue.realm]
         del queues[queue.name]
         if not queues:
             del self._realms[queue.realm]
-        self._queues -= 1
+        self._queue_count -= 1
 
-    def _settle(self, queue: MemoryQueue, settle: QueueSettlement) -> None:
-        number = settle.number
-        action = settle.action
+    def _apply_settlement(self, queue: MemoryQueue, settlement: QueueSettlement) -> None:
+        number = settlement.number
+        action = settlement.action
         if action in (ACKED, REMOVED):
-            item = (queue.waiting if action == ACKED else queue.dead).pop(number)
+            messages = queue.waiting if action == ACKED else queue.dead
+            item = messages.pop(number)
             self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
         elif action == RETRY:
             item = queue.waiting.get(number)
             queue.waiting.replace(
-                number, msgspec.structs.replace(item, deliveries=settle.deliveries, due_ms=settle.due_ms)
+                number, msgspec.structs.replace(item, deliveries=settlement.deliveries, due_ms=settlement.due_ms)
             )
         elif action == DEAD:
             item = queue.waiting.pop(number)
-            queue.dead.add(msgspec.structs.replace(item, deliveries=settle.deliveries, reason=settle.reason))
+            queue.dead.add(msgspec.structs.replace(item, deliveries=settlement.deliveries, reason=settlement.reason))
         elif action == REVIVED:
             item = queue.dead.pop(number)
             # Clear the expiry time, or the message would expire again at once.
             queue.waiting.add(
-                msgspec.structs.replace(item, deliveries=0, due_ms=settle.due_ms, expires_ms=0, reason="")
+                msgspec.structs.replace(item, deliveries=0, due_ms=settlement.due_ms, expires_ms=0, reason="")
             )
         else:
             raise AssertionError(f"no such action: {action}")

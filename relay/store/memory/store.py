@@ -52,7 +52,7 @@ class MemoryStore:
     Args:
         now_ms: Returns Unix time in milliseconds.
         random_bytes: The source of randomness for epochs.
-        past: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
+        age_clock: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
     """
 
     def __init__(
@@ -60,12 +60,12 @@ class MemoryStore:
         options: Store,
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
-        past: AgeClock | None = None,
+        age_clock: AgeClock | None = None,
     ) -> None:
-        past = past or AgeClock(now_ms, now_ms)
+        age_clock = age_clock or AgeClock(now_ms, now_ms)
         self.budget = StorageQuota(options.memory_bytes_max, options.realm_bytes_max)
-        self.history = MemoryHistory(options, self.budget, now_ms, random_bytes, past)
-        self.queues = MemoryQueues(options, self.budget, now_ms, past)
+        self.history = MemoryHistory(options, self.budget, now_ms, random_bytes, age_clock)
+        self.queues = MemoryQueues(options, self.budget, now_ms, age_clock)
         self.presence = MemoryPresence(options.users_max)
 
     def sweep(self) -> None:

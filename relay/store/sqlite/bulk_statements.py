@@ -58,35 +58,47 @@ class BulkStatement:
     def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> None:
         """Execute the statement for all ``rows``, in order."""
         start = 0
-        left = len(rows)
-        while left:
-            count = self._next(left)
-            connection.execute(self._statement(count), list(chain.from_iterable(rows[start : start + count])))
+        rows_left = len(rows)
+        while rows_left:
+            count = self._next_row_count(rows_left)
+            connection.execute(self._sql_for(count), list(chain.from_iterable(rows[start : start + count])))
             start += count
-            left -= count
+            rows_left -= count
 
     def texts(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> list[str]:
         """Run a query that returns one comma-separated string (or '' or NULL), and return all the items."""
-        found: list[str] = []
+        items: list[str] = []
         start = 0
-        left = len(rows)
-        while left:
-            count = self._next(left)
-            flat = list(chain.from_iterable(rows[start : start + count]))
-            text = connection.execute(self._statement(count), flat).fetchone()[0]
+        rows_left = len(rows)
+        while rows_left:
+            count = self._next_row_count(rows_left)
+            parameters = list(chain.from_iterable(rows[start : start + count]))
+            text = connection.execute(self._sql_for(count), parameters).fetchone()[0]
             if text:
-                found += text.split(",")
+                items += text.split(",")
             start += count
-            left -= count
-        return found
+            rows_left -= count
+        return items
 
-    def _next(self, left: int) -> int:
-        """Return how many of the ``left`` remaining rows to put in the next statement."""
-        return left if left <= EXACT_MAX else 1 << min(left.bit_length() - 1, self._power_max)
+    def _next_row_count(self, rows_left: int) -> int:
+        """Return how many of the remaining rows to put in the next statement."""
+        if rows_left <= EXACT_MAX:
+            return rows_left
+        power = min(rows_left.bit_length() - 1, self._power_max)
+        return 1 << power
 
-    def _statement(self, count: int) -> str:
+    def _sql_for(self, count: int) -> str:
         sql = self._statements.get(count)
         if sql is None:
             row = "(" + ",".join("?" * self._columns) + ")"
             sql = self._statements[count] = self._sql.replace("{rows}", ",".join([row] * count))
         return sql
+
+
+def parse_integer_rows(text: str | None, *, columns: int) -> list[tuple[int, ...]]:
+    """Split the comma-separated integers from ``group_concat`` into rows. Raises ``ValueError`` if malformed."""
+    if not text:
+        return []
+    numbers = map(int, text.split(","))
+    # All of zip's arguments are the same iterator, so each row takes the next ``columns`` numbers.
+    return list(zip(*[numbers] * columns, strict=True))

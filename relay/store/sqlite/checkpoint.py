@@ -59,10 +59,10 @@ class Checkpointer:
 
     def __init__(self, path: str, counter: int) -> None:
         self._path = path
-        self._copying = threading.Lock()
-        self._started = counter
-        self._ended = counter
-        self._copied = counter
+        self._lock = threading.Lock()
+        self._started_counter = counter
+        self._committed_counter = counter
+        self._checkpointed_counter = counter
         self.synced = counter
         """A value of the commit counter at which the file was fully checkpointed and synced."""
         self.steps = 0
@@ -71,15 +71,15 @@ class Checkpointer:
     @property
     def idle(self) -> bool:
         """Whether the log is fully checkpointed. If so, the next transaction must call ``begin`` and ``end``."""
-        return self._ended <= self._copied
+        return self._committed_counter <= self._checkpointed_counter
 
     def begin(self, counter: int) -> None:
         """Record that a transaction is about to commit. The transaction must write to the log."""
-        self._started = counter
+        self._started_counter = counter
 
     def end(self) -> None:
         """Record that the transaction announced by ``begin`` has committed."""
-        self._ended = self._started
+        self._committed_counter = self._started_counter
 
     def copy(self, connection: sqlite3.Connection, *, by_writer: bool) -> int:
         """Run a passive checkpoint. If the disk is full, the checkpoint is postponed.
@@ -93,10 +93,12 @@ class Checkpointer:
         Raises:
             StoreFailed: For any error other than a full disk or a locked file.
         """
-        with self._copying:
+        with self._lock:
             if self.idle and not by_writer:
                 return 0
-            steps, ended = self.steps, self._ended
+
+            steps_before = self.steps
+            committed_before = self._committed_counter
             try:
                 _, pages, copied = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
                 page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
@@ -104,8 +106,10 @@ class Checkpointer:
                 if is_busy(error) or is_full(error, self._path):
                     return 0
                 raise StoreFailed(f"{self._path}: {error}") from error
+
             if pages == copied:
-                self._copied = self._started
-                if steps == self.steps and not steps % 2:  # otherwise SQLite has not synced the file
-                    self.synced = ended
+                self._checkpointed_counter = self._started_counter
+                overlapped_commit = steps_before != self.steps or steps_before % 2 == 1
+                if not overlapped_commit:  # otherwise SQLite has not synced the file
+                    self.synced = committed_before
             return max(0, int(pages)) * page_bytes

@@ -52,12 +52,12 @@ class CheckedTable(NamedTuple):
     message: str = "frame"
 
 
-_JOB: Final = "queue, number, at_ms, due_ms, expires_ms, priority, deliveries"
+_MESSAGE_NUMBERS: Final = "queue, number, at_ms, due_ms, expires_ms, priority, deliveries"
 TABLES: Final = (
     CheckedTable("publications", ("id",), "channel, offset, at_ms, expires_ms, more"),
     CheckedTable("retained", ("realm", "channel"), "channel, offset, at_ms, expires_ms"),
-    CheckedTable("messages", ("id",), _JOB, "ordering_key"),
-    CheckedTable("dead", ("id",), _JOB, "ordering_key"),
+    CheckedTable("messages", ("id",), _MESSAGE_NUMBERS, "ordering_key"),
+    CheckedTable("dead", ("id",), _MESSAGE_NUMBERS, "ordering_key"),
     CheckedTable("last_values", ("realm", "channel"), "at_ms, expires_ms", "channel"),
     CheckedTable("session_parts", ("session", "part"), "session", "part", "value"),
     CheckedTable("session_frames", ("id",), "id"),
@@ -90,8 +90,9 @@ def adjusted(stored: str, before: Sequence[str], after: Sequence[str]) -> str:
     ``stored`` is the column with the old checksum. ``before`` and ``after`` are SQL expressions for the old and new
     values.
     """
-    terms = [*(f" - {each} % {MODULUS}" for each in before), *(f" + {each} % {MODULUS}" for each in after)]
-    total = f"(({stored}{''.join(terms)}) % {MODULUS} + {MODULUS}) % {MODULUS}"
+    subtractions = "".join(f" - {value} % {MODULUS}" for value in before)
+    additions = "".join(f" + {value} % {MODULUS}" for value in after)
+    total = f"(({stored}{subtractions}{additions}) % {MODULUS} + {MODULUS}) % {MODULUS}"
     return f"CASE {stored} WHEN {MISSING} THEN {MISSING} ELSE {total} END"
 
 
@@ -102,9 +103,10 @@ def scan(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[An
 
     The query returns a single row, so that it takes the GIL only once (see ``bulk_statements``).
     """
-    key, message = ", ".join(table.key), table.message
+    key = ", ".join(table.key)
+    message = table.message
     where = f"WHERE ({key}) > ({', '.join('?' * len(after))})" if after else ""
-    text, messages = connection.execute(
+    columns_json, messages = connection.execute(
         f"SELECT json_group_array(json_array(json_array({key}), checksum, length(CAST({message} AS BLOB)),"
         f" {table.text}, {table.numbers})), CAST(group_concat({message}, '') AS BLOB) FROM (SELECT t.* FROM (SELECT *,"
         f" sum(size) OVER (ORDER BY {key} ROWS UNBOUNDED PRECEDING) - size AS before FROM (SELECT {key},"
@@ -112,12 +114,13 @@ def scan(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[An
         f" CROSS JOIN {table.name} t USING ({key}) WHERE before < {PAGE_BYTES} ORDER BY {key})",
         after,
     ).fetchone()
+
     rows = []
     start = 0
     try:
-        for found, stored, size, name, *numbers in msgspec.json.decode(text):
+        for row_key, stored, size, name, *numbers in msgspec.json.decode(columns_json):
             message_bytes = (messages or b"")[start : start + size]
-            rows.append(ScannedRow(found, stored, checksum(message_bytes, sum(numbers), name)))
+            rows.append(ScannedRow(row_key, stored, checksum(message_bytes, sum(numbers), name)))
             start += size
         if after and rows and rows[-1].key <= list(after):
             raise ValueError("the keys are out of order")
@@ -147,29 +150,34 @@ class ChecksumBackfill:
         """Process the next page, in the caller's transaction. Return False if there was none."""
         if self._finished:
             return False
+
         execute = self._connection.execute
         for table in TABLES:
             counter = (BACKFILL + table.name,)
             position = execute("SELECT value FROM counters WHERE name = ?", counter).fetchone()
             if position is None:
                 continue
-            numbered = table.key == ("id",)
-            rows = scan(self._connection, table, position if numbered else self._after)
+
+            has_integer_key = table.key == ("id",)
+            rows = scan(self._connection, table, position if has_integer_key else self._after)
             if not rows:
                 self._after = ()
                 execute("DELETE FROM counters WHERE name = ?", counter)
                 continue
-            same = " AND ".join(f"{table.name}.{each} = w.{each}" for each in table.key)
+
+            keys_match = " AND ".join(f"{table.name}.{column} = w.{column}" for column in table.key)
             update = BulkStatement(
                 f"WITH w ({', '.join(table.key)}, actual) AS (VALUES {{rows}})"
-                f" UPDATE {table.name} SET checksum = w.actual FROM w WHERE {same}",
+                f" UPDATE {table.name} SET checksum = w.actual FROM w WHERE {keys_match}",
                 len(table.key) + 1,
             )
             update.run(self._connection, [(*row.key, row.actual) for row in rows if row.stored == MISSING])
-            if numbered:
+
+            if has_integer_key:
                 execute("UPDATE counters SET value = ? WHERE name = ?", (*rows[-1].key, *counter))
             else:
                 self._after = rows[-1].key
             return True
+
         self._finished = True
         return False

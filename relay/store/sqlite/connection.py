@@ -18,7 +18,15 @@ def connect(
     Args:
         without_log: Read the main file only, ignoring its WAL. The file must not be open elsewhere.
     """
-    mode = "ro&immutable=1" if without_log else "ro" if readonly else "rwc" if create else "rw"
+    if without_log:
+        mode = "ro&immutable=1"
+    elif readonly:
+        mode = "ro"
+    elif create:
+        mode = "rwc"
+    else:
+        mode = "rw"
+
     quoted = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
     connection = sqlite3.connect(
         f"file:{quoted}?mode={mode}",
@@ -28,6 +36,7 @@ def connect(
         cached_statements=STATEMENTS_CACHED,
         timeout=BUSY_MS / 1000,
     )
+
     try:
         connection.execute(f"PRAGMA cache_size = -{max(1, cache_bytes // 1024)}")
         connection.execute("PRAGMA synchronous = FULL")

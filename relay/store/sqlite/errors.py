@@ -79,10 +79,10 @@ def can_grow(path: str) -> bool:
 
     The test writes to a temporary file next to ``path``, at an offset beyond the size of the store's largest file.
     """
-    sizes = [os.stat(each).st_size for each in (path, f"{path}-wal") if os.path.exists(each)]
-    probe = path + PROBE_SUFFIX
+    sizes = [os.stat(file_path).st_size for file_path in (path, f"{path}-wal") if os.path.exists(file_path)]
+    probe_path = path + PROBE_SUFFIX
     try:
-        descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(probe_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             return os.pwrite(descriptor, bytes(PROBE_BYTES), max(sizes, default=0)) == PROBE_BYTES
         finally:
@@ -91,7 +91,7 @@ def can_grow(path: str) -> bool:
         return error.errno not in NO_ROOM
     finally:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(probe)
+            os.unlink(probe_path)
 
 
 def primary_code(error: sqlite3.Error) -> int:

@@ -75,12 +75,14 @@ class StoreFile:
             ) from None
         except OSError as error:
             raise ConfigError(f"{self.path}: {error.strerror}") from None
+
         try:
             refuse_foreign_log(self.marks)
             connection = self._connect()
         except BaseException:
             self.close()
             raise
+
         try:
             self._mark_in_use(connection)
         except BaseException as error:
@@ -95,13 +97,13 @@ class StoreFile:
 
     def _mark_in_use(self, connection: sqlite3.Connection) -> None:
         """Mark the file as in use, and check whether it has been replaced by an older copy or another file."""
-        known = generation_of(connection)
-        self.rollback_reason = self.marks.rollback_reason(known)
-        generation = known
+        stored_generation = generation_of(connection)
+        self.rollback_reason = self.marks.rollback_reason(stored_generation)
+        generation = stored_generation
         if generation is None or self.rollback_reason:
-            generation = FileGeneration(
-                int.from_bytes(os.urandom(LINEAGE_BYTES), "big") + 1, generation.counter if generation else 0
-            )
+            lineage = int.from_bytes(os.urandom(LINEAGE_BYTES), "big") + 1
+            generation = FileGeneration(lineage, generation.counter if generation else 0)
+
         try:
             self.marks.begin(generation)
             counter = advance_counter(connection, generation.lineage, in_use=True, reset=bool(self.rollback_reason))
@@ -109,7 +111,7 @@ class StoreFile:
         except (sqlite3.Error, OSError) as error:
             if self.rollback_reason or not is_full(error, self.path):
                 raise
-            if known is None:
+            if stored_generation is None:
                 self.marks.forget()
             return  # a node may start on a full disk
         self.marks.write(counter, copied)
@@ -130,6 +132,7 @@ class StoreFile:
             with contextlib.suppress(FileNotFoundError):
                 files.unlink(self.path + suffix)
         files.sync_directory(os.path.dirname(self.path))  # the old WAL must never be applied to the new file
+
         files.rename(source, self.path)
         files.sync_directory(os.path.dirname(self.path))
         connection = self._connect()
@@ -162,6 +165,7 @@ class StoreFile:
             raise self.refusal(error) from None
         finally:
             os.umask(old_mask)
+
         try:
             prepare(connection, self.path)
             connection.close()  # SQLite refuses to checkpoint on a connection that has just changed the schema
@@ -169,9 +173,9 @@ class StoreFile:
             connection.execute(NO_TEMPORARY_FILES)
             _checkpoint_wal(connection, self.path)
             if os.path.getsize(self.path) <= CHECK_BYTES_MAX:
-                found = quick_check(connection)
-                if found:
-                    raise ConfigError(damaged(self.path, found))
+                problem = quick_check(connection)
+                if problem:
+                    raise ConfigError(damaged(self.path, problem))
         except sqlite3.Error as error:
             connection.close()
             raise self.refusal(error) from None
@@ -223,34 +227,37 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
     application = connection.execute("PRAGMA application_id").fetchone()[0]
     version = connection.execute("PRAGMA user_version").fetchone()[0]
     tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
+
     if not tables and not version:
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-        _script(connection, f"{SCHEMA} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};")
+        _run_script(connection, f"{SCHEMA} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};")
         tables = set(TABLES)
     elif application != APPLICATION_ID:
         raise ConfigError(f"{path} is not a relay store")
     elif version > VERSION:
         raise ConfigError(f"{path} has version {version}, from a newer relay; this one supports up to {VERSION}")
     else:
-        for each in range(version, VERSION):
-            _script(connection, f"{MIGRATIONS[each]} PRAGMA user_version = {each + 1};")
+        for old_version in range(version, VERSION):
+            _run_script(connection, f"{MIGRATIONS[old_version]} PRAGMA user_version = {old_version + 1};")
             tables = set(TABLES)
-    missing = [each for each in TABLES if each not in tables]
+
+    missing = [table for table in TABLES if table not in tables]
     if missing:
         raise ConfigError(damaged(path, f"table {missing[0]} is missing"))
+
     mode = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
     if mode != "wal":
         raise ConfigError(f"{path}: this file system has no shared memory for SQLite's write-ahead log")
 
 
-def _script(connection: sqlite3.Connection, sql: str) -> None:
+def _run_script(connection: sqlite3.Connection, sql: str) -> None:
     """Execute the statements in ``sql`` in one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     try:
-        for each in sql.split(";"):
-            if each.strip():
+        for statement in sql.split(";"):
+            if statement.strip():
                 # SQLite stores the schema text, and one corrupt page of it ruins the file, so keep it short.
-                connection.execute(" ".join(each.split()))
+                connection.execute(" ".join(statement.split()))
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:

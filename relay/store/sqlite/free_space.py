@@ -36,11 +36,12 @@ class FreeSpace:
     def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:
         self._connection = connection
         self._path = path
-        self._max = file_bytes_max
+        self._file_bytes_max = file_bytes_max
         self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
-        self._transactions = 0
+        self._transactions_since_measured = 0
         self.bytes = 0
         self.refusing = ""
+
         page_max = (file_bytes_max + file_bytes_max // RESERVE_SHARE + RESERVE_BYTES) // self._page_bytes
         connection.execute(f"PRAGMA max_page_count = {page_max}")
         self.measure()
@@ -49,13 +50,14 @@ class FreeSpace:
     def used_bytes(self) -> int:
         """The total size of the pages in use."""
         execute = self._connection.execute
-        pages: int = execute("PRAGMA page_count").fetchone()[0] - execute("PRAGMA freelist_count").fetchone()[0]
-        return pages * self._page_bytes
+        pages: int = execute("PRAGMA page_count").fetchone()[0]
+        free_pages: int = execute("PRAGMA freelist_count").fetchone()[0]
+        return (pages - free_pages) * self._page_bytes
 
     def measure(self) -> None:
         """Measure the free space again."""
-        self.bytes = self._max - self.used_bytes
-        self._transactions = 0
+        self.bytes = self._file_bytes_max - self.used_bytes
+        self._transactions_since_measured = 0
 
     def begin(self, refusing: str = "") -> None:
         """Start a transaction. If ``refusing`` is not empty, reject all new data with that error message."""
@@ -63,8 +65,9 @@ class FreeSpace:
         if refusing:
             self.bytes = 0
             return
-        self._transactions += 1
-        if self._transactions >= MEASURE_EVERY or self.bytes < NEARLY_FULL_BYTES:
+
+        self._transactions_since_measured += 1
+        if self._transactions_since_measured >= MEASURE_EVERY or self.bytes < NEARLY_FULL_BYTES:
             self.measure()
 
     def refuses(self, size: int) -> str:
@@ -72,5 +75,5 @@ class FreeSpace:
         if self.refusing:
             return self.refusing
         if self.bytes < size:
-            return f"the store is full: {self._path} is at its limit of {self._max} bytes"
+            return f"the store is full: {self._path} is at its limit of {self._file_bytes_max} bytes"
         return ""

@@ -20,10 +20,10 @@ from relay.store.sqlite.packing import FRAME_BYTES_MAX, ROW_BYTES_MAX, frames_pe
 from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 
-_WRITE: Final = BulkStatement(
+_INSERT_PUBLICATIONS: Final = BulkStatement(
     f"{INSERT} publications (realm, channel, offset, at_ms, expires_ms, frame, checksum, more) VALUES {{rows}}", 8
 )
-_RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
+_REPLACE_LAST_VALUES: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
 
 
 class _Run:
@@ -49,18 +49,18 @@ class ChannelWriter:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        names: RowCache,
+        row_cache: RowCache,
         keys: IdempotencyKeys,
-        room: FreeSpace,
+        free_space: FreeSpace,
         options: Store,
-        past: AgeClock,
+        age_clock: AgeClock,
     ) -> None:
         self._connection = connection
-        self._names = names
+        self._row_cache = row_cache
         self._keys = keys
-        self._room = room
+        self._free_space = free_space
         self._options = options
-        self._age_clock = past
+        self._age_clock = age_clock
         self._rows: list[tuple[Any, ...]] = []
         self._retained: dict[int, tuple[Any, ...]] = {}
         self._runs: list[_Run] = []  # ``flush`` packs them, so that a replica's reactor thread does not have to
@@ -77,16 +77,16 @@ class ChannelWriter:
         keys = []
         for append in batch:
             if append.key:
-                channel = self._names.channel(append.realm, append.channel, 0)
+                channel = self._row_cache.channel(append.realm, append.channel)
                 if channel is not None:
                     keys.append((channel.realm.number, channel.number, append.key))
         return keys
 
     def append(self, batch: Iterable[HistoryAppend]) -> None:
         """Append publications. Each item without an error is stored when the transaction commits."""
-        realms = self._names.realms
-        budget = self._names.budget
-        room = self._room
+        realms = self._row_cache.realms
+        quota = self._row_cache.budget
+        free_space = self._free_space
         rows = self._rows
         for append in batch:
             realm = realms.get(append.realm)
@@ -94,49 +94,56 @@ class ChannelWriter:
             frames = [append.frame, *append.more]
             frame_bytes = sum(map(len, frames))
             size = frame_bytes + OVERHEAD_BYTES * len(frames)
+
             # Most publications are far from any limit, and skip the detailed checks below.
-            tight = room.bytes < size or (budget.realm_bytes_max and budget.refuses(append.realm, size))
-            if tight and append.more:
+            is_short_of_space = free_space.bytes < size or (quota.realm_bytes_max and quota.refuses(append.realm, size))
+            if is_short_of_space and append.more:
                 self._append_singly(append)
                 continue
             if channel is None:
-                channel = self._find(append, size)
+                channel = self._find_or_create_channel(append, size)
                 if channel is None:
                     continue
-            if append.key and self._repeated(channel, append):
+            if append.key and self._detect_duplicate(channel, append):
                 continue
-            if (tight or append.retained) and not self._fits(channel, append, size):
+            if (is_short_of_space or append.retained) and not self._check_space(channel, append, size):
                 continue
+
             if not channel.changed:
-                self._names.touch_channel(channel)
-            append.offset, append.epoch = channel.last + 1, channel.epoch
+                self._row_cache.touch_channel(channel)
+            append.offset = channel.last + 1
+            append.epoch = channel.epoch
             channel.last += len(frames)
             channel.count += len(frames)
             channel.bytes += frame_bytes
             channel.used_ms = append.at_ms
-            room.bytes -= size
-            budget.add(append.realm, size)
+            free_space.bytes -= size
+            quota.add(append.realm, size)
+
             if append.more and frame_bytes <= FRAME_BYTES_MAX * len(frames):
                 self._runs.append(_Run(channel, append.at_ms, append.expires_ms, frames, frame_bytes))
             else:
-                number, at_ms, expires_ms = channel.number, append.at_ms, append.expires_ms
+                number = channel.number
+                at_ms = append.at_ms
+                expires_ms = append.expires_ms
                 for offset, frame in enumerate(frames, append.offset):
-                    summed = checksum(frame, number + offset + at_ms + expires_ms)
-                    rows.append((channel.realm.number, number, offset, at_ms, expires_ms, frame, summed, 0))
+                    row_checksum = checksum(frame, number + offset + at_ms + expires_ms)
+                    rows.append((channel.realm.number, number, offset, at_ms, expires_ms, frame, row_checksum, 0))
+
             retention = append.retention
             if retention is not channel.retention:
                 channel.retention = retention
-            if (retention.messages_max and channel.count > retention.messages_max) or (
-                retention.bytes_max and channel.bytes > retention.bytes_max
-            ):
+            has_too_many = retention.messages_max and channel.count > retention.messages_max
+            if has_too_many or (retention.bytes_max and channel.bytes > retention.bytes_max):
                 self.over_limit[channel] = None
+
             if append.key:
                 owner = channel.realm.number, channel.number
                 self._keys.add(*owner, append.key, append.offset, append.key_until_ms, append.digest)
             if append.retained:
-                self._retain(channel, append)
+                self._set_last_value(channel, append)
 
-    def _pack(self) -> None:
+    def _pack_runs(self) -> None:
         """Turn the buffered runs (consecutive publications that were appended together) into rows.
 
         A run joins the channel's previous one if it has the same timestamps, continues its offsets, and fits.
@@ -144,31 +151,35 @@ class ChannelWriter:
         joined: list[_Run] = []
         latest: dict[ChannelRow, _Run] = {}
         for run in self._runs:
-            row = latest.get(run.channel)
+            previous = latest.get(run.channel)
             if (
-                row is not None
-                and row.at_ms == run.at_ms
-                and row.expires_ms == run.expires_ms
-                and row.last + len(run.frames) == run.last
-                and row.size + run.size <= ROW_BYTES_MAX
+                previous is not None
+                and previous.at_ms == run.at_ms
+                and previous.expires_ms == run.expires_ms
+                and previous.last + len(run.frames) == run.last
+                and previous.size + run.size <= ROW_BYTES_MAX
             ):
-                row.frames += run.frames
-                row.last = run.last
-                row.size += run.size
+                previous.frames += run.frames
+                previous.last = run.last
+                previous.size += run.size
             else:
                 latest[run.channel] = run
                 joined.append(run)
         self._runs.clear()
-        for row in joined:
-            realm, number, at_ms, expires_ms = row.channel.realm.number, row.channel.number, row.at_ms, row.expires_ms
-            count = len(row.frames)
-            step = frames_per_row(count, row.size)
+
+        for run in joined:
+            realm = run.channel.realm.number
+            number = run.channel.number
+            count = len(run.frames)
+            first_offset = run.last - count + 1
+            step = frames_per_row(count, run.size)
             for start in range(0, count, step):
-                frames = row.frames[start : start + step]
-                packed, more = pack(frames), len(frames) - 1
-                last = row.last - count + start + 1 + more
-                summed = checksum(packed, number + last + at_ms + expires_ms + more)
-                self._rows.append((realm, number, last, at_ms, expires_ms, packed, summed, more))
+                frames = run.frames[start : start + step]
+                packed = pack(frames)
+                more = len(frames) - 1
+                last_offset = first_offset + start + more
+                row_checksum = checksum(packed, number + last_offset + run.at_ms + run.expires_ms + more)
+                self._rows.append((realm, number, last_offset, run.at_ms, run.expires_ms, packed, row_checksum, more))
                 self.saved_rows += more
 
     def _append_singly(self, run: HistoryAppend) -> None:
@@ -176,13 +187,15 @@ class ChannelWriter:
 
         This is used when the store may have space for only some of them.
         """
-        for index, each in enumerate(run.split()):
-            self.append((each,))
-            if each.error is not None:
-                run.error, run.partly_stored = each.error, index
+        for index, publication in enumerate(run.split()):
+            self.append((publication,))
+            if publication.error is not None:
+                run.error = publication.error
+                run.partly_stored = index
                 return
-            if not index:
-                run.offset, run.epoch = each.offset, each.epoch
+            if index == 0:
+                run.offset = publication.offset
+                run.epoch = publication.epoch
 
     def import_channel(
         self,
@@ -199,39 +212,40 @@ class ChannelWriter:
         have this ``epoch``. Offsets that the channel already has are skipped, and new publications continue after
         ``last``.
         """
-        channel = self._names.channel(realm, name, self._options.channels_max)
+        channel = self._row_cache.channel(realm, name, self._options.channels_max)
         if channel is None:
             return
         if not channel.last:
             channel.epoch = epoch
         if not channel.changed:
-            self._names.touch_channel(channel)
-        for each in publications:
-            if each.offset > channel.last:
-                channel.last = each.offset - 1
-                self.append((each,))
+            self._row_cache.touch_channel(channel)
+
+        for publication in publications:
+            if publication.offset > channel.last:
+                channel.last = publication.offset - 1
+                self.append((publication,))
         if retained is not None:
-            self._retain(channel, retained)
+            self._set_last_value(channel, retained)
         channel.last = max(channel.last, last)
 
     def purge(self, realm: str, name: str) -> RelayError | None:
         """Delete a channel and its history."""
         self.flush()
-        channel = self._names.channel(realm, name, 0)
+        channel = self._row_cache.channel(realm, name)
         if channel is not None:
-            self._names.forget_channel(channel, name)
+            self._row_cache.forget_channel(channel, name)
             self.over_limit.pop(channel, None)
         return None
 
     def flush(self) -> None:
         """Write the buffered rows."""
         if self._runs:
-            self._pack()
+            self._pack_runs()
         if self._rows:
-            _WRITE.run(self._connection, self._rows)
+            _INSERT_PUBLICATIONS.run(self._connection, self._rows)
             self._rows.clear()
         if self._retained:
-            _RETAIN.run(self._connection, list(self._retained.values()))
+            _REPLACE_LAST_VALUES.run(self._connection, list(self._retained.values()))
             self._retained.clear()
 
     def rolled_back(self) -> None:
@@ -241,52 +255,54 @@ class ChannelWriter:
         self._retained.clear()
         self.over_limit.clear()
 
-    def _find(self, append: HistoryAppend, size: int) -> ChannelRow | None:
+    def _find_or_create_channel(self, append: HistoryAppend, size: int) -> ChannelRow | None:
         """Find or create the publication's channel. If a limit prevents that, set ``append.error`` and return None."""
-        names = self._names
-        channel = names.channel(append.realm, append.channel, 0)
+        row_cache = self._row_cache
+        channel = row_cache.channel(append.realm, append.channel)
         if channel is not None:
             return channel
-        refused = self._room.refuses(size) or names.budget.refuses(append.realm, size)
-        if not refused:
-            channel = names.channel(append.realm, append.channel, self._options.channels_max)
+
+        refusal = self._free_space.refuses(size) or row_cache.budget.refuses(append.realm, size)
+        if not refusal:
+            channel = row_cache.channel(append.realm, append.channel, self._options.channels_max)
             if channel is not None:
                 return channel
-            refused = f"the store has {names.channels} channels, the maximum (store.channels_max)"
-        append.error = Full(refused)
+            refusal = f"the store has {row_cache.channels} channels, the maximum (store.channels_max)"
+        append.error = Full(refusal)
         return None
 
-    def _fits(self, channel: ChannelRow, append: HistoryAppend, size: int) -> bool:
+    def _check_space(self, channel: ChannelRow, append: HistoryAppend, size: int) -> bool:
         """Return whether there is space for the publication. If there is not, set ``append.error``.
 
         To make space, this may first trim the older publications that the new one would displace.
         """
         if append.retained:
             size = 2 * size - channel.retained_bytes  # once in the history, once as the last value
-        refused = self._room.refuses(size)
-        if not refused:
-            refused = self._names.budget.refuses(append.realm, size)
-            if refused:
+
+        refusal = self._free_space.refuses(size)
+        if not refusal:
+            refusal = self._row_cache.budget.refuses(append.realm, size)
+            if refusal:
                 self.flush()
                 now_ms = self._age_clock.end_ms(append.retention.age_ms_max)
-                target = PruneTarget(append.retention, 1, len(append.frame), now_ms)
-                prune(self._connection, self._names, channel, target, ROWS_MAX)
-                refused = self._names.budget.refuses(append.realm, size)
-        if refused:
-            append.error = Full(refused)
-        return not refused
+                target = PruneTarget(append.retention, incoming=1, incoming_bytes=len(append.frame), now_ms=now_ms)
+                prune(self._connection, self._row_cache, channel, target, ROWS_MAX)
+                refusal = self._row_cache.budget.refuses(append.realm, size)
+        if refusal:
+            append.error = Full(refusal)
+        return not refusal
 
-    def _repeated(self, channel: ChannelRow, append: HistoryAppend) -> bool:
+    def _detect_duplicate(self, channel: ChannelRow, append: HistoryAppend) -> bool:
         window_ms = append.key_until_ms - append.at_ms
         append.offset = is_known(append, self._keys.find(channel.number, append.key, window_ms))
         append.epoch = channel.epoch
         return append.offset > 0
 
-    def _retain(self, channel: ChannelRow, append: HistoryAppend) -> None:
+    def _set_last_value(self, channel: ChannelRow, append: HistoryAppend) -> None:
         size = len(append.frame) + OVERHEAD_BYTES
-        self._names.budget.add(channel.realm.name, size - channel.retained_bytes)
-        self._room.bytes -= size
+        self._row_cache.budget.add(channel.realm.name, size - channel.retained_bytes)
+        self._free_space.bytes -= size
         channel.retained_bytes = size
         numbers = channel.number, append.offset, append.at_ms, append.expires_ms
-        summed = checksum(append.frame, sum(numbers))
-        self._retained[channel.number] = (channel.realm.number, *numbers, append.frame, summed)
+        row_checksum = checksum(append.frame, sum(numbers))
+        self._retained[channel.number] = (channel.realm.number, *numbers, append.frame, row_checksum)

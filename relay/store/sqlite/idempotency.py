@@ -32,11 +32,11 @@ _FOREVER_MS: Final = 1 << 62
 class IdempotencyKeys:
     """The idempotency keys of all channels and queues."""
 
-    def __init__(self, connection: sqlite3.Connection, keys_max: int, past: AgeClock) -> None:
+    def __init__(self, connection: sqlite3.Connection, keys_max: int, age_clock: AgeClock) -> None:
         self._connection = connection
-        self._age_clock = past
+        self._age_clock = age_clock
         self._keys_max = keys_max
-        self._found: dict[tuple[int, str], tuple[int, int, int]] = {}
+        self._entries: dict[tuple[int, str], tuple[int, int, int]] = {}
         self._added: list[tuple[int, int, str, int, int, int]] = []
         self._count = 0
         self.recount()
@@ -47,11 +47,12 @@ class IdempotencyKeys:
 
     def look_up(self, keys: Sequence[tuple[int, int, str]]) -> None:
         """Load the given (realm, owner, key) entries for ``find``. The owner identifies a channel or queue."""
-        rows = [(number, *each) for number, each in enumerate(keys)]
-        numbers = [int(each) for each in _FIND.texts(self._connection, rows)]
-        for index in range(0, len(numbers), 4):
-            _, owner, key = keys[numbers[index]]
-            self._found[owner, key] = numbers[index + 1], numbers[index + 2], numbers[index + 3]
+        rows = [(index, *scoped_key) for index, scoped_key in enumerate(keys)]
+        numbers = [int(text) for text in _FIND.texts(self._connection, rows)]
+        for start in range(0, len(numbers), 4):
+            index, position, until_ms, digest = numbers[start : start + 4]
+            _, owner, key = keys[index]
+            self._entries[owner, key] = position, until_ms, digest
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
         """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
@@ -59,14 +60,16 @@ class IdempotencyKeys:
         ``window_ms`` is the time for which keys are currently remembered (the idempotency window). Only a key's expiry
         time is stored, so the key's age is inferred by assuming that the window has not changed.
         """
-        position, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
-        return (position, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
+        position, until_ms, digest = self._entries.get((owner, key), (0, 0, 0))
+        if until_ms and until_ms > self._age_clock.end_ms(window_ms):
+            return position, digest
+        return None
 
     def add(self, realm: int, owner: int, key: str, position: int, until_ms: int, digest: int) -> None:
         """Store ``position`` (an offset or message number) under ``key``."""
-        if (owner, key) not in self._found:
+        if (owner, key) not in self._entries:
             self._count += 1
-        self._found[owner, key] = position, until_ms, digest
+        self._entries[owner, key] = position, until_ms, digest
         self._added.append((realm, owner, key, position, until_ms, digest))
 
     def flush(self) -> None:
@@ -74,13 +77,13 @@ class IdempotencyKeys:
         added = self._added
         if not added:
             return
-        last_wins = {each[1:3]: each for each in added}
-        _WRITE.run(self._connection, list(last_wins.values()))
+        latest_rows = {row[1:3]: row for row in added}  # by (owner, key)
+        _WRITE.run(self._connection, list(latest_rows.values()))
         added.clear()
 
     def ended(self, *, committed: bool) -> None:
         """Clear the per-transaction state after a commit or rollback."""
-        self._found.clear()
+        self._entries.clear()
         self._added.clear()
         if not committed:
             self.recount()
@@ -92,7 +95,9 @@ class IdempotencyKeys:
         """
         removed = self._remove(self._age_clock.end_ms(KEYS_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)
-        return removed + (self._remove(_FOREVER_MS, surplus) if surplus > 0 else 0)
+        if surplus > 0:
+            removed += self._remove(_FOREVER_MS, surplus)
+        return removed
 
     def _remove(self, until_ms: int, rows_max: int) -> int:
         removed = self._connection.execute(_REMOVE, (until_ms, rows_max)).rowcount

@@ -30,13 +30,15 @@ if TYPE_CHECKING:
 
 _REPLACE: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 6)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
-_EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
+_REMOVE_EXPIRED: Final = BulkStatement(
+    "DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3
+)
 """Deletes expired last values.
 
 A row is deleted only if its expiry time matches too. This protects a newer value for the same channel that has arrived
 through the Raft log.
 """
-_ALL: Final = (
+_SELECT_ALL: Final = (
     "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '', l.checksum, 0, l.channel"
     " FROM last_values l JOIN realms r ON r.id = l.realm UNION ALL"
     " SELECT r.name, n.name, t.frame, t.at_ms, t.expires_ms, t.offset, c.epoch, t.checksum, t.channel, ''"
@@ -52,21 +54,22 @@ class SqliteLastValues:
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
-        self._found: Sequence[LastValue] = ()
+        self._loaded: Sequence[LastValue] = ()
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load all last values. Raises ``sqlite3.Error``."""
-        self._found = read_all(connection)
+        self._loaded = read_all(connection)
 
     def take(self) -> Sequence[LastValue]:
         """Return the values loaded by ``open``, and drop the reference to them."""
-        found, self._found = self._found, ()
-        return found
+        values = self._loaded
+        self._loaded = ()
+        return values
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Store or delete a batch of last values, then call ``done`` with None or an error."""
         op = CallOp(lambda writer: write(writer, batch), done)
-        op.size = sum(len(each.frame) + OVERHEAD_BYTES for each in batch)
+        op.size = sum(len(value.frame) + OVERHEAD_BYTES for value in batch)
         op.messages = len(batch)
         self._store.submit(op)
 
@@ -88,47 +91,52 @@ class ReplicaLastValues(SqliteLastValues):
         If the store is closed, ``done`` receives no values.
         """
 
-        def settled(_: object) -> None:
+        def on_written(_: object) -> None:
             self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: ()))
 
-        self._store.submit(CallOp(lambda writer: None, settled))
+        self._store.submit(CallOp(lambda writer: None, on_written))
 
 
 def read_all(connection: sqlite3.Connection) -> list[LastValue]:
     """Return the last values of all channels. Raises ``sqlite3.Error``."""
-    found = []
-    for *columns, stored, number, text in connection.execute(_ALL):
+    values = []
+    for *columns, stored_checksum, channel_number, text in connection.execute(_SELECT_ALL):
         value = LastValue(*columns)
-        if not is_intact(stored, value.frame, number + value.offset + value.at_ms + value.expires_ms, text):
+        if not is_intact(
+            stored_checksum, value.frame, channel_number + value.offset + value.at_ms + value.expires_ms, text
+        ):
             raise ChecksumMismatch("a last value")
-        found.append(value)
-    return found
+        values.append(value)
+    return values
 
 
 def write(writer: SqliteWriter, batch: Sequence[LastValue]) -> RelayError | None:
     """Apply a batch in the current transaction: deletions first, then new values if there is space."""
-    connection, names = writer.connection, writer.names
+    connection = writer.connection
+    row_cache = writer.names
     rows = []
     deleted = []
     expired = []
     size = 0
     for value in batch:
-        realm = names.realm(value.realm, create=bool(value.frame))
+        realm = row_cache.realm(value.realm, create=bool(value.frame))
         if realm is None:
             continue
         if value.frame:
-            summed = checksum(value.frame, value.at_ms + value.expires_ms, value.channel)
-            rows.append((realm.number, value.channel, value.at_ms, value.expires_ms, value.frame, summed))
+            row_checksum = checksum(value.frame, value.at_ms + value.expires_ms, value.channel)
+            rows.append((realm.number, value.channel, value.at_ms, value.expires_ms, value.frame, row_checksum))
             size += len(value.frame) + OVERHEAD_BYTES
         elif value.expires_ms:
             expired.append((realm.number, value.channel, value.expires_ms))
         else:
             deleted.append((realm.number, value.channel))
+
     _REMOVE.run(connection, deleted)
-    _EXPIRED.run(connection, expired)
-    refused = writer.room.refuses(size) if rows else ""
-    if refused:
-        return Full(refused)
+    _REMOVE_EXPIRED.run(connection, expired)
+
+    refusal = writer.room.refuses(size) if rows else ""
+    if refusal:
+        return Full(refusal)
     writer.room.bytes -= size
     _REPLACE.run(connection, rows)
     return None

@@ -65,9 +65,9 @@ class _StoreOp(Op, Generic[Stored]):
     def __init__(self, batch: Sequence[Stored], done: Callable[[Sequence[Stored]], None]) -> None:
         size = OVERHEAD_BYTES * len(batch)
         keyed = False
-        for each in batch:
-            size += len(each.frame)
-            if each.key:
+        for message in batch:
+            size += len(message.frame)
+            if message.key:
                 keyed = True
         super().__init__(size, len(batch), keyed=keyed)
         self.batch = batch
@@ -84,9 +84,9 @@ class AppendOp(_StoreOp[HistoryAppend]):
 
     def __init__(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         super().__init__(batch, done)
-        more = [frame for each in batch for frame in each.more]
-        self.messages += len(more)
-        self.size += OVERHEAD_BYTES * len(more) + sum(map(len, more))
+        extra_frames = [frame for append in batch for frame in append.more]
+        self.messages += len(extra_frames)
+        self.size += OVERHEAD_BYTES * len(extra_frames) + sum(map(len, extra_frames))
 
     def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         return writer.channels.keys_of(self.batch)
@@ -95,12 +95,18 @@ class AppendOp(_StoreOp[HistoryAppend]):
         writer.channels.append(self.batch)
 
     def reset(self) -> None:
-        for each in self.batch:
-            each.offset, each.epoch, each.repeated, each.partly_stored, each.error = 0, "", False, 0, None
+        self._clear_results(None)
 
     def fail(self, error: RelayError) -> None:
-        for each in self.batch:
-            each.offset, each.epoch, each.repeated, each.partly_stored, each.error = 0, "", False, 0, error
+        self._clear_results(error)
+
+    def _clear_results(self, error: RelayError | None) -> None:
+        for append in self.batch:
+            append.offset = 0
+            append.epoch = ""
+            append.repeated = False
+            append.partly_stored = 0
+            append.error = error
 
 
 class PutOp(_StoreOp[QueuePut]):
@@ -115,12 +121,16 @@ class PutOp(_StoreOp[QueuePut]):
         writer.queues.put(self.batch)
 
     def reset(self) -> None:
-        for each in self.batch:
-            each.number, each.repeated, each.error = 0, False, None
+        self._clear_results(None)
 
     def fail(self, error: RelayError) -> None:
-        for each in self.batch:
-            each.number, each.repeated, each.error = 0, False, error
+        self._clear_results(error)
+
+    def _clear_results(self, error: RelayError | None) -> None:
+        for put in self.batch:
+            put.number = 0
+            put.repeated = False
+            put.error = error
 
 
 class SettleOp(Op):
@@ -139,12 +149,12 @@ class SettleOp(Op):
         writer.queues.settle(self.batch)
 
     def reset(self) -> None:
-        for each in self.batch:
-            each.error = None
+        for settlement in self.batch:
+            settlement.error = None
 
     def fail(self, error: RelayError) -> None:
-        for each in self.batch:
-            each.error = error
+        for settlement in self.batch:
+            settlement.error = error
 
     def complete(self) -> None:
         if self.done is not None:

@@ -54,7 +54,8 @@ def frames_per_row(count: int, size: int) -> int:
 
 def pack(frames: Sequence[bytes]) -> bytes:
     """Return the ``frame`` column of a row with these frames."""
-    return b"".join((struct.pack(f"<{len(frames) - 1}I", *map(len, frames[:-1])), *frames))
+    sizes = struct.pack(f"<{len(frames) - 1}I", *map(len, frames[:-1]))
+    return b"".join((sizes, *frames))
 
 
 def unpack(packed: bytes, more: int) -> list[bytes]:

@@ -23,7 +23,7 @@ _COLUMNS: Final = f"{_KEY}, at_ms, due_ms, expires_ms, priority, deliveries, ord
 _WRITE: Final = BulkStatement(f"{INSERT} messages ({_COLUMNS}) VALUES {{rows}}", 12)
 
 
-def _find(table: str) -> BulkStatement:
+def _lookup_statement(table: str) -> BulkStatement:
     """Build a query that returns each requested message's row ID and frame length. A missing message gives (0, 0)."""
     condition = "realm = w.realm AND queue = w.queue AND generation = w.generation AND number = w.number"
     sql = (
@@ -33,12 +33,12 @@ def _find(table: str) -> BulkStatement:
     return BulkStatement(sql, 4)
 
 
-def _removal(table: str) -> BulkStatement:
+def _delete_statement(table: str) -> BulkStatement:
     return BulkStatement(f"DELETE FROM {table} WHERE id IN (VALUES {{rows}})", 1)
 
 
-_FIND: Final = {MESSAGES: _find(MESSAGES), DEAD_MESSAGES: _find(DEAD_MESSAGES)}
-_REMOVE: Final = {MESSAGES: _removal(MESSAGES), DEAD_MESSAGES: _removal(DEAD_MESSAGES)}
+_FIND: Final = {MESSAGES: _lookup_statement(MESSAGES), DEAD_MESSAGES: _lookup_statement(DEAD_MESSAGES)}
+_REMOVE: Final = {MESSAGES: _delete_statement(MESSAGES), DEAD_MESSAGES: _delete_statement(DEAD_MESSAGES)}
 _EXPIRED: Final = f"SELECT 1 FROM messages WHERE ({_KEY}) = (?, ?, ?, ?) AND expires_ms BETWEEN 1 AND ?"
 _POSTPONE: Final = BulkStatement(
     "WITH w (id, deliveries, due_ms) AS (VALUES {rows}) UPDATE messages"
@@ -73,23 +73,28 @@ class QueueWriter:
     """
 
     def __init__(
-        self, connection: sqlite3.Connection, names: RowCache, keys: IdempotencyKeys, room: FreeSpace, options: Store
+        self,
+        connection: sqlite3.Connection,
+        row_cache: RowCache,
+        keys: IdempotencyKeys,
+        free_space: FreeSpace,
+        options: Store,
     ) -> None:
         self._connection = connection
-        self._names = names
+        self._row_cache = row_cache
         self._keys = keys
-        self._room = room
+        self._free_space = free_space
         self._options = options
         self._rows: list[tuple[Any, ...]] = []
-        self._action = -1
-        self._settled: dict[tuple[int, int], tuple[QueueRow, QueueSettlement]] = {}  # by queue and number
+        self._buffered_action = -1
+        self._settlements: dict[tuple[int, int], tuple[QueueRow, QueueSettlement]] = {}  # by queue and number
 
     def keys_of(self, batch: Iterable[QueuePut]) -> list[tuple[int, int, str]]:
         """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.look_up`` to load."""
         keys = []
         for put in batch:
             if put.key:
-                queue = self._names.queue(put.realm, put.queue, 0)
+                queue = self._row_cache.queue(put.realm, put.queue)
                 if queue is not None:
                     keys.append((queue.realm.number, queue.number, put.key))
         return keys
@@ -98,11 +103,12 @@ class QueueWriter:
 
     def put(self, batch: Iterable[QueuePut]) -> None:
         """Enqueue messages. Each item without an error is stored when the transaction commits."""
-        if self._settled:
-            self._settle_collected()
-        realms = self._names.realms
-        budget = self._names.budget
-        room = self._room
+        if self._settlements:
+            self._flush_settlements()
+
+        realms = self._row_cache.realms
+        quota = self._row_cache.budget
+        free_space = self._free_space
         rows = self._rows
         for put in batch:
             realm = realms.get(put.realm)
@@ -110,24 +116,29 @@ class QueueWriter:
             frame = put.frame
             size = len(frame) + OVERHEAD_BYTES
             if queue is None:
-                queue = self._find(put, size)
+                queue = self._find_or_create_queue(put, size)
                 if queue is None:
                     continue
-            if put.key and self._repeated(queue, put):
+            if put.key and self._detect_duplicate(queue, put):
                 continue
-            held = queue.waiting_bytes + queue.dead_bytes + size
-            if room.bytes < size or budget.realm_bytes_max or 0 < put.queue_bytes_max < held:
-                refused = self._refusal(put, size, held)
-                if refused:
-                    put.error = Full(refused)
+
+            queue_bytes = queue.waiting_bytes + queue.dead_bytes + size
+            if free_space.bytes < size or quota.realm_bytes_max or 0 < put.queue_bytes_max < queue_bytes:
+                refusal = self._refusal_reason(put, size, queue_bytes)
+                if refusal:
+                    put.error = Full(refusal)
                     continue
+
             if not queue.changed:
-                self._names.touch_queue(queue)
-            number = put.number = queue.last = queue.last + 1
+                self._row_cache.touch_queue(queue)
+            number = queue.last + 1
+            queue.last = number
+            put.number = number
             queue.waiting += 1
             queue.waiting_bytes += size
-            room.bytes -= size
-            budget.add(put.realm, size)
+            free_space.bytes -= size
+            quota.add(put.realm, size)
+
             realm_number = queue.realm.number
             numbers = queue.number + number + put.at_ms + put.due_ms + put.expires_ms + put.priority
             rows.append(
@@ -140,7 +151,7 @@ class QueueWriter:
                     put.due_ms,
                     put.expires_ms,
                     put.priority,
-                    0,
+                    0,  # deliveries
                     put.ordering_key,
                     frame,
                     checksum(frame, numbers, put.ordering_key),
@@ -157,18 +168,19 @@ class QueueWriter:
                 Each Raft replica deletes expired messages at its own pace, so without this rule the replicas would
                 disagree about whether the message still exists.
         """
-        self._write_puts()
-        names = self._names
+        self._flush_puts()
+        row_cache = self._row_cache
         for settlement in batch:
-            queue = names.queue(settlement.realm, settlement.queue, 0)
+            queue = row_cache.queue(settlement.realm, settlement.queue)
             if queue is None or (settlement.action == DEAD and self._has_expired(queue, settlement.number, expired_ms)):
-                settlement.error = NotFound(_missing(settlement))
+                settlement.error = NotFound(_describe_missing(settlement))
                 continue
+
             key = queue.number, settlement.number
-            if settlement.action != self._action or key in self._settled:
-                self._settle_collected()
-                self._action = settlement.action
-            self._settled[key] = queue, settlement
+            if settlement.action != self._buffered_action or key in self._settlements:
+                self._flush_settlements()
+                self._buffered_action = settlement.action
+            self._settlements[key] = queue, settlement
 
     def purge(self, realm: str, name: str, *, dead: bool) -> int | RelayError:
         """Purge a queue's waiting messages or its dead letters, and return how many there were.
@@ -176,35 +188,41 @@ class QueueWriter:
         This only advances the queue's generation number. Rows of older generations are deleted later.
         """
         self.flush()
-        queue = self._names.queue(realm, name, 0)
+        queue = self._row_cache.queue(realm, name)
         if queue is None:
             return 0
         count = queue.dead if dead else queue.waiting
         if not count:
             return 0
+
         if not queue.changed:
-            self._names.touch_queue(queue)
-        kind, generation = (DEAD_MESSAGES, queue.dead_generation) if dead else (MESSAGES, queue.generation)
+            self._row_cache.touch_queue(queue)
+        kind = DEAD_MESSAGES if dead else MESSAGES
+        generation = queue.dead_generation if dead else queue.generation
         self._connection.execute(
             "REPLACE INTO garbage VALUES (?, ?, ?, ?)", (queue.realm.number, kind, queue.number, generation)
         )
+
         if dead:
-            self._names.budget.add(realm, -queue.dead_bytes)
+            self._row_cache.budget.add(realm, -queue.dead_bytes)
             queue.dead = queue.dead_bytes = 0
             queue.dead_generation += 1
         else:
-            self._names.budget.add(realm, -queue.waiting_bytes)
+            self._row_cache.budget.add(realm, -queue.waiting_bytes)
             queue.waiting = queue.waiting_bytes = 0
             queue.generation += 1
         return count
 
     def pause(self, realm: str, name: str, *, paused: bool) -> RelayError | None:
         """Pause or resume a queue. Return ``Full`` if creating the queue would exceed ``queues_max``."""
-        queue = self._names.queue(realm, name, self._options.queues_max if paused else 0)
+        queue = self._row_cache.queue(realm, name, self._options.queues_max if paused else 0)
         if queue is None:
-            return Full(f"the store has {self._names.queues} queues, the limit (store.queues_max)") if paused else None
+            if paused:
+                return Full(f"the store has {self._row_cache.queues} queues, the limit (store.queues_max)")
+            return None
+
         if not queue.changed:
-            self._names.touch_queue(queue)
+            self._row_cache.touch_queue(queue)
         queue.paused = int(paused)
         return None
 
@@ -212,98 +230,112 @@ class QueueWriter:
 
     def flush(self) -> None:
         """Write the buffered puts and settlements."""
-        self._write_puts()
-        self._settle_collected()
+        self._flush_puts()
+        self._flush_settlements()
 
     def rolled_back(self) -> None:
         """Discard the buffered puts and settlements after a rollback."""
         self._rows.clear()
-        self._settled.clear()
+        self._settlements.clear()
 
     # --- helpers --------------------------------------------------------------------------------------------------
 
-    def _find(self, put: QueuePut, size: int) -> QueueRow | None:
+    def _find_or_create_queue(self, put: QueuePut, size: int) -> QueueRow | None:
         """Find or create the message's queue. If a limit prevents that, set ``put.error`` and return None."""
-        queue = self._names.queue(put.realm, put.queue, 0)
+        queue = self._row_cache.queue(put.realm, put.queue)
         if queue is not None:
             return queue
-        refused = self._refusal(put, size, size)
-        if not refused:
-            queue = self._names.queue(put.realm, put.queue, self._options.queues_max)
+
+        refusal = self._refusal_reason(put, size, size)
+        if not refusal:
+            queue = self._row_cache.queue(put.realm, put.queue, self._options.queues_max)
             if queue is not None:
                 return queue
-            refused = f"the store has {self._names.queues} queues, the limit (store.queues_max)"
-        put.error = Full(refused)
+            refusal = f"the store has {self._row_cache.queues} queues, the limit (store.queues_max)"
+        put.error = Full(refusal)
         return None
 
-    def _refusal(self, put: QueuePut, size: int, held: int) -> str:
-        if 0 < put.queue_bytes_max < held:
+    def _refusal_reason(self, put: QueuePut, size: int, queue_bytes: int) -> str:
+        if 0 < put.queue_bytes_max < queue_bytes:
             return f"the queue is at its limit of {put.queue_bytes_max} bytes (bytes_max in its rule)"
-        return self._room.refuses(size) or self._names.budget.refuses(put.realm, size)
+        return self._free_space.refuses(size) or self._row_cache.budget.refuses(put.realm, size)
 
     def _has_expired(self, queue: QueueRow, number: int, by_ms: int) -> bool:
         key = queue.realm.number, queue.number, queue.generation, number
         return by_ms > 0 and self._connection.execute(_EXPIRED, (*key, by_ms)).fetchone() is not None
 
-    def _repeated(self, queue: QueueRow, put: QueuePut) -> bool:
+    def _detect_duplicate(self, queue: QueueRow, put: QueuePut) -> bool:
         put.number = is_known(put, self._keys.find(queue.number, put.key, put.key_until_ms - put.at_ms))
         return put.number > 0
 
-    def _write_puts(self) -> None:
+    def _flush_puts(self) -> None:
         if self._rows:
             _WRITE.run(self._connection, self._rows)
             self._rows.clear()
 
-    def _settle_collected(self) -> None:
+    def _flush_settlements(self) -> None:
         """Apply the buffered settlements to the messages that exist, and update the counters."""
-        if not self._settled:
+        if not self._settlements:
             return
-        table = DEAD_MESSAGES if self._action in (REVIVED, REMOVED) else MESSAGES
+
+        table = DEAD_MESSAGES if self._buffered_action in (REVIVED, REMOVED) else MESSAGES
         keys = []
-        for queue, settlement in self._settled.values():
+        for queue, settlement in self._settlements.values():
             generation = queue.dead_generation if table is DEAD_MESSAGES else queue.generation
             keys.append((queue.realm.number, queue.number, generation, settlement.number))
-        numbers = [int(settlement) for settlement in _FIND[table].texts(self._connection, keys)]
-        found = []
-        for index, (queue, settlement) in enumerate(self._settled.values()):
-            row = numbers[2 * index]
-            if not row:
-                settlement.error = NotFound(_missing(settlement))
-                continue
-            found.append((row, queue, settlement))
-            self._count(queue, numbers[2 * index + 1] + OVERHEAD_BYTES)
-        self._settled.clear()
-        self._write_settled(table, found)
+        ids_and_lengths = [int(text) for text in _FIND[table].texts(self._connection, keys)]
 
-    def _count(self, queue: QueueRow, size: int) -> None:
+        matches = []
+        for index, (queue, settlement) in enumerate(self._settlements.values()):
+            row_id = ids_and_lengths[2 * index]
+            frame_bytes = ids_and_lengths[2 * index + 1]
+            if not row_id:
+                settlement.error = NotFound(_describe_missing(settlement))
+                continue
+            matches.append((row_id, queue, settlement))
+            self._update_counters(queue, frame_bytes + OVERHEAD_BYTES)
+
+        self._settlements.clear()
+        self._write_settlements(table, matches)
+
+    def _update_counters(self, queue: QueueRow, size: int) -> None:
         """Update the queue's counters for one settled message of ``size`` bytes."""
-        action = self._action
+        action = self._buffered_action
         if action == RETRY:
             return
+
         if not queue.changed:
-            self._names.touch_queue(queue)
+            self._row_cache.touch_queue(queue)
         if action in (ACKED, REMOVED):
-            self._names.budget.add(queue.realm.name, -size)
-        waiting = {ACKED: -1, DEAD: -1, REVIVED: 1, REMOVED: 0}[action]
-        dead = {ACKED: 0, DEAD: 1, REVIVED: -1, REMOVED: -1}[action]
-        queue.waiting += waiting
-        queue.waiting_bytes += waiting * size
-        queue.dead += dead
-        queue.dead_bytes += dead * size
+            self._row_cache.budget.add(queue.realm.name, -size)
 
-    def _write_settled(self, table: str, found: list[tuple[int, QueueRow, QueueSettlement]]) -> None:
-        """Apply the action of the buffered settlements to the (row ID, queue, settlement) entries in ``found``."""
+        waiting_change = {ACKED: -1, DEAD: -1, REVIVED: 1, REMOVED: 0}[action]
+        dead_change = {ACKED: 0, DEAD: 1, REVIVED: -1, REMOVED: -1}[action]
+        queue.waiting += waiting_change
+        queue.waiting_bytes += waiting_change * size
+        queue.dead += dead_change
+        queue.dead_bytes += dead_change * size
+
+    def _write_settlements(self, table: str, matches: list[tuple[int, QueueRow, QueueSettlement]]) -> None:
+        """Apply the action of the buffered settlements to the (row ID, queue, settlement) entries in ``matches``."""
         connection = self._connection
-        if self._action == RETRY:
-            _POSTPONE.run(connection, [(row, each.deliveries, each.due_ms) for row, _, each in found])
+        if self._buffered_action == RETRY:
+            _POSTPONE.run(
+                connection, [(row_id, settlement.deliveries, settlement.due_ms) for row_id, _, settlement in matches]
+            )
             return
-        if self._action == DEAD:
-            rows = [(row, each.deliveries, queue.dead_generation, each.reason) for row, queue, each in found]
+        if self._buffered_action == DEAD:
+            rows = [
+                (row_id, settlement.deliveries, queue.dead_generation, settlement.reason)
+                for row_id, queue, settlement in matches
+            ]
             _DEAD_LETTER.run(connection, rows)
-        elif self._action == REVIVED:
-            _REVIVE.run(connection, [(row, each.due_ms, queue.generation) for row, queue, each in found])
-        _REMOVE[table].run(connection, [(row,) for row, _, _ in found])
+        elif self._buffered_action == REVIVED:
+            _REVIVE.run(
+                connection, [(row_id, settlement.due_ms, queue.generation) for row_id, queue, settlement in matches]
+            )
+        _REMOVE[table].run(connection, [(row_id,) for row_id, _, _ in matches])
 
 
-def _missing(settle: QueueSettlement) -> str:
-    return f"there is no message {settle.number} in queue {settle.queue}"
+def _describe_missing(settlement: QueueSettlement) -> str:
+    return f"there is no message {settlement.number} in queue {settlement.queue}"

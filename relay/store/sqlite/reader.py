@@ -17,6 +17,7 @@ from relay.errors import NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication, QueueItem, QueueState
 from relay.store.purge_counters import slot
 from relay.store.quota import READ_BYTES_MAX
+from relay.store.sqlite.bulk_statements import parse_integer_rows
 from relay.store.sqlite.checksums import ChecksumMismatch, is_intact
 from relay.store.sqlite.errors import is_busy
 from relay.store.sqlite.packing import BYTES, unpack
@@ -82,7 +83,7 @@ _COUNTS: Final = (
 NAMES_MAX: Final = 1000
 """The maximum number of channel names that one query returns, so that other reads do not have to wait long."""
 _SEEN: Final = "SELECT u.seen_ms FROM realms r JOIN users u ON u.realm = r.id WHERE r.name = ? AND u.user = ?"
-_FORGOTTEN: Final = "SELECT ifnull(sum(value), 0) FROM counters WHERE name IN (?, ?)"
+_PURGE_COUNT: Final = "SELECT ifnull(sum(value), 0) FROM counters WHERE name IN (?, ?)"
 _OFFSET_MAX: Final = (1 << 63) - 1
 
 
@@ -93,59 +94,67 @@ class SqliteReader:
         self._connection = connection
         self._now_ms = now_ms
 
-    def read(self, wanted: HistoryQuery) -> HistoryResult:
+    def read(self, query: HistoryQuery) -> HistoryResult:
         """Read a page of a channel's history."""
         execute = self._connection.execute
         execute("BEGIN")  # read from one consistent snapshot
         try:
-            row = execute(_CHANNEL, (wanted.realm, wanted.channel)).fetchone()
+            row = execute(_CHANNEL, (query.realm, query.channel)).fetchone()
             if row is None:
-                return HistoryResult("", 1, 0, forgotten=self._forgotten(wanted))
+                return HistoryResult("", 1, 0, forgotten=self._read_purge_count(query))
+
             realm, channel, epoch, last, retained_bytes = row
-            live = realm, channel, self._now_ms()
-            found = execute(_FIRST, live).fetchone()
-            first = found[0] if found is not None else last + 1
+            live_parameters = realm, channel, self._now_ms()
+            first_row = execute(_FIRST, live_parameters).fetchone()
+            first = first_row[0] if first_row is not None else last + 1
+
             retained = None
             if retained_bytes:
-                value = execute(_RETAINED, live).fetchone()
-                retained = _retained(channel, *value) if value is not None else None
+                value = execute(_RETAINED, live_parameters).fetchone()
+                retained = _decode_last_value(channel, *value) if value is not None else None
+
             publications: tuple[Publication, ...] = ()
-            if wanted.limit > 0:
-                after = min(wanted.after, _OFFSET_MAX)
-                if wanted.since_ms:
-                    after = max(after, self._first_since(realm, channel, first, last, wanted.since_ms) - 1)
-                sql = _PAGE_BACKWARDS if wanted.backwards else _PAGE_FORWARDS
-                before = min(wanted.before or _OFFSET_MAX, _OFFSET_MAX)
-                bytes_max = wanted.bytes_max or READ_BYTES_MAX
-                text, frames = execute(sql, (*live, after, before, wanted.limit, bytes_max)).fetchone()
-                rows = _rows(channel, text, frames, wanted.backwards)
-                publications = _page(rows, after, before, wanted.limit, bytes_max)
-            forgotten = 0 if wanted.after else self._forgotten(wanted)
-            return HistoryResult(epoch, first, last, publications, retained, None, forgotten)
+            if query.limit > 0:
+                after = min(query.after, _OFFSET_MAX)
+                if query.since_ms:
+                    after = max(after, self._first_since(realm, channel, first, last, query.since_ms) - 1)
+                sql = _PAGE_BACKWARDS if query.backwards else _PAGE_FORWARDS
+                before = min(query.before or _OFFSET_MAX, _OFFSET_MAX)
+                bytes_max = query.bytes_max or READ_BYTES_MAX
+                text, frames = execute(sql, (*live_parameters, after, before, query.limit, bytes_max)).fetchone()
+                rows = _decode_publications(channel, text, frames, query.backwards)
+                publications = _select_page(rows, after, before, query.limit, bytes_max)
+
+            purge_count = 0 if query.after else self._read_purge_count(query)
+            return HistoryResult(epoch, first, last, publications, retained, forgotten=purge_count)
         finally:
             execute("COMMIT")
 
-    def _forgotten(self, query: HistoryQuery) -> int:
+    def _read_purge_count(self, query: HistoryQuery) -> int:
         slot_name = str(slot(query.realm, query.channel))
-        number: int = self._connection.execute(_FORGOTTEN, (FORGOTTEN, f"{FORGOTTEN}.{slot_name}")).fetchone()[0]
+        number: int = self._connection.execute(_PURGE_COUNT, (FORGOTTEN, f"{FORGOTTEN}.{slot_name}")).fetchone()[0]
         return number
 
     def load(self, realm: str, queue: str, after: int, limit: int, *, dead: bool) -> Sequence[QueueItem]:
-        """Read up to ``limit`` of a queue's waiting messages or dead letters, starting after message number ``after``."""
+        """Read up to ``limit`` of a queue's waiting messages or dead letters, with numbers above ``after``."""
         execute = self._connection.execute
         execute("BEGIN")
         try:
             row = execute(_QUEUE, (realm, queue)).fetchone()
             if row is None or limit <= 0:
                 return []
-            number, queue_number, generation, dead_generation = row
+
+            realm_number, queue_number, generation, dead_generation = row
             after = min(after, _OFFSET_MAX)
             if dead:
                 # Dead letters do not expire.
-                sql, parameters = _DEAD, (number, queue_number, dead_generation, after, -1)
+                sql = _DEAD
+                parameters = (realm_number, queue_number, dead_generation, after, -1)
             else:
-                sql, parameters = _WAITING, (number, queue_number, generation, after, self._now_ms())
-            return _items(queue_number, *execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone())
+                sql = _WAITING
+                parameters = (realm_number, queue_number, generation, after, self._now_ms())
+            text, frames = execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone()
+            return _decode_queue_items(queue_number, text, frames)
         finally:
             execute("COMMIT")
 
@@ -161,7 +170,8 @@ class SqliteReader:
         """Return the next channels that have publications, and the name after which to continue ("" at the end)."""
         (text,) = self._connection.execute(_NAMES, (realm, after, NAMES_MAX)).fetchone()
         names = msgspec.json.decode(text, type=list[str])
-        return names, max(names) if len(names) == NAMES_MAX else ""
+        cursor = max(names) if len(names) == NAMES_MAX else ""
+        return names, cursor
 
     def channel_counts(self, realm: str, names: Sequence[str]) -> dict[str, int]:
         """Return the number of stored publications for those of ``names`` that have any."""
@@ -201,17 +211,17 @@ class SqliteReader:
 class ReadOp:
     """A read operation. The reactor creates and completes it, and the reader thread executes it."""
 
-    __slots__ = ("_done", "_failed", "_query", "_result")
+    __slots__ = ("_done", "_query", "_result", "_result_for_error")
 
     def __init__(
         self,
         query: Callable[[SqliteReader], object],
         done: Callable[[Any], None],
-        failed: Callable[[RelayError], object],
+        result_for_error: Callable[[RelayError], object],
     ) -> None:
         self._query = query
         self._done = done
-        self._failed = failed
+        self._result_for_error = result_for_error
         self._result: object = None
 
     def run(self, reader: SqliteReader) -> None:
@@ -227,71 +237,80 @@ class ReadOp:
 
     def fail(self, error: RelayError) -> None:
         """Record that the query failed."""
-        self._result = self._failed(error)
+        self._result = self._result_for_error(error)
 
     def complete(self) -> None:
         """Pass the result to the caller."""
         self._done(self._result)
 
 
-def _retained(channel: int, offset: int, at_ms: int, expires_ms: int, frame: bytes, stored: int) -> Publication:
-    if not is_intact(stored, frame, channel + offset + at_ms + expires_ms):
+def _decode_last_value(
+    channel: int, offset: int, at_ms: int, expires_ms: int, frame: bytes, stored_checksum: int
+) -> Publication:
+    if not is_intact(stored_checksum, frame, channel + offset + at_ms + expires_ms):
         raise ChecksumMismatch(f"the last value of channel {channel}")
     return Publication(offset, at_ms, expires_ms, frame)
 
 
-def _rows(channel: int, text: str | None, frames: bytes | None, backwards: bool) -> Iterator[Publication]:
+def _decode_publications(
+    channel: int, text: str | None, frames: bytes | None, backwards: bool
+) -> Iterator[Publication]:
     """Verify and yield the publications in the result of ``_PAGE``."""
     if not text or frames is None:
         return
     try:
-        numbers = [int(each) for each in text.split(",")]
-        rows = list(zip(*(iter(numbers),) * 6, strict=True))
+        rows = parse_integer_rows(text, columns=6)
     except ValueError:  # a column has changed its type
         raise ChecksumMismatch(f"a publication of channel {channel}") from None
+
     start = 0
-    for offset, at_ms, expires_ms, size, stored, more in rows:
+    for offset, at_ms, expires_ms, size, stored_checksum, more in rows:
         packed = frames[start : start + size]
         start += size
-        if not is_intact(stored, packed, channel + offset + at_ms + expires_ms + more):
+        if not is_intact(stored_checksum, packed, channel + offset + at_ms + expires_ms + more):
             raise ChecksumMismatch(f"publication {offset} of channel {channel}")
+
         if not more:
             yield Publication(offset, at_ms, expires_ms, packed)
             continue
         numbered = enumerate(unpack(packed, more), offset - more)
-        found = [Publication(number, at_ms, expires_ms, frame) for number, frame in numbered]
-        yield from reversed(found) if backwards else found
+        publications = [Publication(number, at_ms, expires_ms, frame) for number, frame in numbered]
+        yield from reversed(publications) if backwards else publications
     if start != len(frames):
         raise ChecksumMismatch(f"a publication of channel {channel}")
 
 
-def _page(found: Iterable[Publication], after: int, before: int, limit: int, bytes_max: int) -> tuple[Publication, ...]:
+def _select_page(
+    publications: Iterable[Publication], after: int, before: int, limit: int, bytes_max: int
+) -> tuple[Publication, ...]:
     """Select the publications whose offsets lie strictly between ``after`` and ``before``.
 
     The page ends with the publication that makes it reach ``limit`` publications or ``bytes_max`` bytes.
     """
     page: list[Publication] = []
     size = 0
-    for each in found:
-        if after < each.offset < before and len(page) < limit and size < bytes_max:
-            page.append(each)
-            size += len(each.frame)
+    for publication in publications:
+        if after < publication.offset < before and len(page) < limit and size < bytes_max:
+            page.append(publication)
+            size += len(publication.frame)
     return tuple(page)
 
 
-def _items(queue: int, text: str, frames: bytes | None) -> list[QueueItem]:
-    found = []
+def _decode_queue_items(queue: int, text: str, frames: bytes | None) -> list[QueueItem]:
+    items = []
     start = 0
     try:
         rows: list[Any] = msgspec.json.decode(text)
-        for number, at_ms, due_ms, expires_ms, priority, deliveries, key, size, reason, stored in rows:
+        for number, at_ms, due_ms, expires_ms, priority, deliveries, key, size, reason, stored_checksum in rows:
             frame = (frames or b"")[start : start + size]
-            if not is_intact(stored, frame, queue + number + at_ms + due_ms + expires_ms + priority + deliveries, key):
+            if not is_intact(
+                stored_checksum, frame, queue + number + at_ms + due_ms + expires_ms + priority + deliveries, key
+            ):
                 raise ChecksumMismatch(f"message {number} of queue {queue}")
-            found.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason))
+            items.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason))
             start += size
     except (TypeError, ValueError, AttributeError):  # a column has changed its type
         raise ChecksumMismatch(f"a message of queue {queue}") from None
     if start != len(frames or b""):
         raise ChecksumMismatch(f"a message of queue {queue}")
-    return found
+    return items

@@ -25,7 +25,7 @@ from relay.interfaces.records import Retention
 from relay.store.age_clock import AgeClock
 from relay.store.memory.queues import EXPIRED_GRACE_MS
 from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES
-from relay.store.sqlite.bulk_statements import BulkStatement
+from relay.store.sqlite.bulk_statements import BulkStatement, parse_integer_rows
 from relay.store.sqlite.checksums import MODULUS, checksum
 from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.packing import BYTES, COUNT, SIZE_BYTES, pack, unpack
@@ -69,7 +69,7 @@ _SWEEP: Final = (
     " OR (messages_max > 0 AND kept > messages_max) OR (bytes_max > 0 AND bytes > bytes_max)"
     " OR (kept = 0 AND retained_bytes = 0 AND used_ms < ?5) THEN realm || ',' || channel END) FROM page"
 )
-_REALM_BITS: Final = 40
+_REALM_SHIFT: Final = 40
 _EMPTY: Final = (
     "WITH page AS (SELECT * FROM queue_names WHERE (realm, name) > (?, ?) ORDER BY realm, name LIMIT ?)"
     " SELECT n.realm, n.name, n.queue, q.waiting = 0 AND q.dead = 0 AND q.paused = 0"
@@ -104,8 +104,8 @@ class PruneTarget(NamedTuple):
     """A channel's retention limits, with the count and size of the publications that are about to be appended."""
 
     retention: Retention
-    more: int
-    more_bytes: int
+    incoming: int
+    incoming_bytes: int
     now_ms: int
 
 
@@ -115,23 +115,23 @@ class Trimmer:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        names: RowCache,
+        row_cache: RowCache,
         channels: ChannelWriter,
         keys: IdempotencyKeys,
         options: Store,
-        past: AgeClock,
+        age_clock: AgeClock,
     ) -> None:
         self._connection = connection
-        self._names = names
+        self._row_cache = row_cache
         self._channels = channels
         self._keys = keys
         self._options = options
-        self._age_clock = past
-        self._work: deque[Callable[[int, int], int]] = deque()
-        self._exact: dict[ChannelRow, None] = {}
-        self._swept = (0, 0)
-        self._sweep_due = False
-        self._queues_swept: tuple[int, str] = (0, "")
+        self._age_clock = age_clock
+        self._tasks: deque[Callable[[int, int], int]] = deque()
+        self._to_trim_exactly: dict[ChannelRow, None] = {}
+        self._channel_cursor = (0, 0)
+        self._is_sweep_due = False
+        self._queue_cursor: tuple[int, str] = (0, "")
         self._ticks = 0
         self.removed = 0
         """Total rows deleted since start-up."""
@@ -139,31 +139,31 @@ class Trimmer:
     @property
     def busy(self) -> bool:
         """Whether there is enough work to justify a transaction of its own."""
-        return bool(self._exact or self._work)
+        return bool(self._to_trim_exactly or self._tasks)
 
     def tick(self) -> None:
         """Schedule every periodic task."""
-        self._exact = dict(self._channels.over_limit)
-        self._sweep_due = True
-        self._work = deque(
+        self._to_trim_exactly = dict(self._channels.over_limit)
+        self._is_sweep_due = True
+        self._tasks = deque(
             (
-                self._expired_publications,
-                self._expired_retained,
-                self._expired_messages,
-                self._old_keys,
-                self._garbage,
-                self._sweep,
-                self._empty_queues,
+                self._expire_publications,
+                self._expire_last_values,
+                self._expire_messages,
+                self._expire_keys,
+                self._collect_garbage,
+                self._sweep_channels,
+                self._delete_empty_queues,
             )
         )
         self._ticks += 1
         if self._ticks % USERS_EVERY == 1:
-            self._work.append(self._users)
+            self._tasks.append(self._evict_users)
 
     def give_up(self) -> None:
         """Drop the scheduled work until the next tick, after a transaction has failed."""
-        self._work.clear()
-        self._exact.clear()
+        self._tasks.clear()
+        self._to_trim_exactly.clear()
 
     def keep_pace(self) -> None:
         """Do extra trimming at the start of a transaction if the previous transaction stored packed rows.
@@ -173,137 +173,159 @@ class Trimmer:
 
         Trimming before the writes also lets the new rows reuse the freed pages, which are then written only once.
         """
-        saved, self._channels.saved_rows = self._channels.saved_rows, 0
-        if saved and self._channels.over_limit:
-            self.removed += self._trim_over_limit(
-                self._channels.over_limit, self._options.trim_rows + saved, exact=False
-            )
+        saved_rows = self._channels.saved_rows
+        self._channels.saved_rows = 0
+        if saved_rows and self._channels.over_limit:
+            rows_max = self._options.trim_rows + saved_rows
+            self.removed += self._trim_over_limit(self._channels.over_limit, rows_max, exact=False)
 
     def step(self, now_ms: int) -> None:
         """Remove about ``store.trim_rows`` messages."""
-        left = self._options.trim_rows
-        if self._exact:
-            left -= self._trim_over_limit(self._exact, left, exact=True)
-        if self._channels.over_limit and left > 0:
-            left -= self._trim_over_limit(self._channels.over_limit, left, exact=False)
-        while self._work and left > 0:
-            removed = self._work[0](now_ms, left)
-            left -= removed
+        rows_left = self._options.trim_rows
+        if self._to_trim_exactly:
+            rows_left -= self._trim_over_limit(self._to_trim_exactly, rows_left, exact=True)
+        if self._channels.over_limit and rows_left > 0:
+            rows_left -= self._trim_over_limit(self._channels.over_limit, rows_left, exact=False)
+
+        while self._tasks and rows_left > 0:
+            removed = self._tasks[0](now_ms, rows_left)
+            rows_left -= removed
             if not removed:
-                self._work.popleft()
-        self.removed += self._options.trim_rows - left
+                self._tasks.popleft()
+        self.removed += self._options.trim_rows - rows_left
 
     # --- channels -------------------------------------------------------------------------------------------------
 
     def _prune(self, channel: ChannelRow, rows_max: int) -> int:
-        target = PruneTarget(channel.retention, 0, 0, self._age_clock.end_ms(channel.retention.age_ms_max))
-        return prune(self._connection, self._names, channel, target, rows_max)
+        now_ms = self._age_clock.end_ms(channel.retention.age_ms_max)
+        target = PruneTarget(channel.retention, incoming=0, incoming_bytes=0, now_ms=now_ms)
+        return prune(self._connection, self._row_cache, channel, target, rows_max)
 
     def _trim_over_limit(self, over_limit: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
         """Trim the first few channels of ``over_limit``. Any that still exceed their limit move to its end."""
         channels = list(islice(over_limit, OVER_LIMIT_CHANNELS_MAX))
-        due = exact or not all(map(_within_slack, channels))
-        surplus = sum(map(_surplus, channels))
+        is_due = exact or not all(map(_is_within_slack, channels))
+        total_surplus = sum(map(_count_surplus, channels))
+
         trimmed: list[ChannelRow] = []
         shares: dict[ChannelRow, int] = {}
-        left = rows_max
+        rows_left = rows_max
         for channel in channels:
             del over_limit[channel]
             if channel.deleted:
                 continue
-            own = _surplus(channel)
-            if not exact and _within_slack(channel) and not (due and own >= SHARE_MIN):
+
+            surplus = _count_surplus(channel)
+            is_worth_including = is_due and surplus >= SHARE_MIN
+            if not exact and _is_within_slack(channel) and not is_worth_including:
                 over_limit[channel] = None
                 continue
+
             trimmed.append(channel)
-            if own and not 0 < channel.retention.bytes_max < channel.bytes:
-                shares[channel] = min(own, left, max(SHARE_MIN, math.ceil(rows_max * own / surplus)))
-                left -= shares[channel]
+            exceeds_bytes_max = 0 < channel.retention.bytes_max < channel.bytes
+            if surplus and not exceeds_bytes_max:
+                fair_share = max(SHARE_MIN, math.ceil(rows_max * surplus / total_surplus))
+                shares[channel] = min(surplus, rows_left, fair_share)
+                rows_left -= shares[channel]
             else:
-                left -= self._prune(channel, left)
-            if left <= 0:
+                rows_left -= self._prune(channel, rows_left)
+            if rows_left <= 0:
                 break
-        for channel, (rows, count) in cut(self._connection, self._names, shares).items():
-            missing = shares[channel] - count
-            left += missing
-            if missing and (exact or 0 < rows == count):  # otherwise a later step can delete the next packed row whole
-                left -= self._prune(channel, missing)
-            elif missing and not rows:
-                left -= self._prune(channel, 1)  # the oldest row is larger than the channel's share
+        rows_left += self._delete_shares(shares, exact=exact)
+
         for channel in trimmed:
             if _exceeds_retention(channel, channel.retention):
                 over_limit[channel] = None
             elif exact:
                 self._channels.over_limit.pop(channel, None)
-        return rows_max - left
+        return rows_max - rows_left
 
-    def _sweep(self, now_ms: int, rows_max: int) -> int:
+    def _delete_shares(self, shares: dict[ChannelRow, int], *, exact: bool) -> int:
+        """Delete about ``shares[channel]`` publications from each channel, and return by how many that fell short."""
+        shortfall = 0
+        for channel, (rows, count) in cut(self._connection, self._row_cache, shares).items():
+            missing = shares[channel] - count
+            if not missing:
+                continue
+
+            shortfall += missing
+            if exact or 0 < rows == count:  # otherwise a later step can delete the next packed row whole
+                shortfall -= self._prune(channel, missing)
+            elif not rows:
+                shortfall -= self._prune(channel, 1)  # the oldest row is larger than the channel's share
+        return shortfall
+
+    def _sweep_channels(self, now_ms: int, rows_max: int) -> int:
         """Check the next batch of channels for old publications and idleness, once per tick."""
-        if not self._sweep_due:
+        if not self._is_sweep_due:
             return 0
-        self._sweep_due = False
+        self._is_sweep_due = False
+
         idle_ms = self._age_clock.before_ms(int(self._options.channel_idle_s * 1000))
-        last_key, text = self._connection.execute(_SWEEP, (*self._swept, SWEEP_CHANNELS, now_ms, idle_ms)).fetchone()
+        last_key, text = self._connection.execute(
+            _SWEEP, (*self._channel_cursor, SWEEP_CHANNELS, now_ms, idle_ms)
+        ).fetchone()
         if last_key is None:
-            self._swept = (0, 0)
+            self._channel_cursor = (0, 0)
             return 0
-        self._swept = (last_key >> _REALM_BITS, last_key & ((1 << _REALM_BITS) - 1))
-        numbers = [int(each) for each in text.split(",")] if text else []
+        self._channel_cursor = divmod(last_key, 1 << _REALM_SHIFT)
+
         removed = 0
-        for index in range(0, len(numbers), 2):
-            channel = self._names.channel_by_number(self._names.realm_by_number(numbers[index]), numbers[index + 1])
+        for realm, number in parse_integer_rows(text, columns=2):
+            channel = self._row_cache.channel_by_number(self._row_cache.realm_by_number(realm), number)
             if channel is None:
                 continue
             if not channel.count and not channel.retained_bytes:
                 if channel.used_ms < idle_ms:
-                    self._names.forget_channel(channel, self._names.channel_name(channel))
+                    self._row_cache.forget_channel(channel, self._row_cache.channel_name(channel))
                 continue
             pruned = self._prune(channel, max(1, rows_max - removed))
             removed += pruned
             if pruned and removed >= rows_max:
                 # There may be more to delete, so resume with this channel.
-                self._swept = (numbers[index], numbers[index + 1] - 1)
-                self._sweep_due = True
+                self._channel_cursor = (realm, number - 1)
+                self._is_sweep_due = True
                 break
         return removed
 
     # --- expiry ---------------------------------------------------------------------------------------------------
 
-    def _expired_publications(self, now_ms: int, rows_max: int) -> int:
-        found = self._delete_expired(PUBLICATIONS, "id", "channel", "more", now_ms, rows_max)
-        for realm, number, more, packed_size in found:
+    def _expire_publications(self, now_ms: int, rows_max: int) -> int:
+        expired = self._delete_expired(PUBLICATIONS, now_ms, rows_max, key="id", owner="channel", extra="more")
+        for realm, number, more, packed_size in expired:
             size = packed_size - SIZE_BYTES * more
-            channel = self._names.channel_by_number(self._names.realm_by_number(realm), number)
+            channel = self._row_cache.channel_by_number(self._row_cache.realm_by_number(realm), number)
             if channel is not None:
-                _count_out(self._names, channel, 1 + more, size)
-        return len(found)
+                _subtract_from_totals(self._row_cache, channel, 1 + more, size)
+        return len(expired)
 
-    def _expired_retained(self, now_ms: int, rows_max: int) -> int:
-        found = self._delete_expired("retained", "realm, channel", "channel", "0", now_ms, rows_max)
-        for realm, number, _, _ in found:
-            channel = self._names.channel_by_number(self._names.realm_by_number(realm), number)
+    def _expire_last_values(self, now_ms: int, rows_max: int) -> int:
+        expired = self._delete_expired("retained", now_ms, rows_max, key="realm, channel", owner="channel", extra="0")
+        for realm, number, _, _ in expired:
+            channel = self._row_cache.channel_by_number(self._row_cache.realm_by_number(realm), number)
             if channel is not None:
                 if not channel.changed:
-                    self._names.touch_channel(channel)
-                self._names.budget.add(channel.realm.name, -channel.retained_bytes)
+                    self._row_cache.touch_channel(channel)
+                self._row_cache.budget.add(channel.realm.name, -channel.retained_bytes)
                 channel.retained_bytes = 0
-        return len(found)
+        return len(expired)
 
-    def _expired_messages(self, now_ms: int, rows_max: int) -> int:
-        found = self._delete_expired(MESSAGES, "id", "queue", "generation", now_ms - EXPIRED_GRACE_MS, rows_max)
-        for realm, number, generation, size in found:
-            queue = self._names.queue_by_number(self._names.realm_by_number(realm), number)
+    def _expire_messages(self, now_ms: int, rows_max: int) -> int:
+        until_ms = now_ms - EXPIRED_GRACE_MS
+        expired = self._delete_expired(MESSAGES, until_ms, rows_max, key="id", owner="queue", extra="generation")
+        for realm, number, generation, size in expired:
+            queue = self._row_cache.queue_by_number(self._row_cache.realm_by_number(realm), number)
             if queue.generation == generation:
                 if not queue.changed:
-                    self._names.touch_queue(queue)
+                    self._row_cache.touch_queue(queue)
                 queue.waiting -= 1
                 queue.waiting_bytes -= size + OVERHEAD_BYTES
-                self._names.budget.add(queue.realm.name, -size - OVERHEAD_BYTES)
-        return len(found)
+                self._row_cache.budget.add(queue.realm.name, -size - OVERHEAD_BYTES)
+        return len(expired)
 
     def _delete_expired(
-        self, table: str, key: str, owner: str, extra: str, until_ms: int, rows_max: int
-    ) -> list[tuple[int, int, int, int]]:
+        self, table: str, until_ms: int, rows_max: int, *, key: str, owner: str, extra: str
+    ) -> list[tuple[int, ...]]:
         """Delete expired rows, and return a tuple for each.
 
         The tuple holds the row's realm, its values in the columns named by ``owner`` and ``extra``, and its frame
@@ -317,63 +339,71 @@ class Trimmer:
         ).fetchone()[0]
         if not text:
             return []
+
         sql = f"DELETE FROM {table} WHERE ({key}) IN (SELECT {key} FROM {table} {expired})"
         self._connection.execute(sql, (until_ms, rows_max))
-        numbers = [int(each) for each in text.split(",")]
-        return list(zip(*(iter(numbers),) * 4, strict=True))
+        return parse_integer_rows(text, columns=4)
 
     # --- other tasks ----------------------------------------------------------------------------------------------
 
-    def _old_keys(self, now_ms: int, rows_max: int) -> int:
+    def _expire_keys(self, now_ms: int, rows_max: int) -> int:
         return self._keys.trim(rows_max)
 
-    def _garbage(self, now_ms: int, rows_max: int) -> int:
+    def _collect_garbage(self, now_ms: int, rows_max: int) -> int:
         execute = self._connection.execute
         row = execute("SELECT realm, kind, owner, generation FROM garbage LIMIT 1").fetchone()
         if row is None:
             return 0
+
         realm, kind, owner, generation = row
         if kind == PUBLICATIONS:
-            condition, values = "realm = ? AND channel = ?", [realm, owner]
+            condition = "realm = ? AND channel = ?"
+            values = [realm, owner]
         else:
-            condition, values = "realm = ? AND queue = ? AND generation <= ?", [realm, owner, generation]
+            condition = "realm = ? AND queue = ? AND generation <= ?"
+            values = [realm, owner, generation]
+
         sql = f"DELETE FROM {kind} WHERE id IN (SELECT id FROM {kind} WHERE {condition} LIMIT ?)"
         removed = execute(sql, (*values, rows_max)).rowcount
         if removed < rows_max:
             execute("DELETE FROM garbage WHERE realm = ? AND kind = ? AND owner = ?", (realm, kind, owner))
         return max(1, removed)  # there may be more
 
-    def _empty_queues(self, now_ms: int, rows_max: int) -> int:
+    def _delete_empty_queues(self, now_ms: int, rows_max: int) -> int:
         """Check the next batch of queues, and delete the empty ones.
 
         This runs once per tick, and only when the number of queues is close to its limit.
         """
-        names = self._names
-        if names.queues < self._options.queues_max * FORGET_SHARE:
+        row_cache = self._row_cache
+        if row_cache.queues < self._options.queues_max * FORGET_SHARE:
             return 0
-        rows = self._connection.execute(_EMPTY, (*self._queues_swept, rows_max, now_ms)).fetchall()
-        self._queues_swept = (rows[-1][0], rows[-1][1]) if rows else (0, "")
-        for realm, name, number, empty in rows:
-            queue = names.queue_by_number(names.realm_by_number(realm), number) if empty else None
-            if queue is not None and not queue.changed:
-                names.forget_queue(queue, name)
+
+        rows = self._connection.execute(_EMPTY, (*self._queue_cursor, rows_max, now_ms)).fetchall()
+        self._queue_cursor = rows[-1][:2] if rows else (0, "")
+        for realm, name, number, is_empty in rows:
+            if not is_empty:
+                continue
+            queue = row_cache.queue_by_number(row_cache.realm_by_number(realm), number)
+            if not queue.changed:
+                row_cache.forget_queue(queue, name)
         return 0
 
-    def _users(self, now_ms: int, rows_max: int) -> int:
+    def _evict_users(self, now_ms: int, rows_max: int) -> int:
         execute = self._connection.execute
         users_max = self._options.users_max
-        row = execute("SELECT realm, count(*) FROM users GROUP BY realm HAVING count(*) > ? LIMIT 1", (users_max,))
-        found = row.fetchone()
-        if found is None:
+        cursor = execute("SELECT realm, count(*) FROM users GROUP BY realm HAVING count(*) > ? LIMIT 1", (users_max,))
+        row = cursor.fetchone()
+        if row is None:
             return 0
-        realm, count = found
+
+        realm, count = row
         oldest = "SELECT realm, user FROM users INDEXED BY users_by_age WHERE realm = ? ORDER BY seen_ms LIMIT ?"
         sql = f"DELETE FROM users WHERE (realm, user) IN ({oldest})"
         return execute(sql, (realm, min(rows_max, count - users_max))).rowcount
 
 
 def prune(
-    connection: sqlite3.Connection, names: RowCache, channel: ChannelRow, target: PruneTarget, rows_max: int
+    connection: sqlite3.Connection, row_cache: RowCache, channel: ChannelRow, target: PruneTarget, rows_max: int
 ) -> int:
     """Delete up to ``rows_max`` publications that exceed a channel's retention, and return how many were deleted.
 
@@ -381,37 +411,42 @@ def prune(
     must be written before this is called.
     """
     retention = target.retention
-    surplus = channel.count + target.more - retention.messages_max if retention.messages_max else 0
-    surplus_bytes = channel.bytes + target.more_bytes - retention.bytes_max if retention.bytes_max else 0
+    surplus = channel.count + target.incoming - retention.messages_max if retention.messages_max else 0
+    surplus_bytes = channel.bytes + target.incoming_bytes - retention.bytes_max if retention.bytes_max else 0
     oldest_ms = target.now_ms - retention.age_ms_max if retention.age_ms_max else 0
     if surplus <= 0 and surplus_bytes <= 0 and not oldest_ms:
         return 0
+
     key = channel.realm.number, channel.number
     text = connection.execute(_OLDEST, (*key, rows_max)).fetchone()[0]
-    if not text:
-        return 0
-    numbers = [int(each) for each in text.split(",")]
-    removed = removed_bytes = last = 0
-    for start in range(0, len(numbers), 4):
-        offset, at_ms, count, size = numbers[start : start + 4]
-        needed, needed_bytes = surplus - removed, surplus_bytes - removed_bytes
-        if removed >= rows_max or (needed <= 0 and needed_bytes <= 0 and at_ms >= oldest_ms):
+    removed = 0
+    removed_bytes = 0
+    last_offset = 0
+    for offset, at_ms, count, size in parse_integer_rows(text, columns=4):
+        needed = surplus - removed
+        needed_bytes = surplus_bytes - removed_bytes
+        is_recent = at_ms >= oldest_ms
+        if removed >= rows_max or (needed <= 0 and needed_bytes <= 0 and is_recent):
             break
-        whole = count
-        if count > max(1, needed) and size > needed_bytes and at_ms >= oldest_ms:
-            count, size = _shorten(connection, (*key, offset), needed, needed_bytes)
+
+        count_in_row = count
+        if count > max(1, needed) and size > needed_bytes and is_recent:
+            count, size = _shorten_packed_row(connection, (*key, offset), needed, needed_bytes)
         removed += count
         removed_bytes += size
-        if count < whole:
+        if count < count_in_row:
             break
-        last = offset
+        last_offset = offset
+
     if removed:
-        connection.execute(_REMOVE, (*key, last))
-        _count_out(names, channel, removed, removed_bytes)
+        connection.execute(_REMOVE, (*key, last_offset))
+        _subtract_from_totals(row_cache, channel, removed, removed_bytes)
     return removed
 
 
-def _shorten(connection: sqlite3.Connection, key: tuple[int, int, int], count: int, size: int) -> tuple[int, int]:
+def _shorten_packed_row(
+    connection: sqlite3.Connection, key: tuple[int, int, int], count: int, size: int
+) -> tuple[int, int]:
     """Remove the oldest publications from a packed row: at least ``count`` of them, and at least ``size`` bytes.
 
     Return the number and total size of the publications removed. If every publication in the row has to go, they are
@@ -420,21 +455,23 @@ def _shorten(connection: sqlite3.Connection, key: tuple[int, int, int], count: i
     select = f"SELECT frame, more, checksum FROM publications {_ONE_ROW}"
     packed, more, stored = connection.execute(select, key).fetchone()
     frames = unpack(packed, more)
+
     removed = removed_bytes = 0
     while removed < len(frames) and (removed < count or removed_bytes < size):
         removed_bytes += len(frames[removed])
         removed += 1
+
     if removed < len(frames):
         rest = pack(frames[removed:])
         # The checksum is adjusted rather than recomputed, so that a damaged row still fails it.
-        summed = (stored - checksum(packed, more) + checksum(rest, more - removed)) % MODULUS
+        row_checksum = (stored - checksum(packed, more) + checksum(rest, more - removed)) % MODULUS
         update = f"UPDATE publications SET frame = ?, more = ?, checksum = ? {_ONE_ROW}"
-        connection.execute(update, (rest, more - removed, summed, *key))
+        connection.execute(update, (rest, more - removed, row_checksum, *key))
     return removed, removed_bytes
 
 
 def cut(
-    connection: sqlite3.Connection, names: RowCache, counts: dict[ChannelRow, int]
+    connection: sqlite3.Connection, row_cache: RowCache, counts: dict[ChannelRow, int]
 ) -> dict[ChannelRow, tuple[int, int]]:
     """Delete the oldest ``counts[channel]`` publications of each channel, using two statements in total.
 
@@ -444,25 +481,28 @@ def cut(
         For each channel, the numbers of rows and of publications that were deleted. Fewer publications than requested
         are deleted if some had already expired, or if the last ones share a row with publications that must stay.
     """
-    channels = {each.number: each for each in counts}
-    limits = [(each.realm.number, each.number, count) for each, count in counts.items()]
-    numbers = map(int, _MEASURE.texts(connection, limits))
-    removed, ends = {}, []
-    for number, rows, count, size, last in zip(*(numbers,) * 5, strict=True):
+    channels = {channel.number: channel for channel in counts}
+    limits = [(channel.realm.number, channel.number, count) for channel, count in counts.items()]
+    measurements = parse_integer_rows(",".join(_MEASURE.texts(connection, limits)), columns=5)
+
+    removed = {}
+    ends = []
+    for number, rows, count, size, last in measurements:
         channel = channels[number]
         removed[channel] = rows, count
         ends.append((channel.realm.number, number, last))
-        _count_out(names, channel, count, size)
+        _subtract_from_totals(row_cache, channel, count, size)
+
     _CUT.run(connection, ends)
     return removed
 
 
-def _count_out(names: RowCache, channel: ChannelRow, count: int, size: int) -> None:
+def _subtract_from_totals(row_cache: RowCache, channel: ChannelRow, count: int, size: int) -> None:
     if not channel.changed:
-        names.touch_channel(channel)
+        row_cache.touch_channel(channel)
     channel.count -= count
     channel.bytes -= size
-    names.budget.add(channel.realm.name, -size - count * OVERHEAD_BYTES)
+    row_cache.budget.add(channel.realm.name, -size - count * OVERHEAD_BYTES)
 
 
 def _exceeds_retention(channel: ChannelRow, retention: Retention) -> bool:
@@ -472,13 +512,13 @@ def _exceeds_retention(channel: ChannelRow, retention: Retention) -> bool:
     )
 
 
-def _surplus(channel: ChannelRow) -> int:
+def _count_surplus(channel: ChannelRow) -> int:
     """Return the number of publications by which a channel exceeds ``messages_max``."""
-    most = channel.retention.messages_max
-    return max(0, channel.count - most) if most else 0
+    messages_max = channel.retention.messages_max
+    return max(0, channel.count - messages_max) if messages_max else 0
 
 
-def _within_slack(channel: ChannelRow) -> bool:
+def _is_within_slack(channel: ChannelRow) -> bool:
     """Return whether the channel is so close to its limit that trimming it is not worthwhile yet."""
     retention = channel.retention
     slack = min(max(retention.messages_max // SLACK_SHARE, SLACK_MIN), SLACK_MAX)

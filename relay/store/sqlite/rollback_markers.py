@@ -51,25 +51,28 @@ _RESET_EPOCHS: Final = (
 
 def generation_of(connection: sqlite3.Connection) -> FileGeneration | None:
     """Return the file's ID and counter (lineage and moment), or None if it has none. Raises ``sqlite3.Error``."""
-    found = dict(connection.execute(_GENERATION))
-    return FileGeneration(found["lineage"], found["moment"]) if "lineage" in found else None
+    counters = dict(connection.execute(_GENERATION))
+    if "lineage" not in counters:
+        return None
+    return FileGeneration(counters["lineage"], counters["moment"])
 
 
-def refuse_foreign_log(marks: RollbackMarkers) -> None:
+def refuse_foreign_log(markers: RollbackMarkers) -> None:
     """Raise ``ConfigError`` if the database file is older than its WAL.
 
     Call this before opening the database, or SQLite will apply the WAL to the wrong file.
     """
-    found = [mark for _, mark in marks.read()]
-    if not found or not log_bytes(marks.path) or not os.path.exists(marks.path):
+    existing = [marker for _, marker in markers.read()]
+    if not existing or not log_bytes(markers.path) or not os.path.exists(markers.path):
         return
-    last = max(found, key=lambda mark: mark.copied)
+
+    latest = max(existing, key=lambda marker: marker.copied)
     with contextlib.suppress(sqlite3.Error):  # a healthy file may be unreadable without its WAL
-        generation = _generation_without_log(marks.path) or FileGeneration()
-        if generation.lineage != last.generation.lineage or generation.counter < last.copied:
+        generation = _generation_without_log(markers.path) or FileGeneration()
+        if generation.lineage != latest.generation.lineage or generation.counter < latest.copied:
             raise ConfigError(
-                f"{marks.path} does not match its write-ahead log, {marks.path}-wal: restore copies with"
-                f" `relay store restore`. If both come from the same copy, remove {marks.path}{MARK_SUFFIX}*"
+                f"{markers.path} does not match its write-ahead log, {markers.path}-wal: restore copies with"
+                f" `relay store restore`. If both come from the same copy, remove {markers.path}{MARK_SUFFIX}*"
             )
 
 
@@ -83,8 +86,13 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
         if connection.execute("SELECT count(*) FROM realms").fetchone()[0]:
             return ""
         return f"it is empty, probably because it was copied while a node had it open; {_REMEDY}"
-    marks = RollbackMarkers(path)
-    if not row[0] or (marks.exist() and not marks.rollback_reason(generation_of(connection))):
+
+    (is_in_use,) = row
+    if not is_in_use:
+        return ""
+
+    markers = RollbackMarkers(path)
+    if markers.exist() and not markers.rollback_reason(generation_of(connection)):
         return ""
     return f"it was copied while a node had it open, and lacks the data in its write-ahead log; {_REMEDY}"
 

@@ -133,34 +133,36 @@ class RowCache:
     """Loads, creates and caches rows. It is used only by the writer, inside a transaction."""
 
     def __init__(
-        self, connection: sqlite3.Connection, budget: StorageQuota, random_bytes: Callable[[int], bytes]
+        self, connection: sqlite3.Connection, quota: StorageQuota, random_bytes: Callable[[int], bytes]
     ) -> None:
         self._connection = connection
         self._random_bytes = random_bytes
-        self.budget = budget
+        self.budget = quota
         self.realms: dict[str, RealmRow] = {}
         self.realm_names: dict[int, str] = {}
         self._changed_channels: list[ChannelRow] = []
         self._changed_queues: list[QueueRow] = []
-        self._cached = 0
+        self._cached_count = 0
         self.channels = 0
         self.queues = 0
-        self._created = [0, 0]
-        self._floor = 0  # the highest message number used by any deleted queue
+        self._channels_added = 0  # the net change in this transaction, which a rollback undoes
+        self._queues_added = 0
+        self._number_floor = 0  # the highest message number used by any deleted queue
         self.count()
 
     def count(self) -> None:
         """Load the totals and quota usage from the file, after opening or restoring it."""
         execute = self._connection.execute
         self.realm_names = dict(execute("SELECT id, name FROM realms"))
-        held = (
+        usage_query = (
             f"SELECT realm, sum(bytes + kept * {OVERHEAD_BYTES} + retained_bytes) FROM channels GROUP BY realm"
             " UNION ALL SELECT realm, sum(waiting_bytes + dead_bytes) FROM queues GROUP BY realm"
         )
-        for realm, size in execute(held):
+        for realm, size in execute(usage_query):
             self.budget.add(self.realm_names[realm], size)
+
         row = execute("SELECT value FROM counters WHERE name = 'floor'").fetchone()
-        self._floor = row[0] if row is not None else 0
+        self._number_floor = row[0] if row is not None else 0
         self.channels = execute("SELECT count(*) FROM channel_names").fetchone()[0]
         self.queues = execute("SELECT count(*) FROM queue_names").fetchone()[0]
 
@@ -169,10 +171,10 @@ class RowCache:
     def flush(self) -> int:
         """Write back the changed rows before COMMIT, and return their count."""
         if self._changed_channels:
-            rows = [_channel_values(each) for each in self._changed_channels if not each.deleted]
+            rows = [_channel_values(channel) for channel in self._changed_channels if not channel.deleted]
             _WRITE_CHANNELS.run(self._connection, rows)
         if self._changed_queues:
-            _WRITE_QUEUES.run(self._connection, [_queue_values(each) for each in self._changed_queues])
+            _WRITE_QUEUES.run(self._connection, [_queue_values(queue) for queue in self._changed_queues])
         return len(self._changed_channels) + len(self._changed_queues)
 
     def committed(self) -> None:
@@ -183,9 +185,10 @@ class RowCache:
             queue.changed = False
         self._changed_channels.clear()
         self._changed_queues.clear()
-        self._created = [0, 0]
-        if self._cached > CACHED_MAX:
-            self._forget()
+        self._channels_added = 0
+        self._queues_added = 0
+        if self._cached_count > CACHED_MAX:
+            self._clear_cache()
 
     def rolled_back(self) -> None:
         """Undo the transaction's effect on the counters, and clear the cache."""
@@ -195,15 +198,18 @@ class RowCache:
             self.budget.add(queue.realm.name, queue.before - queue.size)
         self._changed_channels.clear()
         self._changed_queues.clear()
-        self.channels -= self._created[0]
-        self.queues -= self._created[1]
-        self._created = [0, 0]
-        self._forget()
+
+        self.channels -= self._channels_added
+        self.queues -= self._queues_added
+        self._channels_added = 0
+        self._queues_added = 0
+
+        self._clear_cache()
         self.realm_names = dict(self._connection.execute("SELECT id, name FROM realms"))
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         self.realms.clear()
-        self._cached = 0
+        self._cached_count = 0
 
     def touch_channel(self, channel: ChannelRow) -> None:
         """Mark ``channel`` as dirty before modifying it. Call this only if ``channel.changed`` is false."""
@@ -221,61 +227,69 @@ class RowCache:
 
     def realm(self, name: str, *, create: bool) -> RealmRow | None:
         """Find a realm. If it does not exist, create it if ``create`` is true, or else return None."""
-        found = self.realms.get(name)
-        if found is None:
-            row = self._connection.execute("SELECT id FROM realms WHERE name = ?", (name,)).fetchone()
-            if row is None:
-                if not create:
-                    return None
-                row = (self._next_number(),)
-                self._connection.execute("INSERT INTO realms VALUES (?, ?)", (row[0], name))
-                self.realm_names[row[0]] = name
-            found = self.realms[name] = RealmRow(name, row[0])
-        return found
+        realm = self.realms.get(name)
+        if realm is not None:
+            return realm
 
-    def channel(self, realm: str, name: str, channels_max: int) -> ChannelRow | None:
+        row = self._connection.execute("SELECT id FROM realms WHERE name = ?", (name,)).fetchone()
+        if row is not None:
+            (number,) = row
+        elif create:
+            number = self._allocate_number()
+            self._connection.execute("INSERT INTO realms VALUES (?, ?)", (number, name))
+            self.realm_names[number] = name
+        else:
+            return None
+
+        realm = RealmRow(name, number)
+        self.realms[name] = realm
+        return realm
+
+    def channel(self, realm: str, name: str, channels_max: int = 0) -> ChannelRow | None:
         """Find or create a channel.
 
-        Return None if creating it would exceed ``channels_max``. Pass 0 to look up a channel without creating it.
+        Return None if creating it would exceed ``channels_max``. Omit it to look up a channel without creating it.
         """
-        in_realm = self.realm(realm, create=channels_max > self.channels)
-        if in_realm is None:
+        realm_row = self.realm(realm, create=channels_max > self.channels)
+        if realm_row is None:
             return None
-        found = in_realm.channels.get(name)
-        if found is not None:
-            return found
+        channel = realm_row.channels.get(name)
+        if channel is not None:
+            return channel
+
         execute = self._connection.execute
-        key = in_realm.number, name
+        key = realm_row.number, name
         row = execute("SELECT channel FROM channel_names WHERE realm = ? AND name = ?", key).fetchone()
         if row is not None:
-            found = self.channel_by_number(in_realm, row[0])
-            assert found is not None
+            channel = self.channel_by_number(realm_row, row[0])
+            assert channel is not None
         elif self.channels >= channels_max:
             return None
         else:
-            number = self._next_number()
+            number = self._allocate_number()
             execute("INSERT INTO channel_names VALUES (?, ?, ?)", (*key, number))
             self.channels += 1
-            self._created[0] += 1
-            found = ChannelRow(in_realm, number, self._random_bytes(EPOCH_BYTES).hex())
-            in_realm.channels_by_number[number] = found
-            self._cached += 1
-            self.touch_channel(found)
-        in_realm.channels[name] = found
-        return found
+            self._channels_added += 1
+            channel = ChannelRow(realm_row, number, self._random_bytes(EPOCH_BYTES).hex())
+            realm_row.channels_by_number[number] = channel
+            self._cached_count += 1
+            self.touch_channel(channel)
+
+        realm_row.channels[name] = channel
+        return channel
 
     def channel_by_number(self, realm: RealmRow, number: int) -> ChannelRow | None:
         """Return a channel's row, or None if the channel was purged."""
-        found = realm.channels_by_number.get(number)
-        if found is None:
+        channel = realm.channels_by_number.get(number)
+        if channel is None:
             row = self._connection.execute(_CHANNEL, (realm.number, number)).fetchone()
             if row is None:
                 return None
-            found = realm.channels_by_number[number] = ChannelRow(realm, number, row[0])
-            _, found.last, found.count, found.bytes, found.retained_bytes, found.used_ms, *retention = row
-            found.retention = Retention(*retention)
-            self._cached += 1
-        return found
+            channel = realm.channels_by_number[number] = ChannelRow(realm, number, row[0])
+            _, channel.last, channel.count, channel.bytes, channel.retained_bytes, channel.used_ms, *retention = row
+            channel.retention = Retention(*retention)
+            self._cached_count += 1
+        return channel
 
     def realm_by_number(self, number: int) -> RealmRow:
         """Return an existing realm."""
@@ -304,7 +318,8 @@ class RowCache:
         realm.channels.pop(name, None)
         realm.channels_by_number.pop(channel.number, None)
         self.channels -= 1
-        self._created[0] -= 1
+        self._channels_added -= 1
+
         execute = self._connection.execute
         key = realm.number, channel.number
         execute("DELETE FROM channel_names WHERE realm = ? AND name = ?", (realm.number, name))
@@ -316,54 +331,56 @@ class RowCache:
             (f"{FORGOTTEN}.{slot(realm.name, name)}",),
         )
 
-    def queue(self, realm: str, name: str, queues_max: int) -> QueueRow | None:
+    def queue(self, realm: str, name: str, queues_max: int = 0) -> QueueRow | None:
         """Find or create a queue.
 
-        Return None if creating it would exceed ``queues_max``. Pass 0 to look up a queue without creating it.
+        Return None if creating it would exceed ``queues_max``. Omit it to look up a queue without creating it.
         """
-        in_realm = self.realm(realm, create=queues_max > self.queues)
-        if in_realm is None:
+        realm_row = self.realm(realm, create=queues_max > self.queues)
+        if realm_row is None:
             return None
-        found = in_realm.queues.get(name)
-        if found is not None:
-            return found
+        queue = realm_row.queues.get(name)
+        if queue is not None:
+            return queue
+
         execute = self._connection.execute
-        key = in_realm.number, name
+        key = realm_row.number, name
         row = execute("SELECT queue FROM queue_names WHERE realm = ? AND name = ?", key).fetchone()
         if row is not None:
-            found = self.queue_by_number(in_realm, row[0])
+            queue = self.queue_by_number(realm_row, row[0])
         elif self.queues >= queues_max:
             return None
         else:
-            number = self._next_number()
+            number = self._allocate_number()
             execute("INSERT INTO queue_names VALUES (?, ?, ?)", (*key, number))
             self.queues += 1
-            self._created[1] += 1
-            found = in_realm.queues_by_number[number] = QueueRow(in_realm, number)
-            found.last = self._floor
-            self._cached += 1
-            self.touch_queue(found)
-        in_realm.queues[name] = found
-        return found
+            self._queues_added += 1
+            queue = realm_row.queues_by_number[number] = QueueRow(realm_row, number)
+            queue.last = self._number_floor
+            self._cached_count += 1
+            self.touch_queue(queue)
+
+        realm_row.queues[name] = queue
+        return queue
 
     def queue_by_number(self, realm: RealmRow, number: int) -> QueueRow:
         """Return the row of an existing queue."""
-        found = realm.queues_by_number.get(number)
-        if found is None:
+        queue = realm.queues_by_number.get(number)
+        if queue is None:
             row = self._connection.execute(_QUEUE, (realm.number, number)).fetchone()
-            found = realm.queues_by_number[number] = QueueRow(realm, number)
+            queue = realm.queues_by_number[number] = QueueRow(realm, number)
             (
-                found.last,
-                found.waiting,
-                found.waiting_bytes,
-                found.dead,
-                found.dead_bytes,
-                found.generation,
-                found.dead_generation,
-                found.paused,
+                queue.last,
+                queue.waiting,
+                queue.waiting_bytes,
+                queue.dead,
+                queue.dead_bytes,
+                queue.generation,
+                queue.dead_generation,
+                queue.paused,
             ) = row
-            self._cached += 1
-        return found
+            self._cached_count += 1
+        return queue
 
     def forget_queue(self, queue: QueueRow, name: str) -> None:
         """Delete an empty queue that has not changed in this transaction."""
@@ -371,18 +388,19 @@ class RowCache:
         realm.queues.pop(name, None)
         realm.queues_by_number.pop(queue.number, None)
         self.queues -= 1
-        self._created[1] -= 1
+        self._queues_added -= 1
         self.raise_floor(queue.last)
+
         execute = self._connection.execute
         execute("DELETE FROM queue_names WHERE realm = ? AND name = ?", (realm.number, name))
         execute("DELETE FROM queues WHERE realm = ? AND queue = ?", (realm.number, queue.number))
 
     def raise_floor(self, number: int) -> None:
         """Ensure that any queue created from now on uses message numbers greater than ``number``."""
-        self._floor = max(self._floor, number)  # not undone by a rollback, which is harmless
-        self._connection.execute("REPLACE INTO counters VALUES ('floor', ?)", (self._floor,))
+        self._number_floor = max(self._number_floor, number)  # not undone by a rollback, which is harmless
+        self._connection.execute("REPLACE INTO counters VALUES ('floor', ?)", (self._number_floor,))
 
-    def _next_number(self) -> int:
+    def _allocate_number(self) -> int:
         """Allocate a never-used number for a realm, channel or queue."""
         sql = "UPDATE counters SET value = value + 1 WHERE name = 'number' RETURNING value - 1"
         number: int = self._connection.execute(sql).fetchone()[0]

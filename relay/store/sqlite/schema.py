@@ -176,13 +176,13 @@ CREATE INDEX IF NOT EXISTS session_frames_unwanted ON session_frames (refs) WHER
 """
 _INIT_FORGOTTEN: Final = f"INSERT INTO counters VALUES ('{FORGOTTEN}', 1 + abs(random() % 4294967296));"
 _CHECKSUMS: Final = "".join(
-    f"ALTER TABLE {each.name} ADD COLUMN checksum INTEGER NOT NULL DEFAULT {checksums.MISSING};"
-    for each in checksums.TABLES
+    f"ALTER TABLE {table.name} ADD COLUMN checksum INTEGER NOT NULL DEFAULT {checksums.MISSING};"
+    for table in checksums.TABLES
 )
 _PACKING: Final = "ALTER TABLE publications ADD COLUMN more INTEGER NOT NULL DEFAULT 0;"
 _BACKFILL: Final = "".join(
-    f"REPLACE INTO counters SELECT '{checksums.BACKFILL}{each.name}', 0 FROM {each.name} LIMIT 1;"
-    for each in checksums.TABLES
+    f"REPLACE INTO counters SELECT '{checksums.BACKFILL}{table.name}', 0 FROM {table.name} LIMIT 1;"
+    for table in checksums.TABLES
 )
 SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _CHECKSUMS + _PACKING + _INIT_FORGOTTEN
 
@@ -232,7 +232,7 @@ MIGRATIONS: Final = {
 """Maps version N to the SQL that migrates it to version N + 1."""
 
 _TO_VERSION_5: Final = "ALTER TABLE publications DROP COLUMN more; PRAGMA user_version = 5;"
-_DROP_CHECKSUMS: Final = "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES)
+_DROP_CHECKSUMS: Final = "".join(f"ALTER TABLE {table.name} DROP COLUMN checksum;" for table in checksums.TABLES)
 DOWNGRADES: Final = {5: _TO_VERSION_5, 4: f"{_TO_VERSION_5} {_DROP_CHECKSUMS} PRAGMA user_version = 4;"}
 """Maps version N to the SQL that converts a current file back to version N.
 

@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
     from relay.store.sqlite.writer import SqliteWriter
 
-_PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 4)
-_FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 4)
-_MESSAGES: Final = BulkStatement("REPLACE INTO session_messages VALUES {rows}", 3)
+_WRITE_PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 4)
+_WRITE_FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 4)
+_WRITE_MESSAGES: Final = BulkStatement("REPLACE INTO session_messages VALUES {rows}", 3)
 _RELEASE_FRAMES: Final = (
     "UPDATE session_frames SET refs = refs - 1 WHERE id IN"
     " (SELECT frame FROM session_messages WHERE session = ?1 AND place <= ?2)"
 )
-_DONE: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
+_DELETE_MESSAGES: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
 _DELETE_UNREFERENCED: Final = "DELETE FROM session_frames WHERE refs <= 0"
-_LAST: Final = (1 << 63) - 1
+_POSITION_MAX: Final = (1 << 63) - 1
 
 
 @implementer(ISessionStore)
@@ -44,8 +44,8 @@ class SqliteSessions:
 
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
-        self._found: Sequence[StoredSession] = ()
-        self._frames = 0
+        self._loaded: Sequence[StoredSession] = ()
+        self._last_frame_id = 0
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load all stored sessions. Raises ``sqlite3.Error``."""
@@ -53,23 +53,26 @@ class SqliteSessions:
         query = "SELECT session, part, value, checksum FROM session_parts"
         for number, part, value, stored in connection.execute(query):
             parts[number][part] = verified(stored, value, number, part)
+
         query = "SELECT id, frame, checksum FROM session_frames"
         frames = {number: verified(stored, frame, number) for number, frame, stored in connection.execute(query)}
         messages: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
         rows = connection.execute("SELECT session, place, frame FROM session_messages ORDER BY session, place")
         for number, position, frame in rows:
             messages[number].append((position, frames[frame]))
-        found = connection.execute("SELECT id, dialect, realm, user, device, ends_ms FROM sessions ORDER BY id")
-        self._found = [
+
+        session_rows = connection.execute("SELECT id, dialect, realm, user, device, ends_ms FROM sessions ORDER BY id")
+        self._loaded = [
             StoredSession(number, dialect, realm, user, device, ends_ms, parts[number], messages[number])
-            for number, dialect, realm, user, device, ends_ms in found
+            for number, dialect, realm, user, device, ends_ms in session_rows
         ]
-        self._frames = max(frames, default=0)
+        self._last_frame_id = max(frames, default=0)
 
     def take(self) -> Sequence[StoredSession]:
         """Return the sessions loaded by ``open``, and drop the reference to them."""
-        found, self._found = self._found, ()
-        return found
+        sessions = self._loaded
+        self._loaded = ()
+        return sessions
 
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
         """Write a batch of session changes, then call ``done`` with None or an error."""
@@ -77,8 +80,9 @@ class SqliteSessions:
         for change in batch:
             for _, frame in change.messages:
                 if id(frame) not in frames:
-                    self._frames += 1
-                    frames[id(frame)] = self._frames, frame
+                    self._last_frame_id += 1
+                    frames[id(frame)] = self._last_frame_id, frame
+
         op = CallOp(lambda writer: write(writer, batch, frames), done)
         op.size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values()) + OVERHEAD_BYTES * len(batch)
         op.messages = max(1, len(batch))
@@ -105,26 +109,20 @@ def write(
     execute = connection.execute
     size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values())
     size += sum(len(value) for change in batch for value in change.parts.values())
-    refused = writer.room.refuses(size) if size else ""
-    if not refused:
+    refusal = writer.room.refuses(size) if size else ""
+    if not refusal:
         writer.room.bytes -= size
-    refs: defaultdict[int, int] = defaultdict(int)
+
+    references: defaultdict[int, int] = defaultdict(int)
     parts: list[tuple[int, str, bytes, int]] = []
     messages: list[tuple[int, int, int]] = []
     for change in batch:
+        _apply_deletions(connection, change, is_replaced=change.owner is not None and not refusal)
+
+        if change.ended or refusal:
+            continue
+
         number = change.number
-        if change.ended or (change.owner is not None and not refused):
-            execute(_RELEASE_FRAMES, (number, _LAST))
-            execute(_DONE, (number, _LAST))
-            execute("DELETE FROM session_parts WHERE session = ?", (number,))
-            execute("DELETE FROM sessions WHERE id = ?", (number,))
-        if change.ended:
-            continue
-        if change.done:
-            execute(_RELEASE_FRAMES, (number, change.done))
-            execute(_DONE, (number, change.done))
-        if refused:
-            continue
         if change.owner is not None:
             execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (number, *change.owner, change.ends_ms))
         else:
@@ -135,12 +133,30 @@ def write(
             else:
                 execute("DELETE FROM session_parts WHERE session = ? AND part = ?", (number, part))
         for position, frame in change.messages:
-            found = frames[id(frame)][0]
-            refs[found] += 1
-            messages.append((number, position, found))
-    _PARTS.run(connection, parts)
-    referenced = [(number, frame) for number, frame in frames.values() if refs[number]]
-    _FRAMES.run(connection, [(number, refs[number], frame, checksum(frame, number)) for number, frame in referenced])
-    _MESSAGES.run(connection, messages)
+            frame_id = frames[id(frame)][0]
+            references[frame_id] += 1
+            messages.append((number, position, frame_id))
+
+    _WRITE_PARTS.run(connection, parts)
+    referenced = [(number, frame) for number, frame in frames.values() if references[number]]
+    _WRITE_FRAMES.run(
+        connection, [(number, references[number], frame, checksum(frame, number)) for number, frame in referenced]
+    )
+    _WRITE_MESSAGES.run(connection, messages)
     execute(_DELETE_UNREFERENCED)
-    return Full(refused) if refused else None
+    return Full(refusal) if refusal else None
+
+
+def _apply_deletions(connection: sqlite3.Connection, change: SessionChange, *, is_replaced: bool) -> None:
+    """Delete a session that has ended or is being replaced, and the messages that have been delivered."""
+    execute = connection.execute
+    number = change.number
+    if change.ended or is_replaced:
+        execute(_RELEASE_FRAMES, (number, _POSITION_MAX))
+        execute(_DELETE_MESSAGES, (number, _POSITION_MAX))
+        execute("DELETE FROM session_parts WHERE session = ?", (number,))
+        execute("DELETE FROM sessions WHERE id = ?", (number,))
+
+    if change.done and not change.ended:
+        execute(_RELEASE_FRAMES, (number, change.done))
+        execute(_DELETE_MESSAGES, (number, change.done))

@@ -58,7 +58,7 @@ class SqliteStore:
 
     Args:
         now_ms: Returns Unix time in milliseconds. Called from any thread.
-        past: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
+        age_clock: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
         on_fatal: Called, from any thread, with an error that makes the file unusable. The default callback exits the
             process.
     """
@@ -75,7 +75,7 @@ class SqliteStore:
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
         *,
-        past: AgeClock | None = None,
+        age_clock: AgeClock | None = None,
         on_fatal: Callable[[BaseException], object] = end_process,
     ) -> None:
         self.path = path
@@ -85,13 +85,15 @@ class SqliteStore:
         self.presence = SqlitePresence(self)
         self.last_values = SqliteLastValues(self)
         self.sessions = SqliteSessions(self)
+
         self.waiting: deque[Op] = deque()
         self.pending_reads: deque[ReadOp] = deque()
         self.failed: BaseException | None = None
         self.damage = ""
         """A message that names the file once damage has been found in it, otherwise ""."""
+
         self._now_ms = now_ms
-        self._age_clock = past or AgeClock(now_ms, now_ms)
+        self._age_clock = age_clock or AgeClock(now_ms, now_ms)
         self._random_bytes = random_bytes
         self._on_fatal = on_fatal
         self._file = self.file_class(path, options.cache_bytes)
@@ -99,12 +101,13 @@ class SqliteStore:
         self._writer: SqliteWriter | None = None
         self._reader: SqliteReader | None = None
         self._threads: SqliteThreads | None = None
+
         self.waiting_bytes = 0
         self._refused_bytes = 0
         self._stopped: Deferred[None] | None = None
         self._full_logged = False
         self._wal_warned = False
-        self._full_seen = 0
+        self._full_count_at_last_tick = 0
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -112,11 +115,12 @@ class SqliteStore:
         """Open or create the file. Raises ``ConfigError``."""
         connection = self._file.open()
         try:
-            self._use(connection)
+            self._attach_connection(connection)
             self._load(connection)
         except sqlite3.Error as error:
             self._close()
             raise self._file.refusal(error) from None
+
         if self._file.rollback_reason:
             log.warn(
                 "{path} was rolled back ({why}): data stored since then is lost; every channel starts a new epoch,"
@@ -125,6 +129,7 @@ class SqliteStore:
                 why=self._file.rollback_reason,
                 skipped=NUMBERS_SKIPPED,
             )
+
         if self.file_class is StoreFile and loses_pages(sqlite3.sqlite_version_info):
             # Not a warning: relay avoids the bug, and most systems have one of these versions.
             log.debug(
@@ -138,7 +143,7 @@ class SqliteStore:
         self._threads = SqliteThreads(self, self.options.wal_bytes, call_in_loop)
         self._threads.start()
 
-    def _use(self, connection: sqlite3.Connection) -> None:
+    def _attach_connection(self, connection: sqlite3.Connection) -> None:
         """Create the writer on ``connection``, and open the connections of the reader and the checkpointer."""
         self._connections.append(connection)
         self._writer = self.writer_class(
@@ -159,6 +164,7 @@ class SqliteStore:
         if self._stopped is not None:
             self._stopped.chainDeferred(stopped)
             return stopped
+
         self.presence.flush()
         self._stopped = Deferred()
         self._stopped.chainDeferred(stopped)
@@ -228,6 +234,7 @@ class SqliteStore:
             op.fail(Unavailable("the store is closed"))
             op.complete()
             return
+
         limit = self.options.waiting_bytes_max
         if self.waiting_bytes + op.size > limit and self.waiting_bytes:
             op.refused = True
@@ -238,6 +245,7 @@ class SqliteStore:
             self._refused_bytes += op.size
         else:
             self.waiting_bytes += op.size
+
         self.waiting.append(op)
         if self._threads is not None:
             self._threads.wake_writer()
@@ -259,11 +267,13 @@ class SqliteStore:
                 self._refused_bytes -= op.size
             else:
                 self.waiting_bytes -= op.size
+
         for op in ops:
             try:
                 op.complete()
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("error in the callback of a store write")
+
         full = self.writer.full
         if full and not self._full_logged:
             self._full_logged = True
@@ -271,25 +281,27 @@ class SqliteStore:
 
     def answered(self, reads: Sequence[ReadOp]) -> None:
         """Report the results of finished read operations to their callers."""
-        for each in reads:
+        for op in reads:
             try:
-                each.complete()
+                op.complete()
             except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("error in the callback of a store read")
 
     def closed(self) -> None:
         """Close the file after the threads have exited, failing any operations left over from a fatal error."""
-        lost = [*self.waiting]
+        writes = [*self.waiting]
         self.waiting.clear()
-        for op in lost:
+        for op in writes:
             if not op.refused:
                 op.fail(Unavailable("the store has failed"))
-        self.complete(lost)
+        self.complete(writes)
+
         reads = [*self.pending_reads]
         self.pending_reads.clear()
         for read in reads:
             read.fail(Unavailable("the store has failed"))
         self.answered(reads)
+
         self._close()
         if self._stopped is not None:
             self._stopped.callback(None)
@@ -298,18 +310,20 @@ class SqliteStore:
 
     def has_work(self) -> bool:
         """Return whether there are pending writes or enough trimming to justify a transaction."""
-        return bool(self.waiting) or (self._writer is not None and self._writer.trimmer.busy and self._stopped is None)
+        if self.waiting:
+            return True
+        return self._writer is not None and self._writer.trimmer.busy and self._stopped is None
 
     def next_batch(self) -> list[Op]:
         """Dequeue the operations for the next transaction. If there are none, the transaction only trims old data."""
         ops: list[Op] = []
-        left = self.options.commit_messages_max
+        messages_left = self.options.commit_messages_max
         waiting = self.waiting
         while waiting:
             messages = waiting[0].messages
-            if ops and messages > left:
+            if ops and messages > messages_left:
                 break
-            left -= messages
+            messages_left -= messages
             ops.append(waiting.popleft())
         return ops
 
@@ -346,8 +360,8 @@ class SqliteStore:
     def _close(self) -> None:
         if self._connections and self._writer is not None and self.failed is None:
             self._file.end(self._connections[0])
-        for each in self._connections:
-            each.close()
+        for connection in self._connections:
+            connection.close()
         self._connections.clear()
         self._file.close()
 
@@ -360,16 +374,16 @@ class SqliteStore:
         if self._writer is None:
             return
         full_count = self._writer.counters.full
-        if self._full_logged and full_count == self._full_seen and not self._writer.full:
+        if self._full_logged and full_count == self._full_count_at_last_tick and not self._writer.full:
             self._full_logged = False
             log.info("the disk of {path} has free space again", path=self.path)
-        self._full_seen = full_count
+        self._full_count_at_last_tick = full_count
 
     def _warn_if_wal_large(self) -> None:
         """Log a warning each time the WAL becomes too large, which means that SQLite is not resetting it."""
         size = log_bytes(self.path)
-        oversized = size > self.options.wal_bytes * WAL_WARNING_FACTOR
-        if oversized and not self._wal_warned:
+        is_oversized = size > self.options.wal_bytes * WAL_WARNING_FACTOR
+        if is_oversized and not self._wal_warned:
             log.warn(
                 "{path}-wal has grown to {size} bytes: {readers} for a long time, and the log cannot be reset until it"
                 " finishes",
@@ -377,7 +391,7 @@ class SqliteStore:
                 size=size,
                 readers=self.long_readers,
             )
-        self._wal_warned = oversized
+        self._wal_warned = is_oversized
 
 
 @implementer(IRunHistory, IHistoryCatalog)

@@ -39,21 +39,23 @@ class SqliteThreads:
         self._call_in_loop = call_in_loop
         self._stopping = False
         self._write_submitted = threading.Condition()
-        self._writer_waits = False
+        self._is_writer_waiting = False
         self._read_submitted = threading.Condition()
-        self._reader_waits = False
-        self._copy = threading.Event()
-        self._uncopied = 0  # estimated bytes logged since the last checkpoint started
-        self._wal_oversized = False  # whether the WAL is far above its target size
-        self._ended = False  # whether the writer has exited
+        self._is_reader_waiting = False
+
+        self._checkpoint_requested = threading.Event()
+        self._bytes_since_checkpoint = 0  # estimated bytes logged since the last checkpoint started
+        self._is_wal_oversized = False  # whether the WAL is far above its target size
+        self._has_writer_exited = False  # whether the writer has exited
+
         self._writer = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._reader = threading.Thread(target=self._run_reader, name="store-reader", daemon=True)
         self._checkpointer = threading.Thread(target=self._run_checkpointer, name="store-keeper", daemon=True)
 
     def start(self) -> None:
         """Start the threads."""
-        for each in (self._writer, self._reader, self._checkpointer):
-            each.start()
+        for thread in (self._writer, self._reader, self._checkpointer):
+            thread.start()
 
     def stop(self) -> None:
         """Finish pending work and exit. ``store.closed`` is called in the reactor after the last thread ends."""
@@ -64,13 +66,13 @@ class SqliteThreads:
     def wake_writer(self) -> None:
         """Wake the writer thread if it is waiting for work."""
         # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
-        if self._writer_waits:
+        if self._is_writer_waiting:
             with self._write_submitted:
                 self._write_submitted.notify()
 
     def wake_reader(self) -> None:
         """Wake the reader thread if it is waiting for work."""
-        if self._reader_waits:
+        if self._is_reader_waiting:
             with self._read_submitted:
                 self._read_submitted.notify()
 
@@ -80,48 +82,49 @@ class SqliteThreads:
         store = self._store
         ops: list[Op] = []
         try:
-            while self._work():
+            while self._wait_for_work():
                 ops = store.next_batch()
                 store.run_writes(ops)
                 if ops:
                     self._call_in_loop(store.complete, ops)
                     ops = []
-                self._after_commit()
+                self._checkpoint_if_due()
         except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             store.fail(error)
             for op in ops:
                 if not op.refused:
                     op.fail(Unavailable("the store has failed", outcome="unknown"))
             self._call_in_loop(store.complete, ops)
-        self._ended = True
+
+        self._has_writer_exited = True
         with self._read_submitted:
             self._read_submitted.notify()
-        self._copy.set()
+        self._checkpoint_requested.set()
         self._reader.join()
         self._checkpointer.join()
         self._call_in_loop(store.closed)
 
-    def _work(self) -> bool:
+    def _wait_for_work(self) -> bool:
         """Wait for work. Return False when the store is stopping and none is left."""
         store = self._store
         if store.has_work():
             return True
         with self._write_submitted:
-            self._writer_waits = True
+            self._is_writer_waiting = True
             while not store.has_work() and not self._stopping:
                 self._write_submitted.wait()
-            self._writer_waits = False
+            self._is_writer_waiting = False
         return store.has_work()
 
-    def _after_commit(self) -> None:
+    def _checkpoint_if_due(self) -> None:
         writer = self._store.writer
         if writer.logged_bytes >= self._wal_bytes:
-            self._uncopied += writer.logged_bytes
+            self._bytes_since_checkpoint += writer.logged_bytes
             writer.logged_bytes = 0
-            self._copy.set()
-        if self._wal_oversized or self._uncopied >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
-            self._wal_oversized = False
-            self._uncopied = 0
+            self._checkpoint_requested.set()
+        if self._is_wal_oversized or self._bytes_since_checkpoint >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
+            self._is_wal_oversized = False
+            self._bytes_since_checkpoint = 0
             writer.checkpoint()  # blocks commits until the checkpoint ends, which bounds the WAL
 
     # --- the reader and the checkpointer --------------------------------------------------------------------------
@@ -133,12 +136,13 @@ class SqliteThreads:
             while True:
                 if not reads:
                     with self._read_submitted:
-                        self._reader_waits = True
-                        while not reads and not self._ended:
+                        self._is_reader_waiting = True
+                        while not reads and not self._has_writer_exited:
                             self._read_submitted.wait()
-                        self._reader_waits = False
+                        self._is_reader_waiting = False
                 if not reads:
                     return  # the writer has exited; until then, its last writes could still be read
+
                 answered: list[ReadOp] = []
                 while reads and len(answered) < READS_MAX:
                     op = reads.popleft()
@@ -150,12 +154,12 @@ class SqliteThreads:
 
     def _run_checkpointer(self) -> None:
         try:
-            while not self._ended:
-                self._copy.wait()
-                self._copy.clear()
-                self._uncopied = 0  # count again from the start of this checkpoint
+            while not self._has_writer_exited:
+                self._checkpoint_requested.wait()
+                self._checkpoint_requested.clear()
+                self._bytes_since_checkpoint = 0  # count again from the start of this checkpoint
                 size = self._store.run_checkpoint()
                 if size >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
-                    self._wal_oversized = True
+                    self._is_wal_oversized = True
         except StoreFailed as error:
             self._store.fail(error)

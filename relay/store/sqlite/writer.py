@@ -37,7 +37,7 @@ from relay.store.sqlite.retention import Trimmer
 from relay.store.sqlite.row_cache import RowCache
 from relay.store.sqlite.schema import ADVANCE
 
-PAGE_SHARE: Final = 4096
+WAL_BYTES_PER_ROW: Final = 4096
 """Estimated WAL bytes per changed row: one whole page."""
 
 UNSTORABLE_ERRORS: Final = (OverflowError, UnicodeEncodeError)
@@ -46,7 +46,7 @@ UNSTORABLE_ERRORS: Final = (OverflowError, UnicodeEncodeError)
 Input validation should have rejected such values earlier.
 """
 
-_SEEN: Final = BulkStatement(
+_UPSERT_LAST_SEEN: Final = BulkStatement(
     "INSERT INTO users VALUES {rows} ON CONFLICT (realm, user) DO UPDATE SET seen_ms = max(seen_ms, excluded.seen_ms)",
     3,
 )
@@ -76,24 +76,26 @@ class SqliteWriter:
         options: Store,
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
-        marks: RollbackMarkers,
-        past: AgeClock,
+        markers: RollbackMarkers,
+        age_clock: AgeClock,
     ) -> None:
         self.connection = self._connection = connection
         self._path = path
         self._now_ms = now_ms
         self.counters = SqliteCounters()
-        self._marks = marks
-        self._ticked = False
-        self.copier = Checkpointer(path, marks.counter)
+        self._markers = markers
+        self._is_counter_due = False
+
+        self.copier = Checkpointer(path, markers.counter)
         self.budget = StorageQuota(0, options.realm_bytes_max)
         self.names = RowCache(connection, self.budget, random_bytes)
-        self.keys = self.keys_class(connection, options.keys_max, past)
+        self.keys = self.keys_class(connection, options.keys_max, age_clock)
         self.room = self.room_class(connection, path, options.file_bytes_max)
-        self.channels = ChannelWriter(connection, self.names, self.keys, self.room, options, past)
+        self.channels = ChannelWriter(connection, self.names, self.keys, self.room, options, age_clock)
         self.queues = QueueWriter(connection, self.names, self.keys, self.room, options)
-        self.trimmer = Trimmer(connection, self.names, self.channels, self.keys, options, past)
+        self.trimmer = Trimmer(connection, self.names, self.channels, self.keys, options, age_clock)
         self._backfill = ChecksumBackfill(connection)
+
         self.logged_bytes = 0
         """Estimated bytes written to the WAL. Reset when a checkpoint is requested."""
         self.full = ""
@@ -110,31 +112,44 @@ class SqliteWriter:
         """
         ops = [op for op in ops if not op.refused]
         try:
-            error = self._attempt(ops, "")
+            error = self._try_transaction(ops, "")
         except UNSTORABLE_ERRORS as cause:
-            self._run_each(ops, cause)
+            self._run_separately(ops, cause)
             return
+
         if error is None:
             self.full = ""
         elif is_full(error, self._path):
-            self.counters.full += 1
-            self.full = f"the store is full: the disk of {self._path} is full"
-            self.trimmer.give_up()
-            for op in ops:
-                op.reset()
-            # Operations that free space may still succeed.
-            error = self._attempt(ops, self.full) if ops else None
-            if error is not None and is_full(error, self._path):
-                for op in ops:
-                    op.fail(Full(self.full))
-                error = None
+            error = self._retry_on_full_disk(ops)
+
         if error is not None:
             if not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
             for op in ops:
                 op.fail(Unavailable(f"{self._path} is in use by another program"))
 
-    def _run_each(self, ops: Sequence[Op], error: Exception) -> None:
+    def _retry_on_full_disk(self, ops: Sequence[Op]) -> sqlite3.Error | None:
+        """Run ``ops`` again while rejecting new data, because operations that free space may still succeed.
+
+        Return the error if the transaction fails for any reason other than the full disk.
+        """
+        self.counters.full += 1
+        self.full = f"the store is full: the disk of {self._path} is full"
+        self.trimmer.give_up()
+        if not ops:
+            return None
+
+        for op in ops:
+            op.reset()
+        error = self._try_transaction(ops, self.full)
+        if error is None or not is_full(error, self._path):
+            return error
+
+        for op in ops:
+            op.fail(Full(self.full))
+        return None
+
+    def _run_separately(self, ops: Sequence[Op], error: Exception) -> None:
         """Retry ``ops`` one by one, to isolate the operation with a value that SQLite cannot store."""
         self._roll_back()
         if len(ops) > 1:
@@ -152,7 +167,7 @@ class SqliteWriter:
             assert realm is not None
             rows.append((realm.number, user, at_ms))
         if not self.room.refusing:
-            _SEEN.run(self._connection, rows)
+            _UPSERT_LAST_SEEN.run(self._connection, rows)
 
     def tick(self) -> None:
         """Schedule periodic trimming. Called in a transaction every ``store.trim_interval_s``.
@@ -163,40 +178,43 @@ class SqliteWriter:
         self.trimmer.tick()
         if self.room.bytes > PAGE_BYTES and not self.room.refusing and self._backfill.step():
             self.logged_bytes += PAGE_BYTES
-        self._ticked = True
+        self._is_counter_due = True
 
     def checkpoint(self) -> None:
         """Checkpoint as much of the WAL as readers allow. Raises ``StoreFailed``."""
         self.copier.copy(self._connection, by_writer=True)
 
-    def _attempt(self, ops: Sequence[Op], refusing: str) -> sqlite3.Error | None:
+    def _try_transaction(self, ops: Sequence[Op], refusal: str) -> sqlite3.Error | None:
         """Run one transaction. Return None if it committed, or the error that rolled it back."""
         connection = self._connection
-        changes = connection.total_changes
+        changes_before = connection.total_changes
         try:
             connection.execute("BEGIN IMMEDIATE")
-            self.room.begin(refusing)
+            self.room.begin(refusal)
             self.trimmer.keep_pace()
+
             self._look_up_keys(ops)
             self._write(ops)
             self.channels.flush()
             self.queues.flush()
             self.keys.flush()
+
             self.trimmer.step(self._now_ms())
             rows = self.names.flush()
             self._before_commit()
-            changed = connection.total_changes != changes
-            self._commit(advancing=changed and (self._ticked or self.copier.idle))
+            has_changes = connection.total_changes != changes_before
+            self._commit(advancing=has_changes and (self._is_counter_due or self.copier.idle))
         except sqlite3.Error as error:
             self._roll_back()
             if left_in_log(error):
                 self._overwrite_failed()
             return error
+
         self.names.committed()
         self.keys.ended(committed=True)
         self.counters.commits += 1
-        if changed:
-            self.logged_bytes += (rows + 1) * PAGE_SHARE
+        if has_changes:
+            self.logged_bytes += (rows + 1) * WAL_BYTES_PER_ROW
         for op in ops:
             self.counters.messages += op.messages
             self.logged_bytes += op.size
@@ -225,20 +243,22 @@ class SqliteWriter:
         commit writes to the WAL. SQLite writes nothing if no row has changed.
         """
         execute = self._connection.execute
-        copier = self.copier
+        checkpointer = self.copier
         counter = 0
         if advancing:
             counter = execute(ADVANCE).fetchone()[0]
-            copier.begin(counter)
-        copier.steps += 1
+            checkpointer.begin(counter)
+
+        checkpointer.steps += 1
         try:
             execute("COMMIT")
         finally:
-            copier.steps += 1
+            checkpointer.steps += 1
+
         if advancing:
-            self._ticked = False
-            copier.end()
-            self._marks.write(counter, copier.synced)
+            self._is_counter_due = False
+            checkpointer.end()
+            self._markers.write(counter, checkpointer.synced)
 
     def _write(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` in order.

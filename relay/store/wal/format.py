@@ -33,6 +33,7 @@ VERSION = 1
 HEADER_BYTES = 4096  # a whole page, so that record writes never touch the header's sectors
 RECORD_HEAD_BYTES = 29
 RECORD_FIXED_BYTES = 21  # the part of ``len`` that is not payload
+_PREFIX_BYTES = 8  # ``len`` and ``crc``, which ``len`` does not count
 SEGMENT_BYTES_MIN = 16 << 10
 SEGMENT_BYTES_MAX = 1 << 30
 
@@ -44,8 +45,8 @@ _SYNCED_MAGIC = b"RLYSYN\r\n"
 _SEGMENT_HEADER = Struct("<8sIIQQQ")  # magic, version, header bytes, sequence, salt, size
 _SYNCED = Struct("<8sIQQQ")  # magic, version, sequence, salt, offset
 _CRC = Struct("<I")
-_SEAL = Struct("<QQ")  # salt, offset
-_SEALED = Struct("<QQBIQQ")  # salt, offset, type, group, index, term
+_CRC_SEED = Struct("<QQ")  # salt, offset
+_CRC_SEED_AND_HEADER = Struct("<QQBIQQ")  # salt, offset, type, group, index, term
 _RECORD = Struct("<IIBIQQ")
 _U64 = Struct("<Q")
 
@@ -154,6 +155,7 @@ def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
     size = _SEGMENT_HEADER.size
     if len(data) < HEADER_BYTES:
         raise LogDamaged(path, len(data), "the file ends within the segment header")
+
     fixed = data[:size]
     magic, version, header_bytes, sequence, salt, segment_bytes = _SEGMENT_HEADER.unpack(fixed)
     if magic != _SEGMENT_MAGIC:
@@ -167,8 +169,8 @@ def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
 
 def encode_record(salt: int, offset: int, kind: int, group: int, index: int, term: int, payload: bytes) -> bytes:
     """Encode a record to be written at ``offset`` in the segment with this ``salt``."""
-    sealed = _SEALED.pack(salt, offset, kind, group, index, term)
-    crc = crc32c(payload, crc32c(sealed))
+    crc_input = _CRC_SEED_AND_HEADER.pack(salt, offset, kind, group, index, term)
+    crc = crc32c(payload, crc32c(crc_input))
     return _RECORD.pack(RECORD_FIXED_BYTES + len(payload), crc, kind, group, index, term) + payload
 
 
@@ -184,15 +186,22 @@ def encode_entries(
             number, and ``offset`` is the byte offset in that segment.
         shift: Added to an entry's type to get its record type.
     """
-    put, note, seal, pack = out.append, positions.append, _SEALED.pack, _RECORD.pack
+    append_bytes = out.append
+    append_position = positions.append
+    pack_crc_input = _CRC_SEED_AND_HEADER.pack
+    pack_header = _RECORD.pack
+
     for entry in entries:
-        data, kind, index, term = entry.data, entry.type + shift, entry.index, entry.term
+        data = entry.data
+        kind = entry.type + shift
+        index = entry.index
+        term = entry.term
         length = RECORD_FIXED_BYTES + len(data)
-        crc = crc32c(data, crc32c(seal(salt, position & OFFSET_MASK, kind, group, index, term)))
-        put(pack(length, crc, kind, group, index, term))
-        put(data)
-        note(position)
-        position += 8 + length
+        crc = crc32c(data, crc32c(pack_crc_input(salt, position & OFFSET_MASK, kind, group, index, term)))
+        append_bytes(pack_header(length, crc, kind, group, index, term))
+        append_bytes(data)
+        append_position(position)
+        position += _PREFIX_BYTES + length
     return position
 
 
@@ -203,21 +212,25 @@ def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 
         The record, which may be of an unknown type. None if the records end here, because ``len`` is 0 or fewer than
         four bytes remain. If the bytes are invalid, a string that explains why.
     """
-    at = offset - base
-    left = len(data) - at
-    if left >= RECORD_HEAD_BYTES:  # fast path: all but the last few bytes of a segment
-        length, crc, kind, group, index, term = _RECORD.unpack_from(data, at)
-        if length == 0:
+    start = offset - base
+    available = len(data) - start
+    if available < RECORD_HEAD_BYTES:
+        if available < 4 or not any(data[start : start + 4]):  # ``len`` is absent or 0
             return None
-        after = at + 8 + length
-        if RECORD_FIXED_BYTES <= length <= left - 8:
-            if crc32c(data[at + 8 : after], crc32c(_SEAL.pack(salt, offset))) != crc:
-                return "a record fails its checksum"
-            return Record(kind, group, index, term, bytes(data[at + RECORD_HEAD_BYTES : after]), offset, base + after)
-        return f"a record cannot have length {length} here"
-    if left < 4 or not any(data[at : at + 4]):
+        return "no record fits here"
+
+    length, crc, kind, group, index, term = _RECORD.unpack_from(data, start)
+    if length == 0:
         return None
-    return "no record fits here"
+    if not RECORD_FIXED_BYTES <= length <= available - _PREFIX_BYTES:
+        return f"a record cannot have length {length} here"
+
+    end = start + _PREFIX_BYTES + length
+    if crc32c(data[start + _PREFIX_BYTES : end], crc32c(_CRC_SEED.pack(salt, offset))) != crc:
+        return "a record fails its checksum"
+
+    payload = bytes(data[start + RECORD_HEAD_BYTES : end])
+    return Record(kind, group, index, term, payload, offset, base + end)
 
 
 def encode_mark(salt: int, offset: int, sequence: int) -> bytes:
@@ -235,13 +248,13 @@ def find_mark(data: bytes, start: int, salt: int) -> int | None:
     bytes.
     """
     needle = _U64.pack(salt)
-    found = data.find(needle, start + RECORD_HEAD_BYTES)
-    while found >= 0:
-        offset = found - RECORD_HEAD_BYTES
+    salt_offset = data.find(needle, start + RECORD_HEAD_BYTES)
+    while salt_offset >= 0:
+        offset = salt_offset - RECORD_HEAD_BYTES
         record = decode_record(data, offset, salt)
         if isinstance(record, Record) and record.kind == RecordType.MARK and record.term == offset:
             return offset
-        found = data.find(needle, found + 1)
+        salt_offset = data.find(needle, salt_offset + 1)
     return None
 
 
@@ -270,7 +283,8 @@ def decode_synced(data: bytes) -> SyncPosition | None:
     """
     if len(data) != SYNCED_BYTES:
         return None
-    fixed = data[:-4]
+
+    fixed = data[: -_CRC.size]
     magic, version, sequence, salt, offset = _SYNCED.unpack(fixed)
     if magic != _SYNCED_MAGIC or version != VERSION or _CRC.unpack_from(data, len(fixed))[0] != crc32c(fixed):
         return None

@@ -25,14 +25,14 @@ class GroupTable:
     deleted.
     """
 
-    __slots__ = ("_cache", "_logs", "_options", "_pins", "_read")
+    __slots__ = ("_cache", "_logs", "_options", "_pin_counts", "_read")
 
     def __init__(self, options: LogOptions, read: Callable[[int, int], Record]) -> None:
         self._options = options
         self._read = read
         self._cache = EntryCache(options.cache_bytes_max, options.cache_group_bytes_max)
         self._logs: dict[int, GroupLog] = {}
-        self._pins: Counter[int] = Counter()
+        self._pin_counts: Counter[int] = Counter()
 
     def numbers(self) -> list[int]:
         """Return the group numbers in ascending order."""
@@ -77,7 +77,7 @@ class GroupTable:
         """After recovery, set each group's ``tail`` (its last index) and ``pin`` (the oldest segment that it needs)."""
         for log in self._logs.values():
             log.tail = log.last_index()
-            self._pin(log)
+            self._update_pin(log)
 
     # --- submitting -----------------------------------------------------------------------------------------------
 
@@ -96,6 +96,7 @@ class GroupTable:
                 if length > self._options.conf_state_bytes_max:
                     raise ValueError(f"group {write.group}: the configuration is too large ({length} bytes)")
                 size += length
+
         if write.compact:
             write.compact_term = self._compact_term(log, write)
         return size
@@ -106,6 +107,7 @@ class GroupTable:
         tail = log.tail if write.restore is None else write.restore.index
         if not 0 < first <= tail + 1:
             raise ValueError(f"group {write.group}: entry {first} does not follow entry {tail}")
+
         size = RECORD_HEAD_BYTES * len(entries)
         length_max = self._options.record_bytes_max
         for index, entry in enumerate(entries, first):
@@ -146,10 +148,11 @@ class GroupTable:
         log.pending -= 1
         if write.remove:
             log.forget()
-            self._pin(log)
+            self._update_pin(log)
             if not log.pending:
                 del self._logs[write.group]
             return
+
         if write.restore is not None:
             log.restore(write.restore)
         entries = write.entries
@@ -165,29 +168,32 @@ class GroupTable:
             log.note_snapshot(write.snapshot)
         if write.compact:
             log.compact(write.compact, write.compact_term)
-        if write.restore is not None or write.compact or write.copies or (entries and log.overwritten):
-            self._pin(log)
+
+        may_have_moved = write.restore is not None or write.compact or write.copies or (entries and log.overwritten)
+        if may_have_moved:
+            self._update_pin(log)
         elif entries and log.pin is None:
             log.pin = write.positions[0] >> SEQUENCE_SHIFT
-            self._pins[log.pin] += 1
+            self._pin_counts[log.pin] += 1
 
     def oldest_needed(self) -> int | None:
         """Return the oldest segment that holds a live entry, or None if there are no entries."""
-        return min(self._pins, default=None)
+        return min(self._pin_counts, default=None)
 
     def holding(self, sequence: int) -> list[GroupLog]:
         """Return the groups whose oldest entry is in segment ``sequence``."""
         return [log for log in self._logs.values() if log.pin == sequence]
 
-    def _pin(self, log: GroupLog) -> None:
+    def _update_pin(self, log: GroupLog) -> None:
         oldest = log.oldest_segment()
         log.overwritten = False
         if oldest == log.pin:
             return
+
         if log.pin is not None:
-            self._pins[log.pin] -= 1
-            if not self._pins[log.pin]:
-                del self._pins[log.pin]
+            self._pin_counts[log.pin] -= 1
+            if not self._pin_counts[log.pin]:
+                del self._pin_counts[log.pin]
         log.pin = oldest
         if oldest is not None:
-            self._pins[oldest] += 1
+            self._pin_counts[oldest] += 1

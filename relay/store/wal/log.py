@@ -108,18 +108,19 @@ class WriteAheadLog:
         self.options = options or LogOptions()
         self.counters = LogCounters()
         self.sync_times = SyncHistogram()  # updated by LogThreads, since this class has no clock
-        self.table = GroupTable(self.options, self._read)
+        self.table = GroupTable(self.options, self._read_record)
         self.queue = SubmissionQueue(self.options)
         self.on_work: Callable[[], object] = _noop  # wakes the writer
         self.on_maintenance: Callable[[], object] = _noop  # a segment needs to be created or deleted
         self.failed: BaseException | None = None
         self.closed = False
+
         self._files = files
         self._on_fatal = on_fatal
         self._random_bytes = random_bytes
         self._lock: File | None = None
         self._hint: SyncedHint | None = None
-        self._supply: SegmentPreallocator | None = None
+        self._preallocator: SegmentPreallocator | None = None
         self._writer: LogWriter | None = None
         # Readable segments by ascending sequence number, and segments awaiting deletion.
         self._segments: dict[int, Segment] = {}
@@ -144,45 +145,52 @@ class WriteAheadLog:
             raise LogStopped(
                 f"{self.directory} is in use by another process: is a node running with the same data directory?"
             ) from None
+
         try:
             replay = Replay(self.table)
-            found = scan(self._files, self.directory, replay.visit, repair=True)
-            self._start_from(found, replay)
+            recovery = scan(self._files, self.directory, replay.visit, repair=True)
+            self._start_from(recovery, replay)
         except BaseException:
             self.failed = self.failed or LogStopped("it could not be opened")
             self.close()
             raise
-        return found
+        return recovery
 
-    def _start_from(self, found: RecoveryResult, replay: Replay) -> None:
-        self._segments = {segment.sequence: segment for segment in found.segments}
-        known = found.segments + found.spares
-        supply = self._supply = SegmentPreallocator(
+    def _start_from(self, recovery: RecoveryResult, replay: Replay) -> None:
+        self._segments = {segment.sequence: segment for segment in recovery.segments}
+        existing_segments = recovery.segments + recovery.spares
+        preallocator = SegmentPreallocator(
             self._files,
             self.directory,
-            self.options.segment_bytes,
-            self.options.segments_max,
-            lambda: int.from_bytes(self._random_bytes(8), "little") or 1,
-            known[-1].sequence + 1 if known else 1,
+            size=self.options.segment_bytes,
+            count_max=self.options.segments_max,
+            salt=lambda: int.from_bytes(self._random_bytes(8), "little") or 1,
+            next_sequence=existing_segments[-1].sequence + 1 if existing_segments else 1,
         )
-        supply.ready.extend(found.spares)
-        replay.finish(found)
-        count = len(self.table.numbers())
-        if count > self.options.groups_max:
-            raise ConfigError(f"{self.directory}: the log has {count} groups, groups_max is {self.options.groups_max}")
-        if any(spare.size < self.options.segment_bytes for spare in found.spares):
-            supply.discard_ready()  # created with a smaller segment size, so a batch might not fit
-        if known:
-            supply.oldest_sequence = known[0].sequence
-            active = found.segments[-1]
+        self._preallocator = preallocator
+        preallocator.ready.extend(recovery.spares)
+
+        replay.finish(recovery)
+        group_count = len(self.table.numbers())
+        if group_count > self.options.groups_max:
+            raise ConfigError(
+                f"{self.directory}: the log has {group_count} groups, groups_max is {self.options.groups_max}"
+            )
+
+        if any(spare.size < self.options.segment_bytes for spare in recovery.spares):
+            preallocator.discard_ready()  # created with a smaller segment size, so a batch might not fit
+        if existing_segments:
+            preallocator.oldest_sequence = existing_segments[0].sequence
+            active = recovery.segments[-1]
         else:
-            if not supply.prepare():
-                raise LogFull(supply.disk_full or "")
-            active = supply.ready.pop(0)
+            if not preallocator.prepare():
+                raise LogFull(preallocator.disk_full or "")
+            active = preallocator.ready.pop(0)
             self._segments[active.sequence] = active
-        self._writer = LogWriter(active, supply, self.table.logs(), supply.oldest_sequence)
+
+        self._writer = LogWriter(active, preallocator, self.table.logs(), preallocator.oldest_sequence)
         self._hint = SyncedHint(self._files, self.directory, active)
-        self.counters.segments = supply.next_sequence - supply.oldest_sequence
+        self.counters.segments = preallocator.next_sequence - preallocator.oldest_sequence
 
     def close(self) -> None:
         """Sync the hint file, unless the log has failed, and close all files. Queued submissions are not written."""
@@ -191,9 +199,11 @@ class WriteAheadLog:
         self.closed = True
         if self._hint is not None:
             if self.failed is None:
-                self._guarded(self._hint.file.sync)
+                self._run_disk_step(self._hint.file.sync)
             self._hint.file.close()
-        for segment in [*self._segments.values(), *(self._supply.ready if self._supply else ()), *self._obsolete]:
+
+        spares = self._preallocator.ready if self._preallocator else []
+        for segment in [*self._segments.values(), *spares, *self._obsolete]:
             segment.file.close()
         if self._lock is not None:
             self._lock.close()
@@ -218,6 +228,7 @@ class WriteAheadLog:
         if self.closed or self.failed is not None:
             state = "is closed" if self.failed is None else f"failed: {self.failed}"
             raise LogStopped(f"the write-ahead log {state}")
+
         size = 0
         for write in writes:
             size += self.table.check(write)
@@ -228,6 +239,7 @@ class WriteAheadLog:
         except LogFull:
             self.counters.refused += 1
             raise
+
         for write in writes:
             self.table.submitted(write)
         if self.queue.put(writes, done, size, must_sync=must_sync):
@@ -239,7 +251,7 @@ class WriteAheadLog:
 
         While it is set, the caller should free space by snapshotting and compacting groups.
         """
-        return self._supply.disk_full if self._supply is not None else None
+        return self._preallocator.disk_full if self._preallocator is not None else None
 
     def _check_reserve(self, size: int) -> None:
         """Raise LogFull if ``size`` more bytes of entries would use the reserved end of the last segment.
@@ -248,7 +260,8 @@ class WriteAheadLog:
         """
         assert self._writer is not None
         active = self._writer.segment
-        if active.size - active.end - self.queue.pending_bytes - size < active.size // RESERVE_SHARE:
+        bytes_left = active.size - active.end - self.queue.pending_bytes - size
+        if bytes_left < active.size // RESERVE_SHARE:
             raise LogFull(self.disk_full or "")
 
     def complete(self, batch: Batch) -> None:
@@ -259,11 +272,12 @@ class WriteAheadLog:
         """
         segment = batch.segment
         assert segment is not None
-        is_new = segment.sequence not in self._segments
-        if is_new:
+        is_new_segment = segment.sequence not in self._segments
+        if is_new_segment:
             self._segments[segment.sequence] = segment
             self.counters.segments_begun += 1
             self.on_maintenance()
+
         apply = self.table.apply
         for submission in batch.submissions:
             for write in submission.writes:
@@ -272,10 +286,12 @@ class WriteAheadLog:
         self.counters.submissions += len(batch.submissions)
         self.counters.batches += 1
         self.counters.bytes += batch.size
+
         self._retire_segments(batch.oldest)
-        if is_new:
-            self._copy_out()
-        self._find_oldest(segment.sequence)
+        if is_new_segment:
+            self._relocate_small_groups()
+        self._update_oldest_needed(segment.sequence)
+
         first_error: Exception | None = None
         for submission in batch.submissions:
             if submission.done is not None:
@@ -293,12 +309,15 @@ class WriteAheadLog:
 
     def _retire_segments(self, bound: int) -> None:
         """Hand the segments before ``bound`` to ``maintain`` for deletion, oldest first."""
-        while (oldest := next(iter(self._segments))) < bound:
+        while True:
+            oldest = next(iter(self._segments))
+            if oldest >= bound:
+                return
             self._obsolete.append(self._segments.pop(oldest))
             self.counters.segments_removed += 1
             self.on_maintenance()
 
-    def _find_oldest(self, active: int) -> None:
+    def _update_oldest_needed(self, active: int) -> None:
         """Arrange for the next batch to record which segment is the oldest one still needed."""
         assert self._writer is not None
         needed = self.table.oldest_needed()
@@ -308,18 +327,20 @@ class WriteAheadLog:
             self.queue.put((), None, 0, must_sync=True)  # force a batch even if nothing else is submitted
             self.on_work()
 
-    def _copy_out(self) -> None:
+    def _relocate_small_groups(self) -> None:
         """Move the entries of small groups out of the oldest segment, by copying them to the end of the log.
 
         Otherwise an idle group would prevent that segment, and all later ones, from being deleted.
         """
         if len(self._segments) < self.options.segments_kept:
             return
+
         budget = self.options.segment_bytes // COPY_SHARE
         for log in self.table.holding(next(iter(self._segments))):
             size = log.live_bytes()
             if log.pending or size > min(budget, self.options.copy_bytes_max):
                 continue
+
             write = GroupWrite(log.group, log.entries(log.first_index(), log.last_index() + 1))
             write.copies = True
             try:
@@ -329,7 +350,7 @@ class WriteAheadLog:
             self.counters.copied_entries += len(write.entries)
             budget -= size
 
-    def _read(self, position: int, payload_bytes: int) -> Record:
+    def _read_record(self, position: int, payload_bytes: int) -> Record:
         return self._segments[position >> SEQUENCE_SHIFT].read_record(position & OFFSET_MASK, payload_bytes)
 
     # --- the writer's side ----------------------------------------------------------------------------------------
@@ -337,15 +358,15 @@ class WriteAheadLog:
     def write(self, batch: Batch) -> bool:
         """Write ``batch`` without syncing. Return False, writing nothing, if the next segment is not ready."""
         assert self._writer is not None
-        return self._guarded(self._writer.write, batch)
+        return self._run_disk_step(self._writer.write, batch)
 
     def sync(self, batch: Batch) -> None:
         """Make ``batch`` durable. Then update the hint file, which records how far the log has been synced."""
         assert batch.segment is not None and self._hint is not None
-        self._guarded(batch.segment.file.sync_data)
-        self._guarded(self._hint.write, batch.segment)
+        self._run_disk_step(batch.segment.file.sync_data)
+        self._run_disk_step(self._hint.write, batch.segment)
 
-    def _guarded(self, step: Callable[..., T], *arguments: object) -> T:
+    def _run_disk_step(self, step: Callable[..., T], *arguments: object) -> T:
         """Run a step that writes to disk. A disk error is fatal and is never retried."""
         if self.failed is not None:
             raise LogStopped(f"the write-ahead log failed: {self.failed}")
@@ -364,12 +385,12 @@ class WriteAheadLog:
 
     def maintain(self) -> bool:
         """Delete unneeded segments and preallocate the next one. Return False if there is no space for it."""
-        supply = self._supply
-        assert supply is not None
+        preallocator = self._preallocator
+        assert preallocator is not None
         while self._obsolete:
-            self._guarded(supply.remove, self._obsolete.popleft())
-        prepared = self._guarded(supply.prepare)
-        self.counters.segments = supply.next_sequence - supply.oldest_sequence
+            self._run_disk_step(preallocator.remove, self._obsolete.popleft())
+        prepared = self._run_disk_step(preallocator.prepare)
+        self.counters.segments = preallocator.next_sequence - preallocator.oldest_sequence
         return prepared
 
     # --- without threads ------------------------------------------------------------------------------------------
@@ -383,11 +404,13 @@ class WriteAheadLog:
         batch = self.queue.take()
         if batch is None:
             return False
+
         if not self.write(batch):
             if not self.maintain():
                 self.queue.put_back(batch)
                 raise LogFull(self.disk_full or "")
             self.write(batch)
+
         self.sync(batch)
         self.complete(batch)
         self.maintain()

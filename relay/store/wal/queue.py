@@ -49,9 +49,9 @@ class SubmissionQueue:
         self.pending_bytes += size
         self._length += 1
         options = self._options
-        urgent = (
-            must_sync or self.pending_bytes * 2 > options.queue_bytes_max or self._length * 2 > options.queue_length_max
-        )
+        is_half_full = self.pending_bytes * 2 > options.queue_bytes_max or self._length * 2 > options.queue_length_max
+        urgent = must_sync or is_half_full
+
         self._queue.append(Submission(writes, done, size, urgent))
         self._urgent_put += urgent
         return urgent

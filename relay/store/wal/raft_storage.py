@@ -102,31 +102,32 @@ class CachedEntries:
         self._bytes += size
         shared.bytes += size
         while self._bytes > shared.group_bytes_max:
-            self._forget(self.entries.popleft())
+            self._release_bytes(self.entries.popleft())
+
         holders = shared.holders
         holders.pop(self, None)
         holders[self] = None
         while shared.bytes > shared.bytes_max:
-            idle = next(iter(holders))
-            if idle is self:
-                self._forget(self.entries.popleft())
+            least_recent = next(iter(holders))
+            if least_recent is self:
+                self._release_bytes(self.entries.popleft())
             else:
-                idle.trim(0)
+                least_recent.trim(0)
 
     def drop(self, count: int) -> None:
         """Evict the newest ``count`` entries, or all of them if there are fewer."""
         for _ in range(min(count, len(self.entries))):
-            self._forget(self.entries.pop())
+            self._release_bytes(self.entries.pop())
         self.trim(len(self.entries))
 
     def trim(self, count: int) -> None:
         """Evict all but the newest ``count`` entries."""
         while len(self.entries) > count:
-            self._forget(self.entries.popleft())
+            self._release_bytes(self.entries.popleft())
         if not self.entries:
             self._shared.holders.pop(self, None)
 
-    def _forget(self, entry: Entry) -> None:
+    def _release_bytes(self, entry: Entry) -> None:
         size = ENTRY_OVERHEAD_BYTES + len(entry.data)
         self._bytes -= size
         self._shared.bytes -= size
@@ -201,14 +202,14 @@ class GroupLog:
 
         The term of the last compacted entry, at ``first_index() - 1``, is also available.
         """
-        at = index - self._base - 1
-        if at < 0:
-            if at == -1:
+        array_index = index - self._base - 1
+        if array_index < 0:
+            if array_index == -1:
                 return self._base_term
             raise Compacted
-        if at >= len(self._terms):
+        if array_index >= len(self._terms):
             raise Unavailable
-        return self._terms[at]
+        return self._terms[array_index]
 
     def entries(self, low: int, high: int, size_max: int = NO_LIMIT) -> tuple[Entry, ...]:
         """Return the entries from ``low`` to ``high - 1``.
@@ -227,13 +228,14 @@ class GroupLog:
             raise RaftInvariantError(f"entries' hi({high}) is out of bound lastindex({last})")
         if not self._terms:
             raise Unavailable
+
         if size_max < NO_LIMIT:
-            high = low + _within(self._sizes, low - base - 1, high - base - 1, size_max)
+            high = low + _count_fitting(self._sizes, low - base - 1, high - base - 1, size_max)
         cached = self._cached.entries
         cached_from = last + 1 - len(cached)
-        found = [self._fetch(index) for index in range(low, min(high, cached_from))]
-        found.extend([cached[index - cached_from] for index in range(max(low, cached_from), high)])
-        return tuple(found)
+        entries = [self._read_entry(index) for index in range(low, min(high, cached_from))]
+        entries.extend([cached[index - cached_from] for index in range(max(low, cached_from), high)])
+        return tuple(entries)
 
     def snapshot(self) -> Snapshot:
         """Return the newest snapshot. May raise SnapshotUnavailable.
@@ -249,20 +251,21 @@ class GroupLog:
     def append(self, entry: Entry, position: int) -> None:
         """Apply an entry record."""
         index = entry.index
-        at = index - self._base - 1
-        if at != len(self._terms):
-            if at < 0 and not self.hole:
+        array_index = index - self._base - 1
+        if array_index != len(self._terms):
+            if array_index < 0 and not self.hole:
                 return
-            if at < 0:
+            if array_index < 0:
                 self._start_after(index - 1)
                 if index - 1 == self._compacted:
                     self._base_term = self._compacted_term
                     self.hole = False
-            elif at > len(self._terms):
+            elif array_index > len(self._terms):
                 self.hole = True
                 self._start_after(index - 1)
             else:
-                self._truncate(at)
+                self._truncate(array_index)
+
         self._terms.append(entry.term)
         self._positions.append(position)
         self._sizes.append(len(entry.data))
@@ -282,19 +285,21 @@ class GroupLog:
 
     def copy(self, entry: Entry, position: int) -> None:
         """Apply a copy record. Raises ValueError if the log has a different entry at that index."""
-        at = entry.index - self._base - 1
-        if at >= len(self._terms) or (at < 0 and self.hole):
+        array_index = entry.index - self._base - 1
+        if array_index >= len(self._terms) or (array_index < 0 and self.hole):
             self.append(entry, position)
-        elif at >= 0:
-            if self._terms[at] != entry.term:
-                raise ValueError(f"a copy of entry {entry.index} has term {entry.term}, not {self._terms[at]}")
-            self._positions[at] = position
+        elif array_index >= 0:
+            if self._terms[array_index] != entry.term:
+                raise ValueError(f"a copy of entry {entry.index} has term {entry.term}, not {self._terms[array_index]}")
+            self._positions[array_index] = position
 
     def compact(self, index: int, term: int) -> None:
         """Apply a compact record, dropping the entries up to ``index``."""
-        self._compacted, self._compacted_term = index, term
+        self._compacted = index
+        self._compacted_term = term
         if index < self._base:
             return
+
         count = index - self._base
         if count >= len(self._terms):
             self._start_after(index)
@@ -344,18 +349,19 @@ class GroupLog:
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
-    def _fetch(self, index: int) -> Entry:
-        at = index - self._base - 1
-        record = self._read(self._positions[at], self._sizes[at])
-        return Entry((record.kind - 1) & 3, record.term, record.index, record.payload)
+    def _read_entry(self, index: int) -> Entry:
+        array_index = index - self._base - 1
+        record = self._read(self._positions[array_index], self._sizes[array_index])
+        entry_type = (record.kind - 1) & 3  # the same for an ENTRY record and its COPY
+        return Entry(entry_type, record.term, record.index, record.payload)
 
-    def _truncate(self, at: int) -> None:
-        """Drop the entries from array index ``at`` on. ``at`` is not a Raft log index."""
-        removed = len(self._terms) - at
+    def _truncate(self, array_index: int) -> None:
+        """Drop the entries from ``array_index`` on, which is not a Raft log index."""
+        removed = len(self._terms) - array_index
         self.overwritten = True
-        del self._terms[at:]
-        del self._positions[at:]
-        del self._sizes[at:]
+        del self._terms[array_index:]
+        del self._positions[array_index:]
+        del self._sizes[array_index:]
         self._cached.drop(removed)
 
     def _start_after(self, index: int) -> None:
@@ -365,11 +371,11 @@ class GroupLog:
         self._base_term = 0
 
 
-def _within(sizes: array[int], low: int, high: int, size_max: int) -> int:
+def _count_fitting(sizes: array[int], low: int, high: int, size_max: int) -> int:
     """Count the entries in ``[low, high)`` that fit in ``size_max`` bytes. The first one always counts."""
     total = 0
-    for at in range(low, high):
-        total += ENTRY_OVERHEAD_BYTES + sizes[at]
-        if total > size_max and at > low:
-            return at - low
+    for array_index in range(low, high):
+        total += ENTRY_OVERHEAD_BYTES + sizes[array_index]
+        if total > size_max and array_index > low:
+            return array_index - low
     return high - low

@@ -120,9 +120,8 @@ class SegmentScan:
         Other non-zero bytes are ignored, so that a flipped bit cannot make an unused segment look used.
         """
         salt = self.segment.salt
-        return isinstance(decode_record(self.data, HEADER_BYTES, salt), Record) or (
-            find_mark(self.data, HEADER_BYTES, salt) is not None
-        )
+        first_record = decode_record(self.data, HEADER_BYTES, salt)
+        return isinstance(first_record, Record) or find_mark(self.data, HEADER_BYTES, salt) is not None
 
     def used_to(self) -> int:
         """Return the offset at which the trailing zeros start."""
@@ -138,7 +137,7 @@ class SegmentScan:
 def list_segments(files: FileSystem, directory: str) -> tuple[list[int], list[str]]:
     """Return the sorted segment numbers and the names of unfinished segments. Raises LogDamaged for a gap."""
     names = files.list(directory)
-    sequences = sorted(found for name in names if (found := segment_sequence(name)) is not None)
+    sequences = sorted(sequence for sequence in map(segment_sequence, names) if sequence is not None)
     for before, after in pairwise(sequences):
         if after != before + 1:
             raise LogDamaged(directory, 0, f"segment {before + 1} is missing between {before} and {after}")
@@ -191,95 +190,109 @@ def scan(files: FileSystem, directory: str, visit: Visit, *, repair: bool) -> Re
     sequences, temporary = list_segments(files, directory)
     if hint is not None and (not sequences or hint.sequence > sequences[-1]):
         raise LogDamaged(directory, 0, f"segment {hint.sequence} is missing: it was in use")
-    found = RecoveryResult([], [], 0, temporary)
-    last: SegmentScan | None = None
+
+    result = RecoveryResult(segments=[], spares=[], torn_bytes=0, temporary=temporary)
+    last_scan: SegmentScan | None = None
     dirty_tails: list[tuple[Segment, int]] = []  # segments with a tail to check, and where their zeros start
     last_writes: list[int] = []  # for each segment, the offset of its last write
     try:
         for sequence in sequences:
             segment = Segment.open(files, directory, sequence, writable=repair)
-            found.spares.append(segment)
-            walk = SegmentScan(segment)
-            if last is not None and not last.ended:
-                if walk.holds_records():
-                    raise _cut_short(last, sequence)
-                dirty_tails.append((segment, walk.used_to()))
+            result.spares.append(segment)
+            segment_scan = SegmentScan(segment)
+            if last_scan is not None and not last_scan.ended:
+                if segment_scan.holds_records():
+                    raise _truncation_error(last_scan, sequence)
+                dirty_tails.append((segment, segment_scan.used_to()))
                 continue
-            found.segments.append(found.spares.pop())
-            for record in walk:
+
+            result.segments.append(result.spares.pop())
+            for record in segment_scan:
                 visit(segment, record)
-            segment.end = walk.end
-            found.records += walk.records
-            last_writes.append(walk.last_write)
-            _check_hint(walk, hint)
-            if last is not None:
-                last.data = b""  # one segment in memory is enough
-            last = walk
-        if last is not None:
-            if hint is not None and hint.sequence > last.segment.sequence:
-                raise _cut_short(last, hint.sequence)
-            _check_end(last)
-            dirty_tails.append((last.segment, last.used_to()))
-            _cut(found, dirty_tails, repair)
+            segment.end = segment_scan.end
+            result.records += segment_scan.records
+            last_writes.append(segment_scan.last_write)
+            _check_hint(segment_scan, hint)
+            if last_scan is not None:
+                last_scan.data = b""  # one segment in memory is enough
+            last_scan = segment_scan
+
+        if last_scan is not None:
+            if hint is not None and hint.sequence > last_scan.segment.sequence:
+                raise _truncation_error(last_scan, hint.sequence)
+            _check_end(last_scan)
+            dirty_tails.append((last_scan.segment, last_scan.used_to()))
+            _discard_torn_tails(result, dirty_tails, repair)
             if repair:
-                _rewrite(found.segments, last_writes)
-                for segment in found.segments + found.spares:
-                    segment.file.sync_data()
-                for name in temporary:
-                    files.unlink(os.path.join(directory, name))
-                files.sync_directory(directory)
+                _rewrite_last_batch(result.segments, last_writes)
+                _sync_and_clean_up(files, directory, result)
     except BaseException:
-        for segment in found.segments + found.spares:
+        for segment in result.segments + result.spares:
             segment.file.close()
         raise
-    return found
+    return result
 
 
-def _cut_short(last: SegmentScan, later: int) -> LogDamaged:
+def _sync_and_clean_up(files: FileSystem, directory: str, result: RecoveryResult) -> None:
+    """Make all segments durable, and delete the unfinished ones."""
+    for segment in result.segments + result.spares:
+        segment.file.sync_data()
+    for name in result.temporary:
+        files.unlink(os.path.join(directory, name))
+    files.sync_directory(directory)
+
+
+def _truncation_error(last_scan: SegmentScan, later: int) -> LogDamaged:
     return LogDamaged(
-        last.segment.path, last.end, f"{last.reason or 'the records end'}, but the log continues in segment {later}"
+        last_scan.segment.path,
+        last_scan.end,
+        f"{last_scan.reason or 'the records end'}, but the log continues in segment {later}",
     )
 
 
-def _check_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
+def _check_hint(segment_scan: SegmentScan, hint: SyncPosition | None) -> None:
     """Check a segment against the hint file.
 
     Raise ``LogDamaged`` if the hint file is from another log, or says that more was synced than the segment holds.
     """
-    segment = walk.segment
+    segment = segment_scan.segment
     if hint is None or hint.sequence != segment.sequence:
         return
     if hint.salt != segment.salt:
         raise LogDamaged(segment.path, 0, f"the file {SYNCED_NAME} in its directory belongs to another log")
-    if hint.offset > walk.end:
-        reason = walk.reason or "the records end"
-        raise LogDamaged(segment.path, walk.end, f"{reason}, but everything before offset {hint.offset} was synced")
+    if hint.offset > segment_scan.end:
+        reason = segment_scan.reason or "the records end"
+        raise LogDamaged(
+            segment.path, segment_scan.end, f"{reason}, but everything before offset {hint.offset} was synced"
+        )
 
 
-def _check_end(last: SegmentScan) -> None:
+def _check_end(last_scan: SegmentScan) -> None:
     """Raise ``LogDamaged`` if the last segment has an end record, or has a valid mark after its last valid record."""
-    segment = last.segment
-    if last.ended:
-        raise LogDamaged(segment.path, last.end, f"segment {segment.sequence + 1} is missing: the log continues there")
-    mark = find_mark(last.data, last.end, segment.salt)
+    segment = last_scan.segment
+    if last_scan.ended:
+        raise LogDamaged(
+            segment.path, last_scan.end, f"segment {segment.sequence + 1} is missing: the log continues there"
+        )
+    mark = find_mark(last_scan.data, last_scan.end, segment.salt)
     if mark is not None:
-        reason = last.reason or "the records end"
-        raise LogDamaged(segment.path, last.end, f"{reason}, but everything before offset {mark} was synced")
+        reason = last_scan.reason or "the records end"
+        raise LogDamaged(segment.path, last_scan.end, f"{reason}, but everything before offset {mark} was synced")
 
 
-def _cut(found: RecoveryResult, dirty_tails: list[tuple[Segment, int]], repair: bool) -> None:
+def _discard_torn_tails(result: RecoveryResult, dirty_tails: list[tuple[Segment, int]], repair: bool) -> None:
     """Count the bytes that an interrupted write left behind, and zero them if ``repair`` is true.
 
     Such bytes may be in the last segment that has records, or in the segments after it.
     """
     for segment, used_to in dirty_tails:
         torn = max(0, used_to - segment.end)
-        found.torn_bytes += torn
+        result.torn_bytes += torn
         if repair and torn:
             segment.zero(segment.end, used_to)
 
 
-def _rewrite(segments: list[Segment], last_writes: list[int]) -> None:
+def _rewrite_last_batch(segments: list[Segment], last_writes: list[int]) -> None:
     """Write the log's last batch again, so that the following sync makes it durable.
 
     A killed process leaves valid records that exist only in the page cache. They must not be used until they are
@@ -299,12 +312,12 @@ class Replay:
 
     def __init__(self, table: GroupTable) -> None:
         self._table = table
-        self._oldest = 1  # the oldest segment that is needed
+        self._oldest_needed = 1  # the oldest segment that is needed
         # Consecutive entries of one group, applied together: most of a log is such runs.
         self._run: list[Entry] = []
         self._positions = array("Q")
         self._run_group = 0
-        self._run_next = 0
+        self._run_next_index = 0
 
     def visit(self, segment: Segment, record: Record) -> None:
         """Apply one record. Raises :class:`LogDamaged` if it has a valid checksum but inconsistent contents."""
@@ -313,43 +326,47 @@ class Replay:
         if 0 < kind <= LAST_ENTRY_KIND:  # fast path
             index = record.index
             run = self._run
-            if index != self._run_next or record.group != self._run_group or len(run) >= RUN_ENTRIES_MAX:
-                self._end_run()
+            if index != self._run_next_index or record.group != self._run_group or len(run) >= RUN_ENTRIES_MAX:
+                self._flush_run()
                 run = self._run
                 self._run_group = record.group
             run.append(Entry(kind - 1, record.term, index, record.payload))
             self._positions.append(position)
-            self._run_next = index + 1
+            self._run_next_index = index + 1
             return
+
         if kind == RecordType.MARK:
             return
-        self._end_run()
+        self._flush_run()
         if kind == RecordType.FIRST:
-            self._oldest = record.index
+            self._oldest_needed = record.index
             return
         if kind == RecordType.REMOVE:
             self._table.drop(record.group)
             return
+
         try:
             apply_record(self._table.recovered(record.group), record, position)
         except ValueError as error:
             raise LogDamaged(segment.path, record.offset, f"group {record.group}: {error}") from None
 
-    def _end_run(self) -> None:
+    def _flush_run(self) -> None:
         if self._run:
             self._table.recovered(self._run_group).extend(self._run, self._positions)
             self._run = []
             self._positions = array("Q")
-        self._run_next = 0
+        self._run_next_index = 0
 
-    def finish(self, found: RecoveryResult) -> None:
+    def finish(self, result: RecoveryResult) -> None:
         """Finish the replay. Raises :class:`LogDamaged` if segments or entries are missing."""
-        self._end_run()
-        if not found.segments:
+        self._flush_run()
+        if not result.segments:
             return
-        first, last = found.segments[0], found.segments[-1]
-        if first.sequence > self._oldest:
-            raise LogDamaged(first.path, 0, f"segment {self._oldest} is missing before it: it is still needed")
+
+        first = result.segments[0]
+        last = result.segments[-1]
+        if first.sequence > self._oldest_needed:
+            raise LogDamaged(first.path, 0, f"segment {self._oldest_needed} is missing before it: it is still needed")
         for log in self._table.logs():
             if log.hole:
                 reason = f"group {log.group}: the entries before {log.first_index()} are missing"

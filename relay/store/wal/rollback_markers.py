@@ -11,8 +11,9 @@ equally well just have been moved. The node therefore only logs a warning in tha
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
@@ -40,34 +41,35 @@ class LogRollbackMarkers:
         directory: str,
         log_directory: str,
         incarnation: bytes,
-        clock: Any,
+        clock: IReactorTime,
     ) -> None:
-        self._log = log_directory
+        self._log_directory = log_directory
         self._updates = LoopingCall(self._update)
         self._updates.clock = clock
         self._lineage = int.from_bytes(incarnation[:LINEAGE_BYTES], "big") + 1
-        self._marks = RollbackMarkers(directory)
+        self._markers = RollbackMarkers(directory)
 
     def begin(self) -> None:
         """Check the open log against the existing markers, and create this run's marker.
 
         Raises ``ConfigError`` if the log was rolled back, or ``OSError``.
         """
-        counter = self._synced()
-        marks = [mark for _, mark in self._marks.read() if mark.generation.lineage == self._lineage]
-        if any(mark.generation.counter > counter for mark in marks):
+        counter = self._read_synced_position()
+        markers = [marker for _, marker in self._markers.read() if marker.generation.lineage == self._lineage]
+        if any(marker.generation.counter > counter for marker in markers):
             raise ConfigError(
-                f"{self._log} was restored from an older copy. This node may have lost votes and"
+                f"{self._log_directory} was restored from an older copy. This node may have lost votes and"
                 " entries that it acknowledged, and cannot rejoin; see docs/deployment/backup.md"
             )
-        if not all(mark.own for mark in marks):
+        if not all(marker.own for marker in markers):
             log.warn(
                 "{directory} was copied here: if the node kept running after the copy was made, stop it at once;"
                 " see docs/deployment/backup.md",
-                directory=self._marks.path,
+                directory=self._markers.path,
             )
+
         try:
-            self._marks.begin(FileGeneration(self._lineage, counter))
+            self._markers.begin(FileGeneration(self._lineage, counter))
         except OSError as error:
             if error.errno not in NO_ROOM:  # a member may start on a full disk
                 raise
@@ -83,11 +85,13 @@ class LogRollbackMarkers:
         if self._updates.running:
             self._updates.stop()
         self._update()
-        self._marks.close()
+        self._markers.close()
 
     def _update(self) -> None:
-        self._marks.write(max(self._synced(), self._marks.counter), 0)
+        self._markers.write(max(self._read_synced_position(), self._markers.counter), 0)
 
-    def _synced(self) -> int:
-        hint = read_hint(OsFileSystem(), self._log)
-        return hint.sequence << SEQUENCE_SHIFT | hint.offset if hint is not None else 0
+    def _read_synced_position(self) -> int:
+        hint = read_hint(OsFileSystem(), self._log_directory)
+        if hint is None:
+            return 0
+        return hint.sequence << SEQUENCE_SHIFT | hint.offset

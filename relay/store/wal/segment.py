@@ -120,7 +120,7 @@ class SegmentPreallocator:
         self._directory = directory
         self._size = size
         self._count_max = count_max
-        self._salt = salt
+        self._generate_salt = salt
         self.next_sequence = next_sequence
         self.oldest_sequence = next_sequence
         self.ready: list[Segment] = []
@@ -133,7 +133,8 @@ class SegmentPreallocator:
         if self.next_sequence - self.oldest_sequence >= self._count_max:
             self.disk_full = f"the log is at its limit of {self._count_max} segments, and none can be removed"
             return False
-        header = SegmentHeader(self.next_sequence, self._salt(), self._size)
+
+        header = SegmentHeader(self.next_sequence, self._generate_salt(), self._size)
         try:
             segment = Segment.create(self._files, self._directory, header)
         except OSError as error:
@@ -141,6 +142,7 @@ class SegmentPreallocator:
                 raise
             self.disk_full = f"no disk space for segment {header.sequence} of {self._size} bytes: {error.strerror}"
             return False
+
         self.next_sequence += 1
         self.disk_full = None
         self.ready.append(segment)

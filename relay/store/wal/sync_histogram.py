@@ -30,8 +30,8 @@ class SyncHistogram:
     def buckets(self) -> list[tuple[str, float]]:
         """Return (upper bound, cumulative count) pairs in the form that Prometheus expects."""
         total = 0
-        found: list[tuple[str, float]] = []
+        buckets: list[tuple[str, float]] = []
         for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), self.counts, strict=True):
             total += count
-            found.append((bound, total))
-        return found
+            buckets.append((bound, total))
+        return buckets

@@ -37,11 +37,11 @@ class LogThreads:
         self._call_in_loop = call_in_loop
         self._seconds = seconds
         self._wake = threading.Condition()
-        self._waiting = False
+        self._is_writer_waiting = False
         self._stopping = False
-        self._ended = False
-        self._stopped: Callable[[], object] | None = None
-        self._maintenance = threading.Event()
+        self._has_writer_exited = False
+        self._on_stopped: Callable[[], object] | None = None
+        self._maintenance_requested = threading.Event()
         self._segment_ready = threading.Event()
         self._writer = threading.Thread(target=self._run_writer, name="wal-writer", daemon=True)
         self._maintenance_thread = threading.Thread(target=self._run_maintenance, name="wal-segments", daemon=True)
@@ -49,8 +49,8 @@ class LogThreads:
     def start(self) -> None:
         """Start both threads."""
         self._log.on_work = self._wake_writer
-        self._log.on_maintenance = self._maintenance.set
-        self._maintenance.set()
+        self._log.on_maintenance = self._maintenance_requested.set
+        self._maintenance_requested.set()
         self._maintenance_thread.start()
         self._writer.start()
 
@@ -61,23 +61,28 @@ class LogThreads:
         is full, queued submissions are neither written nor acknowledged.
         """
         with self._wake:
-            self._stopped = stopped
+            self._on_stopped = stopped
             self._stopping = True
             self._segment_ready.set()
             self._wake.notify()
-            if self._ended:
+            if self._has_writer_exited:
                 self._call_in_loop(stopped)
 
     def _wake_writer(self) -> None:
         # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
-        if self._waiting:
+        if self._is_writer_waiting:
             with self._wake:
                 self._wake.notify()
 
     def _run_writer(self) -> None:
-        log, seconds = self._log, self._seconds
+        log = self._log
+        seconds = self._seconds
         try:
-            while (batch := self._next_batch()) is not None and self._written(batch):
+            while True:
+                batch = self._next_batch()
+                if batch is None or not self._write_batch(batch):
+                    break
+
                 started = seconds()
                 log.sync(batch)
                 log.sync_times.add(seconds() - started)
@@ -86,32 +91,33 @@ class LogThreads:
             pass  # a custom on_fatal was called and returned
         except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             log.fail(error)
+
         with self._wake:
-            self._ended = True
-            self._maintenance.set()
+            self._has_writer_exited = True
+            self._maintenance_requested.set()
         self._maintenance_thread.join()
         with self._wake:
-            if self._stopped is not None:
-                self._call_in_loop(self._stopped)
+            if self._on_stopped is not None:
+                self._call_in_loop(self._on_stopped)
 
     def _next_batch(self) -> Batch | None:
         queue = self._log.queue
         if not queue.has_work() and not self._stopping:
             with self._wake:
-                self._waiting = True
+                self._is_writer_waiting = True
                 while not queue.has_work() and not self._stopping:
                     self._wake.wait()
-                self._waiting = False
+                self._is_writer_waiting = False
         return queue.take()
 
-    def _written(self, batch: Batch) -> bool:
+    def _write_batch(self, batch: Batch) -> bool:
         """Write ``batch``, waiting for a new segment if needed.
 
         Return False if the log is stopped while it is waiting for disk space.
         """
         while not self._log.write(batch):
             self._segment_ready.clear()
-            self._maintenance.set()
+            self._maintenance_requested.set()
             self._segment_ready.wait(ROOM_RETRY_S)
             if self._stopping and self._log.disk_full is not None:
                 return False
@@ -120,11 +126,11 @@ class LogThreads:
     def _run_maintenance(self) -> None:
         log = self._log
         try:
-            while not self._ended:
+            while not self._has_writer_exited:
                 log.maintain()
                 self._segment_ready.set()
-                self._maintenance.wait(ROOM_RETRY_S if log.disk_full is not None else None)
-                self._maintenance.clear()
+                self._maintenance_requested.wait(ROOM_RETRY_S if log.disk_full is not None else None)
+                self._maintenance_requested.clear()
         except LogStopped:
             pass
         except Exception as error:  # noqa: BLE001 - as above

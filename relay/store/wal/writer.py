@@ -118,7 +118,7 @@ class Batch:
 
 
 @attrs.define
-class _Head:
+class _GroupState:
     """The state of a group that the next checkpoint will record. It includes records that are not yet synced."""
 
     hard_state: HardState | None = None
@@ -130,22 +130,26 @@ class _Head:
 class LogWriter:
     """Encodes batches and appends them. Used by one thread at a time, the one that syncs."""
 
-    __slots__ = ("_heads", "_needs_checkpoint", "_oldest", "_supply", "oldest_needed", "segment")
+    __slots__ = ("_group_states", "_needs_checkpoint", "_oldest_recorded", "_preallocator", "oldest_needed", "segment")
 
-    def __init__(self, segment: Segment, supply: SegmentPreallocator, groups: Iterable[GroupLog], oldest: int) -> None:
+    def __init__(
+        self, segment: Segment, preallocator: SegmentPreallocator, groups: Iterable[GroupLog], oldest: int
+    ) -> None:
         self.segment = segment
         self.oldest_needed = oldest  # set by the reactor; recorded in the next batch
-        self._oldest = oldest
-        self._supply = supply
+        self._oldest_recorded = oldest
+        self._preallocator = preallocator
         self._needs_checkpoint = segment.end == HEADER_BYTES
-        self._heads: dict[int, _Head] = {}
+
+        self._group_states: dict[int, _GroupState] = {}
         for log in groups:
             hard_state, _ = log.initial_state()
             snapshot = log.known_snapshot
-            head = _Head(hard_state, snapshot if snapshot.index or snapshot.conf_state != ConfState() else None)
-            head.base = log.first_index() - 1
-            head.base_term = log.term(head.base)
-            self._heads[log.group] = head
+            has_snapshot = snapshot.index or snapshot.conf_state != ConfState()
+            state = _GroupState(hard_state, snapshot if has_snapshot else None)
+            state.base = log.first_index() - 1
+            state.base_term = log.term(state.base)
+            self._group_states[log.group] = state
 
     def write(self, batch: Batch) -> bool:
         """Append ``batch`` without syncing, switching to the next segment if the active one is full.
@@ -154,22 +158,24 @@ class LogWriter:
         """
         segment = self.segment
         if segment.end + BATCH_OVERHEAD_BYTES + batch.size > segment.size:
-            following = self._supply.take()
-            if following is None:
+            next_segment = self._preallocator.take()
+            if next_segment is None:
                 return False
-            self._end_segment(following)
-            segment = following
+            self._end_segment(next_segment)
+            segment = next_segment
+
         out = [encode_mark(segment.salt, segment.end, segment.sequence)]
         offset = segment.end + MARK_BYTES
         oldest = self.oldest_needed
-        if self._needs_checkpoint or oldest != self._oldest:
-            self._oldest = oldest
-            offset = self._record(out, offset, RecordType.FIRST, 0, oldest, 0, b"")
+        if self._needs_checkpoint or oldest != self._oldest_recorded:
+            self._oldest_recorded = oldest
+            offset = self._encode_record(out, offset, RecordType.FIRST, group=0, index=oldest, term=0, data=b"")
         if self._needs_checkpoint:
-            offset = self._checkpoint(out, offset)
+            offset = self._encode_checkpoint(out, offset)
         for submission in batch.submissions:
             for write in submission.writes:
-                offset = self._encode(out, offset, write)
+                offset = self._encode_write(out, offset, write)
+
         data = b"".join(out)
         assert segment.end + len(data) == offset
         segment.append(data)
@@ -178,64 +184,70 @@ class LogWriter:
         batch.oldest = oldest
         return True
 
-    def _end_segment(self, following: Segment) -> None:
-        """Durably record that the log continues in ``following``, before anything is written there."""
+    def _end_segment(self, next_segment: Segment) -> None:
+        """Durably record that the log continues in ``next_segment``, before anything is written there."""
         segment = self.segment
-        segment.append(encode_record(segment.salt, segment.end, RecordType.END, 0, following.sequence, 0, b""))
+        segment.append(encode_record(segment.salt, segment.end, RecordType.END, 0, next_segment.sequence, 0, b""))
         segment.file.sync_data()
-        self.segment = following
+        self.segment = next_segment
         self._needs_checkpoint = True
 
-    def _record(
+    def _encode_record(
         self, out: list[bytes], offset: int, kind: RecordType, group: int, index: int, term: int, data: bytes
     ) -> int:
         out.append(encode_record(self.segment.salt, offset, kind, group, index, term, data))
         return offset + RECORD_HEAD_BYTES + len(data)
 
-    def _checkpoint(self, out: list[bytes], offset: int) -> int:
-        for group, head in self._heads.items():
-            if head.snapshot is not None:
-                offset = self._put_snapshot(out, offset, RecordType.SNAPSHOT, group, head.snapshot)
-            if head.base:
-                offset = self._record(out, offset, RecordType.COMPACT, group, head.base, head.base_term, b"")
-            if head.hard_state is not None:
-                offset = self._put_hard_state(out, offset, group, head.hard_state)
+    def _encode_checkpoint(self, out: list[bytes], offset: int) -> int:
+        for group, state in self._group_states.items():
+            if state.snapshot is not None:
+                offset = self._encode_snapshot(out, offset, RecordType.SNAPSHOT, group, state.snapshot)
+            if state.base:
+                offset = self._encode_record(out, offset, RecordType.COMPACT, group, state.base, state.base_term, b"")
+            if state.hard_state is not None:
+                offset = self._encode_hard_state(out, offset, group, state.hard_state)
         return offset
 
-    def _encode(self, out: list[bytes], offset: int, write: GroupWrite) -> int:
+    def _encode_write(self, out: list[bytes], offset: int, write: GroupWrite) -> int:
         group = write.group
         if write.remove:
-            self._heads.pop(group, None)
-            return self._record(out, offset, RecordType.REMOVE, group, 0, 0, b"")
-        head = self._heads.get(group)
-        if head is None:
-            head = self._heads[group] = _Head()
+            self._group_states.pop(group, None)
+            return self._encode_record(out, offset, RecordType.REMOVE, group, 0, 0, b"")
+
+        state = self._group_states.get(group)
+        if state is None:
+            state = self._group_states[group] = _GroupState()
+
         if write.restore is not None:
-            head.snapshot = without_data(write.restore)
-            head.base, head.base_term = write.restore.index, write.restore.term
-            offset = self._put_snapshot(out, offset, RecordType.RESTORE, group, write.restore)
+            state.snapshot = without_data(write.restore)
+            state.base = write.restore.index
+            state.base_term = write.restore.term
+            offset = self._encode_snapshot(out, offset, RecordType.RESTORE, group, write.restore)
+
         if write.entries:
             segment = self.segment
             shift = RecordType.ENTRY + (COPY_OF_ENTRY if write.copies else 0)
             position = segment.sequence << SEQUENCE_SHIFT | offset
-            after = encode_entries(out, write.positions, segment.salt, position, group, write.entries, shift)
-            offset += after - position
+            end_position = encode_entries(out, write.positions, segment.salt, position, group, write.entries, shift)
+            offset += end_position - position
+
         if write.hard_state is not None:
-            head.hard_state = write.hard_state
-            offset = self._put_hard_state(out, offset, group, write.hard_state)
+            state.hard_state = write.hard_state
+            offset = self._encode_hard_state(out, offset, group, write.hard_state)
         if write.snapshot is not None:
-            head.snapshot = without_data(write.snapshot)
-            offset = self._put_snapshot(out, offset, RecordType.SNAPSHOT, group, write.snapshot)
-        if write.compact > head.base:
-            head.base, head.base_term = write.compact, write.compact_term
-            offset = self._record(out, offset, RecordType.COMPACT, group, write.compact, write.compact_term, b"")
+            state.snapshot = without_data(write.snapshot)
+            offset = self._encode_snapshot(out, offset, RecordType.SNAPSHOT, group, write.snapshot)
+        if write.compact > state.base:
+            state.base = write.compact
+            state.base_term = write.compact_term
+            offset = self._encode_record(out, offset, RecordType.COMPACT, group, write.compact, write.compact_term, b"")
         return offset
 
-    def _put_hard_state(self, out: list[bytes], offset: int, group: int, state: HardState) -> int:
-        return self._record(
+    def _encode_hard_state(self, out: list[bytes], offset: int, group: int, state: HardState) -> int:
+        return self._encode_record(
             out, offset, RecordType.HARD_STATE, group, state.commit, state.term, encode_vote(state.vote)
         )
 
-    def _put_snapshot(self, out: list[bytes], offset: int, kind: RecordType, group: int, snapshot: Snapshot) -> int:
+    def _encode_snapshot(self, out: list[bytes], offset: int, kind: RecordType, group: int, snapshot: Snapshot) -> int:
         payload = encode_conf_state(snapshot.conf_state)
-        return self._record(out, offset, kind, group, snapshot.index, snapshot.term, payload)
+        return self._encode_record(out, offset, kind, group, snapshot.index, snapshot.term, payload)

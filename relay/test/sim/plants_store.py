@@ -4,8 +4,8 @@ PLANTS = (
     (
         "snapshot-prunes-the-newest",
         "snapshots",
-        "        return sorted(found, reverse=True)\n",
-        "        return sorted(found, key=lambda each: (each.term, each.position % 997), reverse=True)\n",
+        "        return sorted(snapshots, reverse=True)\n",
+        "        return sorted(snapshots, key=lambda kept: (kept.term, kept.position % 997), reverse=True)\n",
     ),
     (
         "urgent-is-not-counted",
@@ -17,18 +17,17 @@ PLANTS = (
         # Segments that are created after a restart do not record which node owns the log.
         "marker-is-lost-in-a-second-life",
         "wal.writer",
-        "            head = _Head(hard_state, snapshot if snapshot.index or snapshot.conf_state != "
-        "ConfState() else None)\n",
-        "            head = _Head(hard_state, snapshot if snapshot.index else None)\n",
+        "            has_snapshot = snapshot.index or snapshot.conf_state != ConfState()\n",
+        "            has_snapshot = snapshot.index\n",
     ),
     (
         "marker-is-lost-with-its-segment",
         "wal.writer",
-        "            if head.snapshot is not None:\n"
-        "                offset = self._put_snapshot(out, offset, RecordType.SNAPSHOT, group, "
-        "head.snapshot)\n",
-        "            if head.snapshot is not None and head.snapshot.index:\n"
-        "                offset = self._put_snapshot(out, offset, RecordType.SNAPSHOT, group, "
-        "head.snapshot)\n",
+        "            if state.snapshot is not None:\n"
+        "                offset = self._encode_snapshot(out, offset, RecordType.SNAPSHOT, group, "
+        "state.snapshot)\n",
+        "            if state.snapshot is not None and state.snapshot.index:\n"
+        "                offset = self._encode_snapshot(out, offset, RecordType.SNAPSHOT, group, "
+        "state.snapshot)\n",
     ),
 )

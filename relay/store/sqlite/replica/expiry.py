@@ -34,11 +34,19 @@ class ExpirySearch:
     """
 
     def __init__(self) -> None:
-        self._after = (0, 0)
+        self._cursor = (0, 0)
 
     def step(self, connection: sqlite3.Connection, log_ms: int, now_ms: int) -> bool:
         """Return whether this step finds data that expires if the log's time goes from ``log_ms`` to ``now_ms``."""
-        realms = connection.execute(_AGED, (*self._after, now_ms)).fetchall()
-        more = sum(count for count, *_ in realms) == SWEEP_CHANNELS
-        self._after = (realms[-1][2], realms[-1][1]) if more else (0, 0)
-        return any(aged for *_, aged in realms) or bool(connection.execute(_EXPIRING, (log_ms, now_ms)).fetchone()[0])
+        realms = connection.execute(_AGED, (*self._cursor, now_ms)).fetchall()
+        channels_checked = sum(count for count, *_ in realms)
+        if channels_checked == SWEEP_CHANNELS:
+            _, last_channel, last_realm, _ = realms[-1]
+            self._cursor = (last_realm, last_channel)
+        else:
+            self._cursor = (0, 0)
+
+        if any(aged_channels for *_, aged_channels in realms):
+            return True
+        (has_expiring_rows,) = connection.execute(_EXPIRING, (log_ms, now_ms)).fetchone()
+        return bool(has_expiring_rows)

@@ -45,25 +45,28 @@ _NO_LIMIT: Final = 1 << 62
 
 def apply_import(writer: SqliteWriter, command: ImportRecords) -> ImportResult:
     """Store the command's new records in the current transaction."""
-    execute, counter = writer.connection.execute, f"import.{command.origin:x}"
+    execute = writer.connection.execute
+    counter = f"import.{command.origin:x}"
     row = execute("SELECT value FROM counters WHERE name = ?", (counter,)).fetchone()
     result = ImportResult(0 if row is None else row[0], [])
+
     for position, record in command.records:
         if position <= result.position:
             continue
         result.position = position
         match record:
             case HistoryRecord():
-                _history(writer, record, command.exclusive)
+                _import_history(writer, record, command.exclusive)
             case QueueRecord():
-                result.changes += _queue(writer, record, command.exclusive)
+                result.changes += _import_queue(writer, record, command.exclusive)
             case IdempotencyRecord():
-                _keys(writer, record)
+                _import_keys(writer, record)
             case LastValueRecord():
                 value = LastValue(record.realm, record.name, record.frame, record.at_ms, record.expires_ms)
                 write_values(writer, [value])
             case SessionRecord():
-                _session(writer, record)
+                _import_session(writer, record)
+
     if command.end is not None and result.position < ENDED:
         result.position = ENDED
         if command.exclusive:
@@ -73,49 +76,62 @@ def apply_import(writer: SqliteWriter, command: ImportRecords) -> ImportResult:
     return result
 
 
-def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> None:
+def _import_history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> None:
     """Store publications with their original epoch and offsets if possible, and otherwise append them as new ones."""
     retention = Retention(*record.retention)
 
-    def append(row: PublicationRow) -> HistoryAppend:
+    def to_append(row: PublicationRow) -> HistoryAppend:
         return HistoryAppend(
             record.realm, record.name, row.frame, row.at_ms, retention, row.expires_ms, offset=row.offset
         )
 
-    publications = [append(each) for each in record.rows]
-    channel = writer.names.channel(record.realm, record.name, 0)
-    # A record without rows is the channel's final one, so no client can take the offsets of records that follow it.
-    if (exclusive or not record.rows) if channel is None else channel.epoch == record.epoch:
-        retained = None if record.retained is None else append(record.retained)
+    publications = [to_append(row) for row in record.rows]
+    channel = writer.names.channel(record.realm, record.name)
+    if channel is None:
+        # A record without rows is the channel's final one, so no client can take the offsets of records that follow it.
+        can_keep_offsets = exclusive or not record.rows
+    else:
+        can_keep_offsets = channel.epoch == record.epoch
+
+    if can_keep_offsets:
+        retained = None if record.retained is None else to_append(record.retained)
         writer.channels.import_channel(record.realm, record.name, record.epoch, record.last, publications, retained)
-        channel = writer.names.channel(record.realm, record.name, 0)
+        channel = writer.names.channel(record.realm, record.name)
         if channel is not None:  # it may have no publications, which would have set these
-            channel.retention, channel.used_ms = retention, max(channel.used_ms, record.used_ms)
+            channel.retention = retention
+            channel.used_ms = max(channel.used_ms, record.used_ms)
         return
+
     writer.channels.append(publications)
     if record.retained is not None and channel is not None and not channel.retained_bytes:
         # The value's original offset means nothing in this history.
-        value = structs.replace(append(record.retained), offset=channel.last)
+        value = structs.replace(to_append(record.retained), offset=channel.last)
         writer.channels.import_channel(record.realm, record.name, channel.epoch, 0, (), value)
 
 
-def _queue(writer: SqliteWriter, record: QueueRecord, exclusive: bool) -> list[QueuePut | QueueSettlement | Pause]:
+def _import_queue(
+    writer: SqliteWriter, record: QueueRecord, exclusive: bool
+) -> list[QueuePut | QueueSettlement | Pause]:
     """Enqueue messages, with their original numbers if possible.
 
     Return the changes that the queue's leader must be told about.
     """
-    names, realm, name = writer.names, record.realm, record.name
-    is_new = names.queue(realm, name, 0) is None
-    queue = names.queue(realm, name, _NO_LIMIT)
+    row_cache = writer.names
+    realm = record.realm
+    name = record.name
+    is_new = row_cache.queue(realm, name) is None
+    queue = row_cache.queue(realm, name, _NO_LIMIT)
     assert queue is not None
     if not queue.changed:
-        names.touch_queue(queue)
+        row_cache.touch_queue(queue)
     if is_new and exclusive:
         queue.last = 0
+
     changes: list[QueuePut | QueueSettlement | Pause] = []
     if record.paused and not queue.paused:
         writer.queues.pause(realm, name, paused=True)
         changes.append(Pause(realm, name, True))
+
     settlements = []
     for row in record.rows:
         if exclusive:
@@ -129,6 +145,7 @@ def _queue(writer: SqliteWriter, record: QueueRecord, exclusive: bool) -> list[Q
         if row.deliveries:
             settlements.append(QueueSettlement(realm, name, put.number, RETRY, row.deliveries, row.due_ms))
         changes.append(put)
+
     if settlements:
         writer.queues.settle(settlements)
     if exclusive:
@@ -136,17 +153,18 @@ def _queue(writer: SqliteWriter, record: QueueRecord, exclusive: bool) -> list[Q
     return changes
 
 
-def _keys(writer: SqliteWriter, record: IdempotencyRecord) -> None:
+def _import_keys(writer: SqliteWriter, record: IdempotencyRecord) -> None:
     find = writer.names.queue if record.of_queue else writer.names.channel
-    owner = find(record.realm, record.name, 0)
+    owner = find(record.realm, record.name)
     if owner is not None:
         for key, position, digest in record.rows:
             writer.keys.add(owner.realm.number, owner.number, key, position, 0, digest)
 
 
-def _session(writer: SqliteWriter, record: SessionRecord) -> None:
-    first = record.parts is not None
-    messages = [(position, at) for at, (position, _) in enumerate(record.messages)]
-    row = SessionRow(record.number, record.owner if first else None, first, record.parts or {}, messages)
+def _import_session(writer: SqliteWriter, record: SessionRecord) -> None:
+    is_first = record.parts is not None
+    owner = record.owner if is_first else None
+    messages = [(position, frame_index) for frame_index, (position, _) in enumerate(record.messages)]
+    row = SessionRow(record.number, owner, is_first, record.parts or {}, messages)
     row.ends_ms = record.ends_ms
     sessions.change(writer, UpdateSessions(HOLDER, [frame for _, frame in record.messages], [row]))

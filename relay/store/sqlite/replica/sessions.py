@@ -58,36 +58,48 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
     A command has at most one row per session.
     """
     execute = writer.connection.execute
-    last = execute("SELECT ifnull(max(id), 0) FROM session_frames").fetchone()[0]
-    frames = {id(frame): (last + at, frame) for at, frame in enumerate(command.frames, 1)}
+    last_frame_id = execute("SELECT ifnull(max(id), 0) FROM session_frames").fetchone()[0]
+    frames = {id(frame): (last_frame_id + index, frame) for index, frame in enumerate(command.frames, 1)}
+
     changes: dict[int, SessionChange] = {}
-    lost = []
+    lost_sessions = []
     for row in command.rows:
         if row.first and row.owner is not None:
-            for number, *_ in execute(_OF_DEVICE, row.owner[1:]).fetchall() if row.owner[3] else ():
-                changes[number] = SessionChange(number, ended=True)
-                execute(_DELETE_HOLDER, (number,))
+            _, realm, user, device = row.owner
+            if device:
+                for number, *_ in execute(_OF_DEVICE, (realm, user, device)).fetchall():
+                    changes[number] = SessionChange(number, ended=True)
+                    execute(_DELETE_HOLDER, (number,))
             execute("REPLACE INTO session_holders VALUES (?, ?)", (row.number, command.holder))
             # Write it now, because a later row may refer to the same device.
             execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (row.number, *row.owner, row.ends_ms))
         elif execute(_HELD, (row.number, command.holder)).fetchone() is None:
-            lost.append(row.number)
+            lost_sessions.append(row.number)
             continue
         elif row.ended:
             execute(_DELETE_HOLDER, (row.number,))
-        messages = [(position, command.frames[at]) for position, at in row.messages if at < len(command.frames)]
+
+        messages = [
+            (position, command.frames[index]) for position, index in row.messages if index < len(command.frames)
+        ]
         changes[row.number] = SessionChange(
             row.number, row.owner, row.parts, messages, row.done, row.ends_ms, row.ended
         )
+
     write(writer, list(changes.values()), frames)
-    return lost
+    return lost_sessions
 
 
 def adopt(writer: SqliteWriter, command: AdoptSessions) -> list[int]:
     """Reassign sessions in the current transaction, and return those whose holder changed."""
     execute = writer.connection.execute
     query = "UPDATE session_holders SET holder = ? WHERE session = ? AND holder = ?"
-    return [each for each in command.numbers if execute(query, (command.holder, each, command.before)).rowcount]
+    adopted = []
+    for number in command.numbers:
+        cursor = execute(query, (command.holder, number, command.before))
+        if cursor.rowcount:
+            adopted.append(number)
+    return adopted
 
 
 class ReplicaSessions:
@@ -102,24 +114,31 @@ class ReplicaSessions:
 
     def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
         """List all session holders. This is polled every second, so it does not wait for pending writes."""
-        self._read(lambda file: [holder for (holder,) in file.execute(_HOLDERS)], done)
+        self._read(lambda connection: [holder for (holder,) in connection.execute(_HOLDERS)], done)
 
     def held_by(self, holder: str, limit: int, done: Callable[[list[int] | RelayError], None]) -> None:
         """List the numbers of up to ``limit`` sessions that belong to ``holder``."""
         query = "SELECT session FROM session_holders WHERE holder = ? LIMIT ?"
-        self._read_after_writes(lambda file: [number for (number,) in file.execute(query, (holder, limit))], done)
+        self._read_after_writes(
+            lambda connection: [number for (number,) in connection.execute(query, (holder, limit))], done
+        )
 
     def of_device(self, device: tuple[str, str, str], done: Callable[[list[OwnedSession] | RelayError], None]) -> None:
         """Find the session of a (realm, user, device), if there is one."""
-        self._read_after_writes(lambda file: [OwnedSession(*row) for row in file.execute(_OF_DEVICE, device)], done)
+        self._read_after_writes(
+            lambda connection: [OwnedSession(*row) for row in connection.execute(_OF_DEVICE, device)], done
+        )
 
     def read(
         self, numbers: Sequence[int], holder: str, done: Callable[[list[StoredSession] | RelayError], None]
     ) -> None:
         """Load those of the given sessions that belong to ``holder``."""
-        self._read_after_writes(
-            lambda file: [found for each in numbers for found in _session(file, each, holder)], done
-        )
+
+        def load_sessions(connection: sqlite3.Connection) -> list[StoredSession]:
+            sessions = (_load_session(connection, number, holder) for number in numbers)
+            return [session for session in sessions if session is not None]
+
+        self._read_after_writes(load_sessions, done)
 
     def _read_after_writes(self, query: Callable[[sqlite3.Connection], object], done: Callable[[Any], None]) -> None:
         self._store.submit(CallOp(lambda writer: None, lambda _: self._read(query, done)))
@@ -128,12 +147,13 @@ class ReplicaSessions:
         self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(query), done, lambda error: error))
 
 
-def _session(file: sqlite3.Connection, number: int, holder: str) -> list[StoredSession]:
-    row = file.execute(_SESSION, (number, holder)).fetchone()
+def _load_session(connection: sqlite3.Connection, number: int, holder: str) -> StoredSession | None:
+    row = connection.execute(_SESSION, (number, holder)).fetchone()
     if row is None:
-        return []
+        return None
+
     dialect, realm, user, device, ends_ms = row
-    rows = file.execute("SELECT part, value, checksum FROM session_parts WHERE session = ?", (number,))
+    rows = connection.execute("SELECT part, value, checksum FROM session_parts WHERE session = ?", (number,))
     parts = {part: verified(stored, value, number, part) for part, value, stored in rows}
-    messages = [(position, verified(*frame)) for position, *frame in file.execute(_MESSAGES, (number,))]
-    return [StoredSession(number, dialect, realm, user, device, ends_ms, parts, messages)]
+    messages = [(position, verified(*frame)) for position, *frame in connection.execute(_MESSAGES, (number,))]
+    return StoredSession(number, dialect, realm, user, device, ends_ms, parts, messages)

@@ -36,7 +36,7 @@ CHUNK_BYTES: Final = 131_072
 COPY_SUFFIX: Final = ".copy"
 RECEIVED_SUFFIX: Final = ".received"
 
-_numbers = count()
+_file_numbers = count()
 
 
 def read_header(data: bytes) -> tuple[int, int]:
@@ -57,8 +57,8 @@ def received_path(path: str, index: int) -> str:
 def remove_leftovers(path: str) -> None:
     """Delete the copies that an earlier process was sending or receiving."""
     for suffix in (COPY_SUFFIX, RECEIVED_SUFFIX):
-        for each in glob.glob(f"{glob.escape(path + suffix)}*"):
-            os.unlink(each)
+        for leftover in glob.glob(f"{glob.escape(path + suffix)}*"):
+            os.unlink(leftover)
 
 
 def sync_log(path: str) -> None:
@@ -70,7 +70,7 @@ def sync_log(path: str) -> None:
 
 def make_copy(path: str) -> str:
     """Copy the database at ``path`` to a temporary file, and return its name."""
-    target = f"{path}{COPY_SUFFIX}-{next(_numbers)}"
+    target = f"{path}{COPY_SUFFIX}-{next(_file_numbers)}"
     with closing(connect(path, 0, readonly=True)) as source:
         copy(source, target, lambda: None)
     return target
@@ -93,6 +93,7 @@ def read_copy(path: str, index: int, *, schema: int | None) -> Generator[bytes, 
                 connection.executescript(DOWNGRADES[schema])
             connection.execute("UPDATE log_place SET applied = max(applied, ?)", (index,))
             index = applied_in(connection)
+
         yield HEADER.pack(FULL_COPY, index)
         with open(path, "rb") as file:
             while chunk := file.read(CHUNK_BYTES):
@@ -113,14 +114,15 @@ class IncomingCopy:
     def __init__(self, path: str) -> None:
         self._path = path
         self._header = b""
-        self._temporary = f"{path}{RECEIVED_SUFFIX}.{next(_numbers)}"
-        self._file = open(os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")  # noqa: SIM115
+        self._temporary_path = f"{path}{RECEIVED_SUFFIX}.{next(_file_numbers)}"
+        descriptor = os.open(self._temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        self._file = open(descriptor, "wb")  # noqa: SIM115
 
     def write(self, chunk: bytes) -> None:
         """Add the next chunk of the snapshot. Raises ``OSError``."""
-        missing = HEADER.size - len(self._header)
-        self._header += chunk[:missing]
-        self._file.write(chunk[missing:])
+        header_bytes_missing = HEADER.size - len(self._header)
+        self._header += chunk[:header_bytes_missing]
+        self._file.write(chunk[header_bytes_missing:])
 
     def commit(self) -> bytes:
         """Make the copy durable, and return a marker snapshot (a header without data) that refers to it.
@@ -130,10 +132,11 @@ class IncomingCopy:
         kind, index = read_header(self._header)
         if kind != FULL_COPY:
             raise InternalError("the snapshot contains no data")
+
         self._file.flush()
         os.fsync(self._file.fileno())
         self._file.close()
-        os.rename(self._temporary, received_path(self._path, index))
+        os.rename(self._temporary_path, received_path(self._path, index))
         OsFileSystem().sync_directory(os.path.dirname(self._path))
         return HEADER.pack(MARKER, index)
 
@@ -141,4 +144,4 @@ class IncomingCopy:
         """Discard the partial copy."""
         with suppress(OSError):  # closing writes the buffer, which fails again on a full disk
             self._file.close()
-        remove(self._temporary)
+        remove(self._temporary_path)

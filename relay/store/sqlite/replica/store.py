@@ -100,9 +100,11 @@ class ReplicaFile(StoreFile):
         execute("PRAGMA synchronous = NORMAL")
         for statement in (*TABLES, INDEX):
             execute(statement)
+
         columns = {name for _, name, *_ in execute("PRAGMA table_info(log_place)")}
         if columns >= POSITION_COLUMNS.keys():
             return
+
         execute("BEGIN IMMEDIATE")
         if not columns:
             execute(POSITION_TABLE)
@@ -151,10 +153,10 @@ class SqliteReplica(SqliteStore):
         options: Store,
         now_ms: Callable[[], int],
         *,
-        past: AgeClock | None = None,
+        age_clock: AgeClock | None = None,
         on_fatal: Callable[[BaseException], object] = end_process,
     ) -> None:
-        super().__init__(path, options_for(options), now_ms, _no_random, past=past, on_fatal=on_fatal)
+        super().__init__(path, options_for(options), now_ms, _no_random, age_clock=age_clock, on_fatal=on_fatal)
         self.last_values: ReplicaLastValues = ReplicaLastValues(self)
         self.held_sessions = ReplicaSessions(self)
         self._limits = options
@@ -162,25 +164,30 @@ class SqliteReplica(SqliteStore):
         self._full_logged = False
         self.digest: tuple[int, bytes] | None = None
         self.diverged = False
-        self._restores = 0  # submitted, and not completed yet
+        self._restores_in_flight = 0  # submitted, and not completed yet
+
         self._call_in_loop: Callable[..., object] | None = None
-        self._submitted = 0  # operations that have not been completed yet
-        self._writing = threading.Lock()  # held by the thread that is using the writer
+        self._ops_in_flight = 0  # operations that have not been completed yet
+        self._write_lock = threading.Lock()  # held by the thread that is using the writer
         self._buffered_bytes = 0  # of the entries that may not be in the file yet
         self._unreported: list[Op] = []  # buffered entries that have not been completed yet
         self._delayed_reads: list[ReadOp] = []  # waiting for the buffered entries to be written
+
         self._expiry = ExpirySearch()
         self._verifier = BackgroundReader(self._connect_readonly, self._query_failed)
         self._auditor = BackgroundReader(self._connect_readonly, self._query_failed)
         # The reader, the checkpointer and the snapshot thread each hold one while they use the file.
-        self._reading, self._checkpointing, self._copying = threading.Lock(), threading.Lock(), threading.Lock()
+        self._read_lock = threading.Lock()
+        self._checkpoint_lock = threading.Lock()
+        self._copy_lock = threading.Lock()
 
     def open(self) -> None:
         """Open or create the file. Raises ``ConfigError``."""
         try:
             super().open()
         except ConfigError as error:
-            if not str(error).startswith(damaged(self.path, "").partition("(")[0]):
+            damage_prefix, _, _ = damaged(self.path, "").partition("(")
+            if not str(error).startswith(damage_prefix):
                 raise
             log.warn("{problem}; rebuilding it", problem=str(error).rpartition(": see")[0])
             self._file.set_aside()
@@ -235,27 +242,29 @@ class SqliteReplica(SqliteStore):
     @property
     def needs_copy(self) -> bool:
         """Whether the file is damaged, and no replacement has arrived yet."""
-        return bool(self.damage) and not self._restores
+        return bool(self.damage) and not self._restores_in_flight
 
     def refusal(self, realm: str, size: int) -> str:
         """Check whether ``realm`` has space for ``size`` more bytes, before a write is proposed to Raft.
 
         Return an error message if it does not, otherwise "".
         """
-        writer, limits = self.writer, self._limits
+        writer = self.writer
+        limits = self._limits
         if writer.full or not size:  # a command that adds nothing may free space
             return writer.full
         if writer.room.bytes < size:
             return f"the store is full: {self.path} is at its limit of {limits.file_bytes_max} bytes"
-        held = writer.budget.realms.get(realm, 0)
-        if limits.realm_bytes_max and held + size > limits.realm_bytes_max:
-            return f"the realm's limit is reached: {held} of {limits.realm_bytes_max} bytes (store.realm_bytes_max)"
+
+        used = writer.budget.realms.get(realm, 0)
+        if limits.realm_bytes_max and used + size > limits.realm_bytes_max:
+            return f"the realm's limit is reached: {used} of {limits.realm_bytes_max} bytes (store.realm_bytes_max)"
         return ""
 
     def queue_bytes(self, realm: str, queue: str) -> int:
         """Return the size of a recently used queue, or 0 if its row is not cached."""
-        known = self.writer.names.realms.get(realm)
-        row = None if known is None else known.queues.get(queue)
+        realm_row = self.writer.names.realms.get(realm)
+        row = None if realm_row is None else realm_row.queues.get(queue)
         return 0 if row is None else row.size
 
     def stop(self) -> Deferred[None]:
@@ -267,7 +276,9 @@ class SqliteReplica(SqliteStore):
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads."""
-        self._started = self._verifier.threaded = self._auditor.threaded = True
+        self._started = True
+        self._verifier.threaded = True
+        self._auditor.threaded = True
         self._call_in_loop = call_in_loop
         snapshots.remove_leftovers(self.path)
         super().start(call_in_loop)
@@ -294,7 +305,7 @@ class SqliteReplica(SqliteStore):
     def submit(self, op: Op) -> None:
         """Queue a write operation. Its transaction also writes the buffered entries."""
         if self._stopped is None and self.failed is None:
-            self._submitted += 1
+            self._ops_in_flight += 1
         super().submit(op)
 
     def submit_read(self, op: ReadOp) -> None:
@@ -314,7 +325,7 @@ class SqliteReplica(SqliteStore):
         if ops:
             self._buffered_bytes = 0  # nothing is buffered while an operation is pending, so all of it was written
             self._release_reads()
-        self._submitted -= len(ops)
+        self._ops_in_flight -= len(ops)
         super().complete(ops)
 
     def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
@@ -323,10 +334,10 @@ class SqliteReplica(SqliteStore):
         ``done`` receives (realm, name, last offset) for each.
         """
 
-        def found(rows: list[tuple[str, str, int]]) -> None:
+        def on_rows(rows: list[tuple[str, str, int]]) -> None:
             done(rows)
 
-        self.submit_read(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), found, lambda error: []))
+        self.submit_read(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), on_rows, lambda error: []))
 
     def find_expired(self, now_ms: int, done: Callable[[bool], None]) -> None:
         """Report whether advancing the log's time to ``now_ms`` would let the replicas delete anything."""
@@ -339,10 +350,10 @@ class SqliteReplica(SqliteStore):
     def settle(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are visible to readers."""
 
-        def settled(_: object) -> None:
+        def on_written(_: object) -> None:
             done()
 
-        self.submit(CallOp(lambda writer: None, settled))
+        self.submit(CallOp(lambda writer: None, on_written))
 
     # --- buffered entries -----------------------------------------------------------------------------------------
 
@@ -351,15 +362,18 @@ class SqliteReplica(SqliteStore):
 
         It succeeds only if the writer thread is idle and the entry needs nothing from the file.
         """
-        if self._call_in_loop is None or self._submitted or self.damage or self.failed or self._stopped is not None:
+        is_unusable = self.damage or self.failed or self._stopped is not None
+        if self._call_in_loop is None or self._ops_in_flight or is_unusable:
             return False
-        if not self._writing.acquire(blocking=False):
+
+        if not self._write_lock.acquire(blocking=False):
             return False
         try:
             if not self.writer.buffer(op):
                 return False
         finally:
-            self._writing.release()
+            self._write_lock.release()
+
         self.waiting_bytes += op.size
         self._buffered_bytes += op.size
         self._unreported.append(op)
@@ -370,18 +384,20 @@ class SqliteReplica(SqliteStore):
         return True
 
     def _report_buffered(self) -> None:
-        ops, self._unreported = self._unreported, []
+        ops = self._unreported
+        self._unreported = []
         if ops:
             super().complete(ops)
 
     def _write_buffered(self) -> None:
-        if self._buffered_bytes and not self._submitted:
+        if self._buffered_bytes and not self._ops_in_flight:
             self.submit(CallOp(lambda writer: None, None))
 
     def _release_reads(self) -> None:
-        reads, self._delayed_reads = self._delayed_reads, []
-        for each in reads:
-            super().submit_read(each)
+        reads = self._delayed_reads
+        self._delayed_reads = []
+        for op in reads:
+            super().submit_read(op)
 
     # --- damage ---------------------------------------------------------------------------------------------------
 
@@ -405,7 +421,7 @@ class SqliteReplica(SqliteStore):
         elif not is_interrupted(error):
             log.warn("{path} could not be read: {error}", path=self.path, error=str(error))
 
-    def _explain(self, error: Exception) -> None:
+    def _raise_unless_damaged(self, error: Exception) -> None:
         """Handle an unexpected ``error`` by checking the file for damage.
 
         If the file is damaged, stop using it. Otherwise raise ``error`` again.
@@ -418,8 +434,8 @@ class SqliteReplica(SqliteStore):
         try:
             with contextlib.closing(self._connect_readonly()) as connection:
                 verify(connection)
-        except sqlite3.Error as found:
-            self._query_failed(found)
+        except sqlite3.Error as verification_error:
+            self._query_failed(verification_error)
         if not self.damage:
             raise error
 
@@ -432,13 +448,14 @@ class SqliteReplica(SqliteStore):
         return bool(self.waiting) if self.damage else super().has_work()
 
     def run_writes(self, ops: Sequence[Op]) -> None:
-        with self._writing:
+        with self._write_lock:
             self._run_writes(ops)
 
     def _run_writes(self, ops: Sequence[Op]) -> None:
         if ops and isinstance(ops[0], RestoreOp):
             self._replace_file(ops[0])
             return
+
         start = 0
         # An audit ends its transaction, so that the digest is that of the state just after it.
         for end, op in enumerate(ops, 1):
@@ -449,36 +466,36 @@ class SqliteReplica(SqliteStore):
             self._write(ops[start:])
 
     def _write(self, ops: Sequence[Op], audit: EntryOp | None = None) -> None:
-        def compute(connection: sqlite3.Connection) -> None:
+        def compute_digest(connection: sqlite3.Connection) -> None:
             self.digest = snapshots.applied_in(connection), digest_of(connection)
 
         try:
             if not self.damage:
                 self.writer.run(ops)
                 if audit is not None and audit.taken:
-                    self._auditor.run(compute, pinned=True)
+                    self._auditor.run(compute_digest, pinned=True)
                 return
         except Exception as error:  # noqa: BLE001 - raised again unless the file is damaged
-            self._explain(error)
+            self._raise_unless_damaged(error)
         for op in ops:
             op.fail(Unavailable(REBUILDING, outcome="unknown"))
 
     def run_read(self, op: ReadOp) -> None:
-        with self._reading:
+        with self._read_lock:
             try:
                 if not self.damage:
                     op.run(self.reader)
                     return
             except Exception as error:  # noqa: BLE001 - as above
-                self._explain(error)
+                self._raise_unless_damaged(error)
         op.fail(Unavailable(REBUILDING))
 
     def run_checkpoint(self) -> int:
-        with self._checkpointing:
+        with self._checkpoint_lock:
             try:
                 return 0 if self.damage else super().run_checkpoint()
             except StoreFailed as error:
-                self._explain(error)
+                self._raise_unless_damaged(error)
                 return 0
 
     def _close(self) -> None:
@@ -491,17 +508,20 @@ class SqliteReplica(SqliteStore):
 
         The copy is renamed into place, which needs no additional disk space and works however damaged the old file is.
         """
-        with self._reading, self._checkpointing, self._copying:
+        with self._read_lock, self._checkpoint_lock, self._copy_lock:
             self._verifier.cancel()
             self._auditor.cancel()
             while self._connections:
                 self._connections.pop().close()
+
             stopping = self.writer.stopping
-            self._use(self._file.replace(op.source))
+            self._attach_connection(self._file.replace(op.source))
             self.writer.stopping = stopping
             if self.damage:
                 log.info("{path} has been rebuilt from another node", path=self.path)
-            self.damage, self.diverged, self.digest = "", False, None
+            self.damage = ""
+            self.diverged = False
+            self.digest = None
         remove(self.path + DAMAGED_SUFFIX)
 
     # --- snapshots ------------------------------------------------------------------------------------------------
@@ -511,7 +531,7 @@ class SqliteReplica(SqliteStore):
 
         Raises ``Unavailable`` if the file is damaged.
         """
-        with self._copying:
+        with self._copy_lock:
             try:
                 with contextlib.closing(self._connect_readonly()) as connection:
                     applied = snapshots.applied_in(connection)
@@ -536,7 +556,7 @@ class SqliteReplica(SqliteStore):
         Raises ``Unavailable`` if the file is damaged, and ``ConfigError`` if the disk is full.
         """
         try:
-            with self._copying:
+            with self._copy_lock:
                 if self.damage:
                     raise Unavailable(REBUILDING)
                 path = snapshots.make_copy(self.path)
@@ -563,31 +583,37 @@ class SqliteReplica(SqliteStore):
             The index of the last entry that the store should contain, and whether the file is being replaced.
         """
         remaining = iter(chunks)
-        head = b""
-        while len(head) < snapshots.HEADER.size and (chunk := next(remaining, b"")):
-            head += chunk
-        kind, index = snapshots.read_header(head)
+        header = b""
+        while len(header) < snapshots.HEADER.size:
+            chunk = next(remaining, b"")
+            if not chunk:
+                break
+            header += chunk
+        kind, index = snapshots.read_header(header)
         source = snapshots.received_path(self.path, index)
+
         if index < applied or (index == applied and not self.needs_copy):
-            if not self._restores:
+            if not self._restores_in_flight:
                 remove(source)
             return applied, False
+
         if kind == snapshots.FULL_COPY:
             incoming = self.receive()
-            for chunk in chain((head,), remaining):
+            for chunk in chain((header,), remaining):
                 incoming.write(chunk)
             incoming.commit()
         if not os.path.exists(source):
             self.reject(f"is missing data: it ends at entry {applied} of the log, but had reached entry {index}")
             return index, False
-        self._restores += 1
-        self.submit(RestoreOp(source, self._restored))
+
+        self._restores_in_flight += 1
+        self.submit(RestoreOp(source, self._on_restored))
         if not self._started:
             self.run_once()
         return index, True
 
-    def _restored(self) -> None:
-        self._restores -= 1
+    def _on_restored(self) -> None:
+        self._restores_in_flight -= 1
 
 
 def _no_random(size: int) -> bytes:

@@ -48,13 +48,18 @@ _QUEUES: Final = _PAGE.format(
 
 def verify(connection: sqlite3.Connection) -> None:
     """Check a database's structure, counters and checksums. Raises ``sqlite3.Error`` at the first problem."""
-    found = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
-    if found != "ok":
-        raise sqlite3.DatabaseError(" ".join(found.split()))
+    integrity = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+    if integrity != "ok":
+        raise sqlite3.DatabaseError(" ".join(integrity.split()))
+
     for message, query in CONSISTENCY_CHECKS.items():
         # A wrong reference count follows from the log, so it is the same on every replica and no copy would fix it.
-        if message != REFERENCE_COUNTS and (row := connection.execute(f"{query} LIMIT 1").fetchone()):
+        if message == REFERENCE_COUNTS:
+            continue
+        row = connection.execute(f"{query} LIMIT 1").fetchone()
+        if row:
             raise sqlite3.DatabaseError(message.format(row[0]))
+
     for table, key in mismatches(connection):
         raise ChecksumMismatch(f"row {key[0]} of table {table.name}")
 
@@ -64,9 +69,14 @@ def digest_of(connection: sqlite3.Connection) -> bytes:
     chain, now_ms = connection.execute("SELECT chain, time_ms FROM log_place").fetchone()
     realms = connection.execute("SELECT json_group_array(json_array(id, name)) FROM realms").fetchone()[0]
     digest = blake2b(f"{chain} {now_ms} {realms}".encode(), digest_size=DIGEST_BYTES)
+
     for query in (_CHANNELS, _QUEUES):
         after: dict[str, Any] = {"realm": -1, "name": "", "now": now_ms}
-        while rows := msgspec.json.decode(text := connection.execute(query, after).fetchone()[0]):
+        while True:
+            (text,) = connection.execute(query, after).fetchone()
+            rows = msgspec.json.decode(text)
+            if not rows:
+                break
             digest.update(text.encode())
             after["realm"], after["name"] = rows[-1][:2]
             if len(rows) < PAGE_ROWS:
@@ -80,8 +90,8 @@ def is_damage(error: sqlite3.Error) -> bool:
     SQLITE_ERROR counts as damage. It is the code of the errors that ``verify`` raises, and also of the error that
     occurs when a query reads a value of the wrong type.
     """
-    unreadable = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_READ
-    return unreadable or is_corrupt(error) or primary_code(error) == sqlite3.SQLITE_ERROR
+    is_unreadable = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_READ
+    return is_unreadable or is_corrupt(error) or primary_code(error) == sqlite3.SQLITE_ERROR
 
 
 class BackgroundReader:
@@ -96,7 +106,7 @@ class BackgroundReader:
         self.threaded = False
         """If false, queries run in the caller's thread. This is for tests and tools."""
         self._connect = connect
-        self._failed = failed
+        self._on_error = failed
         self._thread: threading.Thread | None = None
         self._cancelled = False
 
@@ -107,6 +117,7 @@ class BackgroundReader:
         """
         self.cancel()
         self._cancelled = False
+
         connection = None
         try:
             connection = self._connect()
@@ -117,8 +128,9 @@ class BackgroundReader:
         except sqlite3.Error as error:
             if connection is not None:
                 connection.close()
-            self._failed(error)
+            self._on_error(error)
             return
+
         if self.threaded:
             self._thread = threading.Thread(target=self._run, args=(query, connection), name="store-check", daemon=True)
             self._thread.start()
@@ -135,6 +147,6 @@ class BackgroundReader:
         try:
             query(connection)
         except sqlite3.Error as error:
-            self._failed(error)
+            self._on_error(error)
         finally:
             connection.close()

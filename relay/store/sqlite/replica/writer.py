@@ -91,11 +91,11 @@ SET_BACK_MS: Final = 60_000
 
 A backward change of this size means that the cluster's clocks were wrong and have been corrected.
 """
-_READ: Final = "SELECT applied, keys, lives, time_ms, chain FROM log_place"
-_WRITE: Final = "UPDATE log_place SET applied = ?, keys = ?, lives = ?, time_ms = ?, chain = ?"
+_READ_POSITION: Final = "SELECT applied, keys, lives, time_ms, chain FROM log_place"
+_WRITE_POSITION: Final = "UPDATE log_place SET applied = ?, keys = ?, lives = ?, time_ms = ?, chain = ?"
 _EXPIRED_VALUES: Final = "DELETE FROM last_values WHERE expires_ms > 0 AND expires_ms <= ?"
-_incarnations: Final = msgspec.msgpack.Decoder(list[tuple[int, int]])
-_pack: Final = msgspec.msgpack.Encoder().encode
+_decode_incarnations: Final = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
+_encode_incarnations: Final = msgspec.msgpack.Encoder().encode
 
 
 class ReplicaIdempotencyKeys(IdempotencyKeys):
@@ -110,7 +110,7 @@ class ReplicaIdempotencyKeys(IdempotencyKeys):
     expired_index = 0
 
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
-        position, index, digest = self._found.get((owner, key), (0, 0, 0))
+        position, index, digest = self._entries.get((owner, key), (0, 0, 0))
         return (position, digest) if index > self.expired_index else None
 
     def add(self, realm: int, owner: int, key: str, position: int, until_ms: int, digest: int) -> None:
@@ -174,18 +174,22 @@ class EntryOp(Op):
         self.error: RelayError | None = None
         self.taken = False
         self.done = done
+
         try:
             self.command = decode(data)
         except (msgspec.DecodeError, RecursionError) as error:
             self.error = BadBody(f"cannot decode the command: {error}")
-        keyed, more = False, 0
+
+        keyed = False
+        message_count = 0
         if self.command is not None:
             self.batch = batch_of(self.command.operation)
+            message_count = len(self.batch)
             if type(self.command.operation) in KEYED:
-                keyed = any(each.key for each in self.batch)
+                keyed = any(message.key for message in self.batch)
             if type(self.command.operation) is Appends:
-                more = sum([len(each.more) for each in self.batch])
-        super().__init__(len(data), len(self.batch) + more or 1, keyed=keyed)
+                message_count += sum([len(append.more) for append in self.batch])
+        super().__init__(len(data), message_count or 1, keyed=keyed)
 
     @property
     def is_audit(self) -> bool:
@@ -194,7 +198,9 @@ class EntryOp(Op):
 
     def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         assert self.command is not None
-        return (writer.channels if type(self.command.operation) is Appends else writer.queues).keys_of(self.batch)
+        if type(self.command.operation) is Appends:
+            return writer.channels.keys_of(self.batch)
+        return writer.queues.keys_of(self.batch)
 
     def write(self, writer: SqliteWriter) -> None:
         assert isinstance(writer, ReplicaWriter)
@@ -232,16 +238,18 @@ class ReplicaWriter(SqliteWriter):
         options: Store,
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
-        marks: RollbackMarkers,
-        past: AgeClock,
+        markers: RollbackMarkers,
+        age_clock: AgeClock,
     ) -> None:
         self._epoch_seed = b""  # epoch seed, identifying the current command
         self._channels_created = 0  # channels created by the current command
         self.time_ms = 0
-        self._chain = NO_CHAIN  # a running checksum of the entries since the first audit
-        super().__init__(connection, path, options, self._log_ms, self._fresh, marks, LogAgeClock(self._log_ms, past))
+        self._running_checksum = NO_CHAIN  # a running checksum of the entries since the first audit
+        super().__init__(
+            connection, path, options, self._log_ms, self._derive_epoch, markers, LogAgeClock(self._log_ms, age_clock)
+        )
         self.stopping = threading.Event()
-        self._lost = False
+        self._has_given_up = False
         self.applied = 0
         self._saved_index = 0
         self._incarnations: dict[int, int] = {}
@@ -255,13 +263,15 @@ class ReplicaWriter(SqliteWriter):
         It succeeds only if the entry needs nothing from the file. The next transaction writes the result. This does not
         block, so the reactor may call it while the writer thread is idle.
         """
-        if op.command is None or type(op.command.operation) is not Appends or op.keyed or self._lost:
+        if op.command is None or type(op.command.operation) is not Appends or op.keyed or self._has_given_up:
             return False
+
         realms = self.names.realms
-        for each in op.batch:
-            realm = realms.get(each.realm)
-            if realm is None or each.channel not in realm.channels:
+        for append in op.batch:
+            realm = realms.get(append.realm)
+            if realm is None or append.channel not in realm.channels:
                 return False
+
         op.write(self)
         self._buffered.append((op.index, op.data))
         self.counters.messages += op.messages
@@ -273,35 +283,38 @@ class ReplicaWriter(SqliteWriter):
         Each node numbers the commands that it proposes. A command is skipped if it does not have the next number, or
         could not be decoded.
         """
-        self.applied = self.keys.index = op.index
-        if self._chain != NO_CHAIN:
-            self._chain = crc32c(op.data, self._chain)
+        self.applied = op.index
+        self.keys.index = op.index
+        if self._running_checksum != NO_CHAIN:
+            self._running_checksum = crc32c(op.data, self._running_checksum)
+
         command = op.command
         if command is None:
             return False
-        incarnation, number = command.life, command.number
+        incarnation = command.life
+        number = command.number
         if number != self._incarnations.get(incarnation, 0) + 1:
             return False
+
         self._incarnations.pop(incarnation, None)
         self._incarnations[incarnation] = number
         if len(self._incarnations) > INCARNATIONS_MAX:
             del self._incarnations[next(iter(self._incarnations))]
-        self._epoch_seed, self._channels_created = b"%x.%x" % (incarnation, number), 0
+        self._epoch_seed = b"%x.%x" % (incarnation, number)
+        self._channels_created = 0
+
         operation = command.operation
         if type(operation) is Appends:
             self.channels.append(op.batch)
         elif type(operation) is AdvanceTime:
-            self._advance(operation.now_ms)
+            self._advance_time(operation.now_ms)
         elif type(operation) is Audit:
-            self._advance(operation.now_ms)
-            self._chain = max(self._chain, 0)
+            self._advance_time(operation.now_ms)
+            self._running_checksum = max(self._running_checksum, 0)
         elif type(operation) is PurgeChannel:
             self.channels.purge(operation.realm, operation.channel)
         elif type(operation) is DropIdleChannels:
-            for realm, name, last in operation.rows:
-                channel = self.names.channel(realm, name, 0)
-                if channel is not None and channel.last == last:
-                    self.channels.purge(realm, name)
+            self._drop_idle_channels(operation)
         elif type(operation) is ForgetKeys:
             self.keys.expired_index = max(self.keys.expired_index, operation.index)
         elif type(operation) is Puts:
@@ -315,7 +328,7 @@ class ReplicaWriter(SqliteWriter):
         elif type(operation) is SetLastValues:
             write_values(self, values_of(operation))
         elif type(operation) is Import:
-            self._import(operation)
+            self._import_history(operation)
         elif type(operation) is ImportRecords:
             op.result = apply_import(self, operation)
         elif type(operation) is UpdateSessions:
@@ -324,65 +337,77 @@ class ReplicaWriter(SqliteWriter):
             op.result = sessions.adopt(self, operation)
         return True
 
+    def _drop_idle_channels(self, operation: DropIdleChannels) -> None:
+        for realm, name, last in operation.rows:
+            channel = self.names.channel(realm, name)
+            if channel is not None and channel.last == last:
+                self.channels.purge(realm, name)
+
     def _log_ms(self) -> int:
         return self.time_ms
 
-    def _advance(self, now_ms: int) -> None:
-        if not self.time_ms - SET_BACK_MS <= now_ms <= self.time_ms:
+    def _advance_time(self, now_ms: int) -> None:
+        is_small_step_back = self.time_ms - SET_BACK_MS <= now_ms <= self.time_ms
+        if not is_small_step_back:
             self.time_ms = now_ms
         self._connection.execute(_EXPIRED_VALUES, (self.time_ms,))
         self.trimmer.tick()
 
-    def _import(self, part: Import) -> None:
+    def _import_history(self, part: Import) -> None:
         """Import history that a node stored before it joined the cluster."""
         retention = Retention(*part.retention)
 
-        def append(kept: ImportedPublication) -> HistoryAppend:
+        def to_append(row: ImportedPublication) -> HistoryAppend:
             return HistoryAppend(
-                part.realm, part.channel, kept.frame, kept.at_ms, retention, kept.expires_ms, offset=kept.offset
+                part.realm, part.channel, row.frame, row.at_ms, retention, row.expires_ms, offset=row.offset
             )
 
-        publications = [append(each) for each in part.rows]
-        known = self.names.channel(part.realm, part.channel, 0)
-        if known is None or known.epoch == part.epoch:
-            retained = None if part.retained is None else append(part.retained)
+        publications = [to_append(row) for row in part.rows]
+        channel = self.names.channel(part.realm, part.channel)
+        if channel is None or channel.epoch == part.epoch:
+            retained = None if part.retained is None else to_append(part.retained)
             self.channels.import_channel(part.realm, part.channel, part.epoch, part.last, publications, retained)
         else:
             self.channels.append(publications)
 
     def run(self, ops: Sequence[Op]) -> None:
         """Write ``ops`` in one transaction, retrying while the disk is full or the file is locked."""
-        while not self._lost:
-            buffered, self._buffered = self._buffered, []
-            error = self._attempt(ops, "")
+        while not self._has_given_up:
+            buffered = self._buffered
+            self._buffered = []
+            error = self._try_transaction(ops, "")
             if error is None:
                 self.logged_bytes += sum(len(data) for _, data in buffered)
                 self.full = ""
                 return
+
             if is_full(error, self._path):
                 self.counters.full += 1
                 self.full = f"the disk of {self._path} is full: this node applies no new entries until space is freed"
             elif not is_busy(error):
                 raise StoreFailed(f"{self._path}: {error}") from error
+
             self.trimmer.give_up()
             for op in ops:
                 op.reset()
             # The rollback has also undone the buffered entries. Applying them again gives the results already reported.
-            ops = [*(EntryOp(index, data, _reported) for index, data in buffered), *ops]
+            ops = [*(EntryOp(index, data, _ignore_outcome) for index, data in buffered), *ops]
             # Once we give up, later entries must not be stored either. The next start replays them all.
-            self._lost = self.stopping.wait(DISK_FULL_RETRY_S)
+            self._has_given_up = self.stopping.wait(DISK_FULL_RETRY_S)
+
         for op in ops:
             op.fail(Unavailable("the node is stopping"))
 
-    def _fresh(self, size: int) -> bytes:
+    def _derive_epoch(self, size: int) -> bytes:
         self._channels_created += 1
         return blake2b(b"%b.%x" % (self._epoch_seed, self._channels_created), digest_size=size).digest()
 
     def _before_commit(self) -> None:
         if self.applied != self._saved_index:
-            incarnations = _pack(list(self._incarnations.items()))
+            incarnations = _encode_incarnations(list(self._incarnations.items()))
             self._connection.execute(
-                _WRITE, (self.applied, self.keys.expired_index, incarnations, self.time_ms, self._chain)
+                _WRITE_POSITION,
+                (self.applied, self.keys.expired_index, incarnations, self.time_ms, self._running_checksum),
             )
             self._saved_index = self.applied
 
@@ -394,14 +419,13 @@ class ReplicaWriter(SqliteWriter):
             raise StoreFailed(f"{self._path}: {error}") from error
 
     def _read_position(self) -> None:
-        self.applied, self.keys.expired_index, incarnations, self.time_ms, self._chain = self._connection.execute(
-            _READ
-        ).fetchone()
+        row = self._connection.execute(_READ_POSITION).fetchone()
+        self.applied, self.keys.expired_index, incarnations, self.time_ms, self._running_checksum = row
         self._saved_index = self.applied
-        self._incarnations = dict(_incarnations.decode(incarnations)) if incarnations else {}
+        self._incarnations = dict(_decode_incarnations(incarnations)) if incarnations else {}
 
 
-def _reported(op: EntryOp) -> None:
+def _ignore_outcome(op: EntryOp) -> None:
     """Ignore the outcome of a buffered entry that is applied a second time after a rollback.
 
     The outcome was already reported when the entry was buffered.

@@ -56,19 +56,22 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
     """
     if os.path.isdir(target):
         target = os.path.join(target, time.strftime(NAME, time.gmtime()))
-    _refuse_other(target)
-    part = target + PART_SUFFIX
+    _check_overwritable(target)
+
+    temporary_path = target + PART_SUFFIX
     source = opened(path, readonly=True)
     try:
-        copy(source, part, lambda: _check_wal_size(path, log_bytes_max))
+        copy(source, temporary_path, lambda: _check_wal_size(path, log_bytes_max))
     finally:
         source.close()
-    connection = connect(part, CACHE_BYTES)
+
+    connection = connect(temporary_path, CACHE_BYTES)
     try:
         report = check_database(connection)
     finally:
         connection.close()
-    _sync_and_rename(part, target)
+
+    _sync_and_rename(temporary_path, target)
     return target, report
 
 
@@ -86,38 +89,40 @@ def restore(source_path: str, path: str, *, even_if_damaged: bool = False) -> tu
     report = examine(source_path)
     if report.problems and not even_if_damaged:
         raise ConfigError(f"{source_path}: {report.problems[0]}; use --force to restore it anyway")
+
     OsFileSystem().make_directory(os.path.dirname(path))
-    held = StoreLock(path)
+    lock = StoreLock(path)
     try:
-        new = path + RESTORED_SUFFIX
+        new_path = path + RESTORED_SUFFIX
         source = opened(source_path, readonly=True)
         try:
-            copy(source, new, lambda: None)
+            copy(source, new_path, lambda: None)
         finally:
             source.close()
-        _reset_epochs_in(new)
-        return put_in_place(path, new, REPLACED_SUFFIX), report
+        _reset_epochs_in(new_path)
+        return put_in_place(path, new_path, REPLACED_SUFFIX), report
     finally:
-        held.release()
+        lock.release()
 
 
-def copy(source: sqlite3.Connection, target: str, between: Callable[[], object]) -> None:
-    """Copy a consistent snapshot of ``source`` to a new file, calling ``between`` after each step.
+def copy(source: sqlite3.Connection, target: str, on_step: Callable[[], object]) -> None:
+    """Copy a consistent snapshot of ``source`` to a new file, calling ``on_step`` after each step.
 
     The new file's ID (lineage) is set to 0, which marks it as a backup. Raises ``ConfigError`` if the disk is full.
     """
     remove(target)
-    mask = os.umask(0o077)  # as with the store, only the owner may read it
+    old_umask = os.umask(0o077)  # as with the store, only the owner may read it
     try:
         connection = connect(target, CACHE_BYTES, create=True)
     except sqlite3.Error as error:
         raise ConfigError(f"{target}: {error}") from None
     finally:
-        os.umask(mask)
+        os.umask(old_umask)
+
     try:
         source.execute("BEGIN")
         source.execute("SELECT count(*) FROM realms").fetchone()  # starts the read snapshot
-        source.backup(connection, pages=STEP_PAGES, progress=lambda *_: between(), sleep=0)
+        source.backup(connection, pages=STEP_PAGES, progress=lambda *_: on_step(), sleep=0)
         connection.execute("PRAGMA journal_mode = DELETE")
         advance_counter(connection, 0, in_use=False)
     except BaseException as error:
@@ -159,10 +164,11 @@ def _check_wal_size(path: str, log_bytes_max: int) -> None:
         )
 
 
-def _refuse_other(target: str) -> None:
+def _check_overwritable(target: str) -> None:
     """Refuse to overwrite a file that is not a backup, since it could be the store itself."""
     if not os.path.exists(target):
         return
+
     try:
         connection = opened(target, readonly=True)
         try:
@@ -171,16 +177,17 @@ def _refuse_other(target: str) -> None:
             connection.close()
     except (sqlite3.Error, ConfigError):
         generation = None
+
     if generation is None or generation.lineage:
         raise ConfigError(f"{target} already exists and is not a backup; choose a different name")
 
 
-def _sync_and_rename(part: str, target: str) -> None:
+def _sync_and_rename(temporary_path: str, target: str) -> None:
     files = OsFileSystem()
-    file = files.open(part, writable=True)
+    file = files.open(temporary_path, writable=True)
     try:
         file.sync()
     finally:
         file.close()
-    files.rename(part, target)
+    files.rename(temporary_path, target)
     files.sync_directory(os.path.dirname(target) or ".")

@@ -36,12 +36,12 @@ CHECKSUMS_VERSION: Final = 5
 SHOWN_MAX: Final = 20
 """The maximum number of problems that each check reports."""
 
-_HELD_QUEUE: Final = (
+_QUEUE_TOTALS: Final = (
     "SELECT realm, queue, generation, count(*) AS n, sum(length(frame) + {overhead}) AS size, max(number) AS highest"
     " FROM {table} GROUP BY realm, queue, generation"
 )
-_HELD_MESSAGES: Final = _HELD_QUEUE.format(table="messages", overhead=OVERHEAD_BYTES)
-_HELD_DEAD: Final = _HELD_QUEUE.format(table="dead", overhead=OVERHEAD_BYTES)
+_MESSAGE_TOTALS: Final = _QUEUE_TOTALS.format(table="messages", overhead=OVERHEAD_BYTES)
+_DEAD_TOTALS: Final = _QUEUE_TOTALS.format(table="dead", overhead=OVERHEAD_BYTES)
 
 REFERENCE_COUNTS: Final = "frame {} has a wrong reference count"
 CONSISTENCY_CHECKS: Final = {
@@ -72,11 +72,11 @@ CONSISTENCY_CHECKS: Final = {
         " WHERE g.realm = p.realm AND g.kind = 'publications' AND g.owner = p.channel)"
     ),
     "queue {} has a wrong message count or size": (
-        f"SELECT q.queue FROM queues q LEFT JOIN ({_HELD_MESSAGES}) m USING (realm, queue, generation)"
+        f"SELECT q.queue FROM queues q LEFT JOIN ({_MESSAGE_TOTALS}) m USING (realm, queue, generation)"
         " WHERE q.waiting <> ifnull(m.n, 0) OR q.waiting_bytes <> ifnull(m.size, 0) OR q.last < ifnull(m.highest, 0)"
     ),
     "queue {} has a wrong dead letter count or size": (
-        f"SELECT q.queue FROM queues q LEFT JOIN ({_HELD_DEAD}) d ON d.realm = q.realm AND d.queue = q.queue"
+        f"SELECT q.queue FROM queues q LEFT JOIN ({_DEAD_TOTALS}) d ON d.realm = q.realm AND d.queue = q.queue"
         " AND d.generation = q.dead_generation"
         " WHERE q.dead <> ifnull(d.n, 0) OR q.dead_bytes <> ifnull(d.size, 0) OR q.last < ifnull(d.highest, 0)"
     ),
@@ -135,6 +135,7 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
         connection = connect(path, CACHE_BYTES, readonly=readonly)
     except sqlite3.OperationalError as error:
         raise ConfigError(f"{path}: {error}") from None
+
     try:
         if connection.execute("PRAGMA application_id").fetchone()[0] != APPLICATION_ID:
             raise ConfigError(f"{path} is not a relay store")
@@ -144,6 +145,7 @@ def opened(path: str, *, readonly: bool) -> sqlite3.Connection:
     except BaseException:
         connection.close()
         raise
+
     if readonly:
         connection.set_progress_handler(lambda: log_bytes(path) > LOG_BYTES_MAX, STEPS_BETWEEN_CHECKS)
     return connection
@@ -192,20 +194,20 @@ def check_database(connection: sqlite3.Connection) -> CheckReport:
         users=count("users"),
         bytes=execute("PRAGMA page_count").fetchone()[0] * page_bytes,
         free_bytes=execute("PRAGMA freelist_count").fetchone()[0] * page_bytes,
-        problems=[" ".join(each.split()) for each in problems],
+        problems=[" ".join(problem.split()) for problem in problems],
     )
 
 
 def damaged_messages(connection: sqlite3.Connection) -> list[str]:
     """Return a description of the first few rows that fail their checksums."""
-    found = islice(mismatches(connection), SHOWN_MAX)
-    return [f"row {', '.join(map(str, key))} of table {table.name} fails its checksum" for table, key in found]
+    damaged_rows = islice(mismatches(connection), SHOWN_MAX)
+    return [f"row {', '.join(map(str, key))} of table {table.name} fails its checksum" for table, key in damaged_rows]
 
 
 def inconsistencies(connection: sqlite3.Connection) -> list[str]:
     """Return the logical inconsistencies in a structurally intact file."""
-    found = []
+    problems = []
     for description, query in CONSISTENCY_CHECKS.items():
         rows = connection.execute(f"{query} LIMIT {SHOWN_MAX}").fetchall()
-        found += [description.format(row[0]) for row in rows]
-    return found
+        problems += [description.format(row[0]) for row in rows]
+    return problems

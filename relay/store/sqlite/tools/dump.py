@@ -35,8 +35,8 @@ _MESSAGES: Final = (
     "SELECT number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, {reason} FROM {table}"
     " WHERE realm = ? AND queue = ? AND generation = ? AND number > ? ORDER BY number LIMIT ?"
 )
-_PUBLICATION: Final = ("realm", "channel", "offset", "epoch", "at_ms", "expires_ms", "frame")
-_MESSAGE: Final = (
+_PUBLICATION_FIELDS: Final = ("realm", "channel", "offset", "epoch", "at_ms", "expires_ms", "frame")
+_MESSAGE_FIELDS: Final = (
     "realm",
     "queue",
     "number",
@@ -54,22 +54,27 @@ _MESSAGE: Final = (
 def publications(connection: sqlite3.Connection, realm: str | None, channel: str | None) -> Iterator[Row]:
     """Yield publications in order of realm, channel and offset, optionally filtered by realm or channel."""
     read_as_packed(connection)
-    for realm_name, realm_number, name, number, epoch in _names(connection, _CHANNELS, realm, channel):
-        for last, more, *times, packed in _pages(connection, _PUBLICATIONS, (realm_number, number)):
+    for realm_name, realm_number, name, number, epoch in _iter_owners(connection, _CHANNELS, realm, channel):
+        for last, more, *times, packed in _iter_rows(connection, _PUBLICATIONS, (realm_number, number)):
             for offset, frame in enumerate(unpack(packed, more), last - more):
-                yield dict(zip(_PUBLICATION, (realm_name, name, offset, epoch, *times, frame), strict=True))
+                yield dict(zip(_PUBLICATION_FIELDS, (realm_name, name, offset, epoch, *times, frame), strict=True))
 
 
 def messages(connection: sqlite3.Connection, realm: str | None, queue: str | None, *, dead: bool) -> Iterator[Row]:
     """Yield waiting messages, or dead letters, in order of realm, queue and number."""
-    names = _QUEUES.format(generation="dead_generation" if dead else "generation")
-    sql = _MESSAGES.format(table="dead", reason="reason") if dead else _MESSAGES.format(table="messages", reason="''")
-    for realm_name, realm_number, name, number, generation in _names(connection, names, realm, queue):
-        for row in _pages(connection, sql, (realm_number, number, generation)):
-            yield {**dict(zip(_MESSAGE, (realm_name, name, *row), strict=True)), "dead": dead}
+    if dead:
+        queues_sql = _QUEUES.format(generation="dead_generation")
+        sql = _MESSAGES.format(table="dead", reason="reason")
+    else:
+        queues_sql = _QUEUES.format(generation="generation")
+        sql = _MESSAGES.format(table="messages", reason="''")
+
+    for realm_name, realm_number, name, number, generation in _iter_owners(connection, queues_sql, realm, queue):
+        for row in _iter_rows(connection, sql, (realm_number, number, generation)):
+            yield {**dict(zip(_MESSAGE_FIELDS, (realm_name, name, *row), strict=True)), "dead": dead}
 
 
-def _names(
+def _iter_owners(
     connection: sqlite3.Connection, sql: str, realm: str | None, name: str | None
 ) -> Iterator[tuple[str, int, str, int, Any]]:
     """Yield (realm name, realm number, name, number, epoch or generation) for each channel or queue."""
@@ -82,20 +87,20 @@ def _names(
             after = rows[-1][0]
 
 
-def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:
+def _iter_rows(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:
     """Yield the rows of the channel or queue ``owner``, a page at a time, in the order of their first column."""
     after = -1
-    while page := _page(connection.execute(sql, (*owner, after, ROWS_MAX))):
+    while page := _read_page(connection.execute(sql, (*owner, after, ROWS_MAX))):
         yield from page
         after = page[-1][0]
 
 
-def _page(cursor: sqlite3.Cursor) -> list[tuple[Any, ...]]:
+def _read_page(cursor: sqlite3.Cursor) -> list[tuple[Any, ...]]:
     rows = []
     size = 0
     for row in cursor:
         rows.append(row)
-        size += sum(len(each) for each in row if isinstance(each, bytes))
+        size += sum(len(value) for value in row if isinstance(value, bytes))
         if size >= READ_BYTES_MAX:
             break
     cursor.close()  # end the read transaction before the page is consumed

@@ -33,12 +33,12 @@ from relay.store.sqlite.tools.replace import remove
 IMPORT: Final = "import.db"
 RESTORE: Final = "import.backup"
 
-_OWN_QUEUES: Final = f"SELECT queue FROM queue_names WHERE name LIKE '{LOCAL_QUEUES}%'"
+_LOCAL_QUEUE_NUMBERS: Final = f"SELECT queue FROM queue_names WHERE name LIKE '{LOCAL_QUEUES}%'"
 _REMOVE: Final = (
-    f"DELETE FROM keys WHERE owner NOT IN ({_OWN_QUEUES})",
-    f"DELETE FROM messages WHERE queue NOT IN ({_OWN_QUEUES})",
-    f"DELETE FROM dead WHERE queue NOT IN ({_OWN_QUEUES})",
-    f"DELETE FROM queues WHERE queue NOT IN ({_OWN_QUEUES})",
+    f"DELETE FROM keys WHERE owner NOT IN ({_LOCAL_QUEUE_NUMBERS})",
+    f"DELETE FROM messages WHERE queue NOT IN ({_LOCAL_QUEUE_NUMBERS})",
+    f"DELETE FROM dead WHERE queue NOT IN ({_LOCAL_QUEUE_NUMBERS})",
+    f"DELETE FROM queues WHERE queue NOT IN ({_LOCAL_QUEUE_NUMBERS})",
     f"DELETE FROM queue_names WHERE name NOT LIKE '{LOCAL_QUEUES}%'",
     "DELETE FROM garbage WHERE kind = 'publications'",
     "DELETE FROM publications",
@@ -46,10 +46,10 @@ _REMOVE: Final = (
     "DELETE FROM channel_names",
     "DELETE FROM channels",
 )
-_HELD: Final = (
+_COUNT_CONTENTS: Final = (
     "SELECT (SELECT count(*) FROM channels), (SELECT count(*) FROM queues q WHERE (waiting > 0 OR dead > 0 OR paused"
     " OR EXISTS (SELECT 1 FROM keys k WHERE k.realm = q.realm AND k.owner = q.queue))"
-    f" AND queue NOT IN ({_OWN_QUEUES}))"
+    f" AND queue NOT IN ({_LOCAL_QUEUE_NUMBERS}))"
 )
 
 
@@ -64,7 +64,7 @@ def held_by(path: str) -> tuple[int, int]:
         with closing(connect(path, 0, readonly=True)) as connection:
             if not connection.execute("PRAGMA user_version").fetchone()[0]:
                 return 0, 0  # the node was stopped before it had created the schema
-            channels, queues = connection.execute(_HELD).fetchone()
+            channels, queues = connection.execute(_COUNT_CONTENTS).fetchone()
             return channels, queues
     except sqlite3.Error as error:
         raise StoreFile(path, 0).refusal(error) from None
@@ -75,21 +75,24 @@ def stage_for_import(path: str, directory: str) -> tuple[int, int]:
 
     Return the numbers of channels and queues. Raises ``ConfigError``.
     """
-    target, files = os.path.join(directory, IMPORT), OsFileSystem()
-    count = held_by(path)
-    if count != (0, 0):
-        if (staged := StagedData.find(directory)) is not None:
+    target = os.path.join(directory, IMPORT)
+    files = OsFileSystem()
+    counts = held_by(path)
+    if counts != (0, 0):
+        staged = StagedData.find(directory)
+        if staged is not None:
             raise ConfigError(
                 f"{path} has histories or queues, but {staged.path} has not been imported yet; move one of them away"
             )
         files.make_directory(directory)
-        _move(path, target + PART_SUFFIX)
+        _move_data(path, target + PART_SUFFIX)
+
     if os.path.exists(target + PART_SUFFIX):
         files.rename(target + PART_SUFFIX, target)
         files.sync_directory(directory)
     if os.path.exists(target):
         _migrate(target)
-    return count
+    return counts
 
 
 def _migrate(path: str) -> None:
@@ -103,15 +106,17 @@ def _migrate(path: str) -> None:
         raise StoreFile(path, 0).refusal(error) from None
 
 
-def _move(path: str, target: str) -> None:
+def _move_data(path: str, target: str) -> None:
     # Opening the store as a node does locks it, migrates it, and resets its epochs if it was rolled back.
     file = StoreFile(path, CACHE_BYTES)
     with closing(file), closing(file.open()) as connection:
         try:
             for table, _ in mismatches(connection):  # later, damage would hold up the whole cluster
                 raise ConfigError(damaged(path, f"a row of {table.name} fails its checksum"))
+
             copy(connection, target, lambda: None)
             OsFileSystem().sync_directory(os.path.dirname(target))
+
             connection.execute("BEGIN IMMEDIATE")
             for sql in _REMOVE:
                 connection.execute(sql)
@@ -136,8 +141,11 @@ class StagedData:
     @classmethod
     def find(cls, directory: str) -> StagedData | None:
         """Return the data that is staged in ``directory``, if any."""
-        paths = (os.path.join(directory, name) for name in (IMPORT, RESTORE))
-        return next((cls(path) for path in paths if os.path.exists(path)), None)
+        for name in (IMPORT, RESTORE):
+            path = os.path.join(directory, name)
+            if os.path.exists(path):
+                return cls(path)
+        return None
 
     def origin(self) -> Origin:
         """Return the ``Origin`` that describes the staged data as a whole, including its ID and size."""

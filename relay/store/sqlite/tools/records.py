@@ -51,7 +51,7 @@ _SESSIONS: Final = "SELECT id, ends_ms, dialect, realm, user, device FROM sessio
 _OF_SESSION: Final = (
     "JOIN (SELECT place, frame AS wanted FROM session_messages WHERE session = ?) ON id = wanted ORDER BY place"
 )
-_CHECKED: Final = {each.name: each for each in TABLES}
+_CHECKED: Final = {table.name: table for table in TABLES}
 _SIZE: Final = (
     f"SELECT (SELECT total(bytes + kept * {ROW_BYTES // 4} + retained_bytes + {ROW_BYTES}) FROM channels)"
     f" + (SELECT total(waiting_bytes + dead_bytes) FROM queues) + (SELECT count(*) * {ROW_BYTES // 2} FROM keys)"
@@ -93,73 +93,78 @@ class StoreRecords:
 
     def histories_and_queues(self) -> Iterator[SlotRecord]:
         """Yield the histories and queues, each followed by its idempotency keys."""
-        yield from self._histories()
-        yield from self._queues()
+        yield from self._read_histories()
+        yield from self._read_queues()
 
     def last_values_and_sessions(self) -> Iterator[SlotRecord]:
         """Yield the last values of channels without history, and the persistent sessions."""
-        yield from starmap(LastValueRecord, self._rows("last_values", _LAST_VALUE, "ORDER BY realm, channel"))
-        yield from self._sessions()
+        yield from starmap(LastValueRecord, self._read_verified("last_values", _LAST_VALUE, "ORDER BY realm, channel"))
+        yield from self._read_sessions()
 
-    def _histories(self) -> Iterator[SlotRecord]:
+    def _read_histories(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute
         for realm, name, realm_id, channel, epoch, last, used_ms, *retention in execute(_CHANNELS):
-            head = realm, name, epoch, (retention[0], retention[1], retention[2]), used_ms
-            for part in _parts(self._publications(realm_id, channel), lambda row: len(row.frame)):
-                yield HistoryRecord(*head, part)
-            retained = next(self._rows("retained", _PUBLICATION, _OF_CHANNEL, realm_id, channel), None)
-            yield HistoryRecord(*head, [], last, None if retained is None else PublicationRow(*retained))
-            yield from self._keys(realm, name, (realm_id, channel), of_queue=False)
+            channel_fields = realm, name, epoch, (retention[0], retention[1], retention[2]), used_ms
+            for part in _split_by_size(self._read_publications(realm_id, channel), lambda row: len(row.frame)):
+                yield HistoryRecord(*channel_fields, part)
 
-    def _publications(self, realm: int, channel: int) -> Iterator[PublicationRow]:
-        rows = self._rows("publications", f"{_PUBLICATION}, more", _OF_CHANNEL, realm, channel)
+            retained = next(self._read_verified("retained", _PUBLICATION, _OF_CHANNEL, realm_id, channel), None)
+            yield HistoryRecord(*channel_fields, [], last, None if retained is None else PublicationRow(*retained))
+            yield from self._read_keys(realm, name, (realm_id, channel), of_queue=False)
+
+    def _read_publications(self, realm: int, channel: int) -> Iterator[PublicationRow]:
+        rows = self._read_verified("publications", f"{_PUBLICATION}, more", _OF_CHANNEL, realm, channel)
         for last, at_ms, expires_ms, packed, more in rows:
             for offset, frame in enumerate(unpack(packed, more), last - more):
                 yield PublicationRow(offset, at_ms, expires_ms, frame)
 
-    def _queues(self) -> Iterator[SlotRecord]:
+    def _read_queues(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute
         for realm, name, realm_id, queue, last, paused, generation, dead_generation in execute(_QUEUES):
             if name.startswith(LOCAL_QUEUES):
                 continue
-            waiting = self._rows("messages", f"{_MESSAGE}, NULL", _OF_QUEUE, realm_id, queue, generation)
-            dead = self._rows("dead", f"{_MESSAGE}, reason", _OF_QUEUE, realm_id, queue, dead_generation)
+
+            waiting = self._read_verified("messages", f"{_MESSAGE}, NULL", _OF_QUEUE, realm_id, queue, generation)
+            dead = self._read_verified("dead", f"{_MESSAGE}, reason", _OF_QUEUE, realm_id, queue, dead_generation)
             rows = heapq.merge(starmap(MessageRow, waiting), starmap(MessageRow, dead), key=attrgetter("number"))
-            for part in _parts(rows, lambda row: len(row.frame) + len(row.ordering_key) + len(row.reason or "")):
+            for part in _split_by_size(
+                rows, lambda row: len(row.frame) + len(row.ordering_key) + len(row.reason or "")
+            ):
                 yield QueueRecord(realm, name, bool(paused), part)
             yield QueueRecord(realm, name, bool(paused), [], last)
-            yield from self._keys(realm, name, (realm_id, queue), of_queue=True)
+            yield from self._read_keys(realm, name, (realm_id, queue), of_queue=True)
 
-    def _keys(self, realm: str, name: str, owner: tuple[int, int], *, of_queue: bool) -> Iterator[SlotRecord]:
-        for part in _parts(self._connection.execute(_KEYS, owner), lambda row: len(row[0])):
+    def _read_keys(self, realm: str, name: str, owner: tuple[int, int], *, of_queue: bool) -> Iterator[SlotRecord]:
+        for part in _split_by_size(self._connection.execute(_KEYS, owner), lambda row: len(row[0])):
             yield IdempotencyRecord(realm, name, of_queue, part)
 
-    def _sessions(self) -> Iterator[SlotRecord]:
+    def _read_sessions(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute
         for number, ends_ms, dialect, realm, user, device in execute(_SESSIONS):
             owner = dialect, realm, user, device
-            state = dict(self._rows("session_parts", "part, value", "WHERE session = ? ORDER BY part", number))
+            state = dict(self._read_verified("session_parts", "part, value", "WHERE session = ? ORDER BY part", number))
             yield SessionRecord(number, owner, ends_ms, state, [])
-            messages = self._rows("session_frames", "place, frame", _OF_SESSION, number)
-            for part in _parts(messages, lambda row: len(row[1])):
+
+            messages = self._read_verified("session_frames", "place, frame", _OF_SESSION, number)
+            for part in _split_by_size(messages, lambda row: len(row[1])):
                 yield SessionRecord(number, owner, ends_ms, None, part)
 
-    def _rows(self, table: str, columns: str, clauses: str, *parameters: int) -> Iterator[Any]:
+    def _read_verified(self, table: str, columns: str, clauses: str, *parameters: int) -> Iterator[Any]:
         """Yield ``columns`` of the selected rows.
 
         Their checksums are verified, so that corrupt data is never backed up.
         """
         checked = _CHECKED[table]
-        covered = f"checksum, {checked.message}, {checked.text}, {checked.numbers}"
-        count = 4 + checked.numbers.count(",")
-        for row in self._connection.execute(f"SELECT {covered}, {columns} FROM {table} {clauses}", parameters):
-            stored, message, text, *numbers = row[:count]
-            if not is_intact(stored, message, sum(numbers), text):
+        checked_columns = f"checksum, {checked.message}, {checked.text}, {checked.numbers}"
+        checked_count = len(checked_columns.split(","))
+        for row in self._connection.execute(f"SELECT {checked_columns}, {columns} FROM {table} {clauses}", parameters):
+            stored_checksum, message, text, *numbers = row[:checked_count]
+            if not is_intact(stored_checksum, message, sum(numbers), text):
                 raise ChecksumMismatch(f"a row of {table} in {self.path}")
-            yield row[count:]
+            yield row[checked_count:]
 
 
-def _parts(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def _split_by_size(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group rows into lists of at most ``PART_BYTES``. A larger row gets a list of its own."""
     part: list[T] = []
     total = 0
@@ -167,7 +172,8 @@ def _parts(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
         size = size_of(row) + ROW_BYTES
         if part and total + size > PART_BYTES:
             yield part
-            part, total = [], 0
+            part = []
+            total = 0
         part.append(row)
         total += size
     if part:

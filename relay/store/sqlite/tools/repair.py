@@ -33,9 +33,8 @@ from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove
 
 NEW_SUFFIX: Final = ".repaired"
 DAMAGED_SUFFIX: Final = ".damaged"
-BATCH_ROWS: Final = 1000
 
-_KEYS: Final = {
+_PRIMARY_KEYS: Final = {
     "realms": "id",
     "channel_names": "realm, name",
     "channels": "realm, channel",
@@ -55,9 +54,11 @@ _KEYS: Final = {
     "messages": "id",
     "dead": "id",
 }
-_NEW: Final = dict.fromkeys(("last_values", "sessions", "session_parts", "session_messages", "session_frames"), 4)
+_ADDED_IN_VERSION: Final = dict.fromkeys(
+    ("last_values", "sessions", "session_parts", "session_messages", "session_frames"), 4
+)
 """The schema version that introduced each of the newer tables."""
-_OWNED: Final = {
+_LARGE_TABLES: Final = {
     "publications": ("channel", "channel_names", "offset"),
     "messages": ("queue", "queue_names", "generation, number"),
     "dead": ("queue", "queue_names", "generation, number"),
@@ -135,7 +136,8 @@ def repair(path: str) -> RepairReport:
     """Repair the store at ``path``. Raises ``ConfigError`` if it is not a store, is in use, or the disk is full."""
     if not os.path.isfile(path):
         raise ConfigError(f"{path}: no store exists at this path")
-    held = StoreLock(path)
+
+    lock = StoreLock(path)
     try:
         try:
             problems = _repair_in_place(path)
@@ -145,13 +147,13 @@ def repair(path: str) -> RepairReport:
                 raise ConfigError(f"{path}: the disk is full") from None
             return _copy(path, str(error))
     finally:
-        held.release()
+        lock.release()
 
 
 def compact(path: str) -> tuple[int, int]:
     """Vacuum the store, and return its file size before and after. Raises ``ConfigError``."""
     opened(path, readonly=True).close()  # verify that it is a store
-    held = StoreLock(path)
+    lock = StoreLock(path)
     connection = connect(path, CACHE_BYTES)
     try:
         before = os.path.getsize(path)
@@ -164,7 +166,7 @@ def compact(path: str) -> tuple[int, int]:
         raise
     finally:
         connection.close()
-        held.release()
+        lock.release()
     return before, os.path.getsize(path)
 
 
@@ -179,13 +181,15 @@ def _repair_in_place(path: str) -> list[str]:
         report = check_database(connection)
         if not report.problems:
             return []
-        found = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
-        if found != "ok":
-            raise sqlite3.DatabaseError(found)
+
+        integrity = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+        if integrity != "ok":
+            raise sqlite3.DatabaseError(integrity)
+
         _recount(connection)
-        left = check_database(connection).problems
-        if left:
-            raise sqlite3.DatabaseError(left[0])
+        remaining_problems = check_database(connection).problems
+        if remaining_problems:
+            raise sqlite3.DatabaseError(remaining_problems[0])
         return report.problems
     finally:
         connection.close()
@@ -194,9 +198,9 @@ def _repair_in_place(path: str) -> list[str]:
 def _recount(connection: sqlite3.Connection) -> None:
     connection.execute("BEGIN IMMEDIATE")
     try:
-        for each in RECOUNT.split(";"):
-            if each.strip():
-                connection.execute(each)
+        for statement in RECOUNT.split(";"):
+            if statement.strip():
+                connection.execute(statement)
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
@@ -212,18 +216,21 @@ def _copy(path: str, problem: str) -> RepairReport:
         old.execute("SELECT count(*) FROM sqlite_master WHERE type = 'table'").fetchone()
     except sqlite3.Error as error:
         raise ConfigError(f"{path}: nothing can be read from it ({error}): restore a backup, or start afresh") from None
+
     new = connect(new_path, CACHE_BYTES, create=True)
     try:
         prepare(new, new_path)
         version = old.execute("PRAGMA user_version").fetchone()[0]
-        tables = [table for table in _KEYS if version >= _NEW.get(table, 0)]
+        tables = [table for table in _PRIMARY_KEYS if version >= _ADDED_IN_VERSION.get(table, 0)]
         unread = [table for table in tables if not _copy_table(old, new, table)]
         _drop_damaged(new)
         _recount(new)
+
         new.execute("BEGIN IMMEDIATE")
         reset_epochs(new)
         new.execute("COMMIT")
-        rows = {table: new.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in _KEYS}
+
+        rows = {table: new.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in _PRIMARY_KEYS}
         rows["publications"] += new.execute("SELECT ifnull(sum(more), 0) FROM publications").fetchone()[0]
         new.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     except sqlite3.Error as error:
@@ -240,7 +247,8 @@ def _drop_damaged(connection: sqlite3.Connection) -> None:
     """Delete the rows that fail their checksums. A session that has lost part of its state is deleted as a whole."""
     connection.execute("BEGIN IMMEDIATE")
     for table, key in mismatches(connection):
-        connection.execute(f"DELETE FROM {table.name} WHERE {' AND '.join(f'{each} = ?' for each in table.key)}", key)
+        key_matches = " AND ".join(f"{column} = ?" for column in table.key)
+        connection.execute(f"DELETE FROM {table.name} WHERE {key_matches}", key)
         if table.name == "session_parts":
             connection.execute("DELETE FROM session_parts WHERE session = ?", key[:1])
             connection.execute("DELETE FROM sessions WHERE id = ?", key[:1])
@@ -249,20 +257,21 @@ def _drop_damaged(connection: sqlite3.Connection) -> None:
 
 def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) -> bool:
     """Copy a table's readable rows. Return False if some could not be read."""
-    reading = _Reading(old, table)
+    salvager = _TableSalvager(old, table)
     new.execute("BEGIN IMMEDIATE")
     columns = new.execute(f"PRAGMA table_info({table})").fetchall()
     # Rows from an older schema lack the trailing columns, which have defaults.
-    least = sum(default is None for _, _, _, _, default, _ in columns)
-    for row in reading.rows(new):
-        if least <= len(row) <= len(columns) and not any(each is None for each in row):
+    required_columns = sum(default is None for _, _, _, _, default, _ in columns)
+
+    for row in salvager.rows(new):
+        if required_columns <= len(row) <= len(columns) and not any(value is None for value in row):
             names = ",".join(name for _, name, *_ in columns[: len(row)])
             new.execute(f"INSERT OR IGNORE INTO {table} ({names}) VALUES ({','.join('?' * len(row))})", row)
     new.execute("COMMIT")
-    return reading.complete
+    return salvager.complete
 
 
-class _Reading:
+class _TableSalvager:
     """Salvages the rows of a corrupt table.
 
     A scan stops at the first corrupt page, so the table is scanned both forwards and backwards.
@@ -277,22 +286,22 @@ class _Reading:
 
     def rows(self, new: sqlite3.Connection) -> Iterator[tuple[Any, ...]]:
         """Yield the readable rows, possibly with duplicates. The name tables must already be copied to ``new``."""
-        yield from self._scan_both_ends("", (), _KEYS[self._table])
-        if self._table in _OWNED and not self.complete:
-            owner, names, key = _OWNED[self._table]
+        yield from self._scan_both_ends("", (), _PRIMARY_KEYS[self._table])
+        if self._table in _LARGE_TABLES and not self.complete:
+            owner, names, key = _LARGE_TABLES[self._table]
             for realm, number in new.execute(f"SELECT realm, {owner} FROM {names}").fetchall():
                 yield from self._scan_both_ends(f"WHERE realm = ? AND {owner} = ?", (realm, number), key)
 
     def _scan_both_ends(self, where: str, values: tuple[int, ...], key: str) -> Iterator[tuple[Any, ...]]:
-        before = self.complete
+        was_complete = self.complete
         self.complete = True
         yield from self._scan(where, values, key, "ASC")
         if not self.complete:
             yield from self._scan(where, values, key, "DESC")
-        self.complete = self.complete and before
+        self.complete = self.complete and was_complete
 
     def _scan(self, where: str, values: tuple[int, ...], key: str, direction: str) -> Iterator[tuple[Any, ...]]:
-        order = ", ".join(f"{each} {direction}" for each in key.split(", "))
+        order = ", ".join(f"{column} {direction}" for column in key.split(", "))
         try:
             cursor = self._connection.execute(f"SELECT * FROM {self._table} {where} ORDER BY {order}", values)
             while rows := cursor.fetchmany(1):

@@ -37,7 +37,7 @@ def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
     files = OsFileSystem()
     if os.path.exists(path):
         with contextlib.suppress(sqlite3.Error):  # uncheckpointed data stays in the WAL, which is moved too
-            _settle(path)
+            _checkpoint(path)
         kept_as = free_name(path + kept_suffix)
         try:
             os.link(path, kept_as)
@@ -46,6 +46,7 @@ def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
         for suffix in ("-wal", "-shm"):
             if os.path.exists(path + suffix):
                 files.rename(path + suffix, kept_as + suffix)
+
     files.rename(new_path, path)
     files.sync_directory(os.path.dirname(path) or ".")
     return kept_as
@@ -58,7 +59,7 @@ def remove(path: str) -> None:
             os.unlink(path + suffix)
 
 
-def _settle(path: str) -> None:
+def _checkpoint(path: str) -> None:
     connection = connect(path, 0)
     try:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -69,8 +70,8 @@ def _settle(path: str) -> None:
 def free_name(path: str) -> str:
     """Return ``path``, with a number appended if that name is taken."""
     number = 1
-    found = path
-    while os.path.exists(found):
+    candidate = path
+    while os.path.exists(candidate):
         number += 1
-        found = f"{path}-{number}"
-    return found
+        candidate = f"{path}-{number}"
+    return candidate

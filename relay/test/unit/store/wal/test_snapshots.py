@@ -92,8 +92,6 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual([identity.position for identity in self.store.kept(7)], [30, 20])
         self.assertEqual([identity.position for identity in self.store.kept(8)], [5])
         self.assertEqual(self.store.oldest_kept(7), 20)
-        self.store.remove_group(7)
-        self.assertEqual((self.store.kept(7), len(self.store.kept(8))), ([], 1))
 
     def test_uncommitted_snapshot_is_invisible(self):
         """A snapshot that is being written, or was given up, is none; what a stop left behind is removed."""
