@@ -90,14 +90,16 @@ class _Output:
         """Write ``data``, or drop it if the transport is already closing."""
         if self._transport.is_closing():
             return
+
         now = self._clock()
         if now >= self._coalesce_until:
             self._transport.write(data)
             self.flush()
             self._coalesce_until = now + COALESCE_S
             return
-        if self._can_cork and self not in _corked:
-            _corked.add(self)
+
+        if self._can_cork and self not in _corked_outputs:
+            _corked_outputs.add(self)
             self._set_cork(True)
             self._call_soon(self.flush)
         self._transport.write(data)
@@ -105,8 +107,8 @@ class _Output:
     def flush(self) -> None:
         """End the burst, so that the kernel sends what it has collected."""
         self._coalesce_until = -math.inf
-        if self in _corked:
-            _corked.discard(self)
+        if self in _corked_outputs:
+            _corked_outputs.discard(self)
             self._set_cork(False)
 
     def close(self) -> None:
@@ -128,18 +130,18 @@ class _Output:
                 self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_CORK, corked)
 
 
-_corked: Final[set[_Output]] = set()
+_corked_outputs: Final[set[_Output]] = set()
 """The outputs that are in the middle of a burst."""
 
 
 @atexit.register
 def _flush_at_exit() -> None:
     """Uncork all sockets. The kernel discards unsent data if a socket is closed while it has unread input."""
-    for output in list(_corked):
+    for output in list(_corked_outputs):
         output.flush()
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Describe ``error`` with the operating system's message, because asyncio's message omits the cause."""
     if isinstance(error, ConnectionError | TimeoutError) and error.errno:
         return os.strerror(error.errno)
@@ -163,7 +165,7 @@ class _StreamProtocol(asyncio.Protocol):
         self._output.flush()  # The responses to one read are complete, so waiting would gain nothing.
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._adapter.lost("the server closed the connection" if error is None else _reason(error))
+        self._adapter.lost("the server closed the connection" if error is None else _describe_error(error))
 
     def pause_writing(self) -> None:
         self._adapter.writable(False)
@@ -177,7 +179,7 @@ class _DatagramProtocol(asyncio.DatagramProtocol):
 
     def __init__(self, factory: Make) -> None:
         self._transport: asyncio.DatagramTransport | None = None
-        self.connection = factory(self._send, self._shut)
+        self.connection = factory(self._send, self._close_socket)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.DatagramTransport, transport)
@@ -188,14 +190,14 @@ class _DatagramProtocol(asyncio.DatagramProtocol):
         self.connection.datagram(data)
 
     def error_received(self, exc: Exception) -> None:
-        self.connection.refused(_reason(exc))
+        self.connection.refused(_describe_error(exc))
 
     def _send(self, datagrams: Sequence[bytes]) -> None:
         assert self._transport is not None
         for datagram in datagrams:
             self._transport.sendto(datagram)
 
-    def _shut(self) -> None:
+    def _close_socket(self) -> None:
         if self._transport is not None:
             self._transport.close()
 
@@ -241,8 +243,8 @@ class AsyncioRuntime:
         try:
             results = await self._loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
         except OSError as error:
-            raise Unavailable(f"{host}: {_reason(error)}") from None
-        return in_turn(_format_host(*each[4]) for each in results)
+            raise Unavailable(f"{host}: {_describe_error(error)}") from None
+        return in_turn(_format_host(*sockaddr) for *_, sockaddr in results)
 
     def random_bytes(self, size: int) -> bytes:
         return os.urandom(size)
@@ -253,40 +255,42 @@ class AsyncioRuntime:
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
         if address.scheme not in SCHEMES:
-            return self.spawn(self._open(address, line))
+            return self.spawn(self._open_stream(address, line))
         opening = DatagramOpening()
         opening.task = self.spawn(self._open_datagrams(address, line, opening))
         return opening
 
-    async def _open(self, address: Address, adapter: TransportAdapter) -> None:
+    async def _open_stream(self, address: Address, adapter: TransportAdapter) -> None:
         try:
             if address.scheme == "unix":
                 await self._loop.create_unix_connection(lambda: _StreamProtocol(adapter), address.path)
                 return
+
             context = tls_context(self._tls) if address.tls else None
-            name = (self._tls.server_name or address.host) if address.tls else None
+            server_name = (self._tls.server_name or address.host) if address.tls else None
             await self._loop.create_connection(
-                lambda: _StreamProtocol(adapter), address.host, address.port, ssl=context, server_hostname=name
+                lambda: _StreamProtocol(adapter), address.host, address.port, ssl=context, server_hostname=server_name
             )
         except OSError as error:  # also ssl.SSLError and name resolution
-            adapter.lost(_reason(error))
+            adapter.lost(_describe_error(error))
 
     async def _open_datagrams(self, address: Address, adapter: TransportAdapter, opening: DatagramOpening) -> None:
         try:
             ip = address.at
             if not ip:
                 results = await self._loop.getaddrinfo(address.host, address.port, type=socket.SOCK_DGRAM)
-                ips = in_turn(_format_host(*each[4]) for each in results)
+                ips = in_turn(_format_host(*sockaddr) for *_, sockaddr in results)
                 ip = ips[0]
                 if len(ips) > 1:
                     adapter.told(ips)
+
             protocol = _DatagramProtocol(maker(address, self._options, self, adapter))
             await self._loop.create_datagram_endpoint(lambda: protocol, remote_addr=(ip, address.port))
             opening.connection = protocol.connection
         except ConfigError as error:
             adapter.lost(str(error))
         except OSError as error:
-            adapter.lost(_reason(error))
+            adapter.lost(_describe_error(error))
 
 
 def _format_host(host: str, port: int, flow: int = 0, scope: int = 0) -> str:

@@ -48,7 +48,7 @@ Pulling = Callable[..., Awaitable[Event]]
 """A function that calls one of the node's built-in procedures. It takes a name, a value and optionally a timeout."""
 
 
-class _Bound(handshake.BindOptions, frozen=True):
+class _BindReply(handshake.BindOptions, frozen=True):
     user: str = ""
 
 
@@ -108,11 +108,16 @@ class Client(QueueCalls):
         message = compose(kinds.PUBLISH, channel, value, dict(extras), codec, flags, filters)
         if ack:
             reply = await self._request(message, timeout_s, resend="idempotency_key" in extras)
-            get = reply.get
-            receipt_fields = get(kinds.OFFSET), get(kinds.EPOCH), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
-            return Published(get(kinds.REACHED, 0), *receipt_fields)
+            return Published(
+                reached=reply.get(kinds.REACHED, 0),
+                offset=reply.get(kinds.OFFSET),
+                epoch=reply.get(kinds.EPOCH),
+                unsure=reply.get(kinds.UNSURE, 0),
+                repeated=reply.get(kinds.REPEATED, False),
+            )
+
         if self._core.outbound.queued_frames:
-            await self._wait_for_room()
+            await self._wait_for_queue_space()
         self._driver.tell(message)
         return None
 
@@ -175,27 +180,29 @@ class Client(QueueCalls):
         """
         check_pattern(pattern)
         since_ms = ms_of("since_time", since_time)
-        recovers = since is not None or last or since_time or retained
-        if recovers and pattern in self._core.subscriptions:
+        wants_replay = since is not None or last or since_time or retained
+        if wants_replay and pattern in self._core.subscriptions:
             raise Conflict(f"already subscribed to {pattern}; use history() to read its history")
         if group:
             pattern = f"{GROUP_PREFIX}{to_segment(group)}.{pattern}"
             check_pattern(pattern)
+
         subscription = Subscription(self._driver, pattern, self._core.options.traced(callback), on_end)
         options = handshake.SubscribeOptions(
-            presence,
-            role,
-            info,
-            None if since is None else handshake.Position(*since),
-            last,
-            since_ms,
-            retained,
-            tags or None,
-            max_rate,
-            latest,
-            skip_own,
-            token if isinstance(token, str) else "",
+            presence=presence,
+            role=role,
+            info=info,
+            since=None if since is None else handshake.Position(*since),
+            last=last,
+            since_time=since_ms,
+            retained=retained,
+            tags=tags or None,
+            max_rate=max_rate,
+            latest=latest,
+            skip_own=skip_own,
+            token=token if isinstance(token, str) else "",
         )
+
         if not isinstance(token, str):
             subscription.join_with_tokens(options, token)
             return subscription
@@ -236,18 +243,33 @@ class Client(QueueCalls):
         """
         check_name(channel)
         since_ms = ms_of("since_time", since_time)
+
         events: list[Event] = []
         while True:
             page: dict[int, Message] = {}
             remaining = limit - len(events)
-            options = handshake.HistoryOptions(after, before, since_ms, remaining, backwards, epoch, tags)
+            options = handshake.HistoryOptions(
+                after=after,
+                before=before,
+                since_time=since_ms,
+                limit=remaining,
+                backwards=backwards,
+                epoch=epoch,
+                tags=tags,
+            )
             message = handshake.write(kinds.HISTORY, options, name=channel)
-            reply = await self._request(message, timeout_s, True, partial(_collect, page))
+            reply = await self._request(
+                message, timeout_s, resend=True, on_partial_reply=partial(_collect_by_offset, page)
+            )
             end = handshake.read(reply, handshake.HistoryEnd)
+
             events += [Event(page[offset]) for offset in sorted(page, reverse=backwards)]
             if not end.next or len(events) >= limit:
                 return History(tuple(events), end.epoch, end.first, end.last, end.next, end.stale)
-            after, before = (after, end.next) if backwards else (end.next, before)
+            if backwards:
+                before = end.next
+            else:
+                after = end.next
 
     async def last_values(
         self, pattern: str, *, limit: int = 10_000, after: str = "", timeout_s: float | None = None
@@ -269,8 +291,11 @@ class Client(QueueCalls):
             page: dict[str, Message] = {}
             options = handshake.LastValuesOptions(after, limit - len(events))
             message = handshake.write(kinds.LAST_VALUES, options, name=pattern)
-            reply = await self._request(message, timeout_s, True, partial(_collect_names, page))
+            reply = await self._request(
+                message, timeout_s, resend=True, on_partial_reply=partial(_collect_by_name, page)
+            )
             end = handshake.read(reply, handshake.LastValuesEnd)
+
             events += [Event(page[name]) for name in sorted(page)]
             if not end.next or len(events) >= limit:
                 return tuple(events)
@@ -315,8 +340,8 @@ class Client(QueueCalls):
         Returns:
             ``(offset, epoch)``, or None if the client has no position in ``channel``.
         """
-        found = self._driver.position(channel)
-        return None if found is None else (found.offset, found.epoch)
+        position = self._driver.position(channel)
+        return None if position is None else (position.offset, position.epoch)
 
     # --- presence ---------------------------------------------------------------------------------------------------
 
@@ -402,14 +427,20 @@ class Client(QueueCalls):
         fields: dict[str, Any] = {**targets}
         set_due(fields)
         message = compose(kinds.PUSH, name, value, fields, codec, flags, filters)
+
         if not ack:
-            await self._wait_for_room()
+            await self._wait_for_queue_space()
             self._driver.tell(message)
             return None
+
         reply = await self._request(message, timeout_s, resend=targets.get("level") == 2)
-        get = reply.get
-        receipt_fields = get(kinds.OFFSET), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
-        return Pushed(get(kinds.ADDRESSED, 0), get(kinds.REACHED, 0), *receipt_fields)
+        return Pushed(
+            addressed=reply.get(kinds.ADDRESSED, 0),
+            reached=reply.get(kinds.REACHED, 0),
+            offset=reply.get(kinds.OFFSET),
+            unsure=reply.get(kinds.UNSURE, 0),
+            repeated=reply.get(kinds.REPEATED, False),
+        )
 
     def on_push(self, pattern: str, callback: Callback | None = None) -> Pushes:
         """Receive the one-way messages (pushes) that are sent to this session with a name that matches ``pattern``.
@@ -514,6 +545,7 @@ class Client(QueueCalls):
         check_pattern(name)
         if name in self._core.registrations:
             raise ConfigError(f"this client has already registered {name}")
+
         registration = Registration(self._driver, name, self._core.options.traced(handler), on_end)
         options = handshake.RegisterOptions(policy, weight, labels=tuple(labels))
         self._driver.run(lambda now: self._core.registrations.join(name, registration, options, now))
@@ -529,7 +561,8 @@ class Client(QueueCalls):
             A function that removes the handler.
         """
         check_pattern(pattern)
-        route = LocalRoute(pattern, Registration(self._driver, pattern, self._core.options.traced(handler), None))
+        registration = Registration(self._driver, pattern, self._core.options.traced(handler), on_end=None)
+        route = LocalRoute(pattern, registration)
         self._core.calls.pulls.add(pattern, route)
 
         def stop() -> None:
@@ -564,7 +597,7 @@ class Client(QueueCalls):
         """
         options = handshake.BindOptions(token, user)
         reply = await self._driver.wait(lambda waiter, now: self._core.bind(options, waiter, now))
-        return handshake.read(reply, _Bound).user
+        return handshake.read(reply, _BindReply).user
 
     async def refresh(self, token: str) -> None:
         """Send the server a new token before the old one expires."""
@@ -655,7 +688,8 @@ class Client(QueueCalls):
         from relay.client.direct.nat_report import StunServers, examine
         from relay.client.direct.signaling import node_host
 
-        servers = handshake.read((await self._call_node("$direct.servers", {})).message, StunServers)
+        reply = await self._call_node("$direct.servers", {})
+        servers = handshake.read(reply.message, StunServers)
         return await examine(self._driver.runtime, node_host(self._driver), servers)
 
     @cached_property
@@ -671,15 +705,15 @@ class Client(QueueCalls):
         message: Message,
         timeout_s: float | None,
         resend: bool = False,
-        more: Callable[[Message], object] | None = None,
+        on_partial_reply: Callable[[Message], object] | None = None,
     ) -> Awaitable[Message]:
         return self._driver.wait(
             lambda waiter, now: self._core.requests.ask(
-                message, waiter, now, timeout_s=timeout_s, fate="again" if resend else "fail", more=more
+                message, waiter, now, timeout_s=timeout_s, fate="again" if resend else "fail", more=on_partial_reply
             )
         )
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_queue_space(self) -> None:
         """Wait while the send queue is more than half full."""
         if not self._core.outbound.roomy:
             await self._driver.wait(self._core.room)
@@ -760,7 +794,7 @@ async def open_client(
         Unauthenticated: If the server rejected the credentials.
         ConfigError: If a URL is not valid.
     """
-    source = None if isinstance(token, str) else token
+    token_source = None if isinstance(token, str) else token
     identity = Identity(
         realm=realm,
         user=user,
@@ -768,15 +802,18 @@ async def open_client(
         password=password,
         info=info,
         token=token if isinstance(token, str) else "",
-        token_wanted=source is not None,
+        token_wanted=token_source is not None,
     )
     addresses = [parse(url) for url in urls]
     options = options or ClientOptions()
     if keep_trying:
         options = msgspec.structs.replace(options, connect_rounds_max=0)
+
     core = ClientCore([preferred(addresses)] if prefer else addresses, identity, options, draw)
-    driver = Driver(core, runtime, Callbacks(runtime, on_state, on_gap, on_notice, on_unclaimed, on_recovered), source)
+    callbacks = Callbacks(runtime, on_state, on_gap, on_notice, on_unclaimed, on_recovered)
+    driver = Driver(core, runtime, callbacks, token_source)
     client = Client(driver)
+
     driver.run(core.link.start)
     try:
         await driver.ready.wait()
@@ -786,7 +823,7 @@ async def open_client(
     return client
 
 
-def _collect(page: dict[int, Message], message: Message) -> None:
+def _collect_by_offset(page: dict[int, Message], message: Message) -> None:
     """Add a history event to ``page``, keyed by offset.
 
     If the request is repeated in a new session, some events arrive twice. Keying them by offset removes the duplicates.
@@ -794,6 +831,6 @@ def _collect(page: dict[int, Message], message: Message) -> None:
     page[message.get(kinds.OFFSET, 0)] = message
 
 
-def _collect_names(page: dict[str, Message], message: Message) -> None:
+def _collect_by_name(page: dict[str, Message], message: Message) -> None:
     """Add a last value to ``page`` by channel name, which removes duplicates."""
     page[message.name] = message

@@ -17,7 +17,7 @@ from relay.wire.message import Fields
 if TYPE_CHECKING:
     from relay.client.driver import Driver
 
-_VALUES: Final = frozenset((bytes, str, dict, list, int, float, bool, type(None)))
+_PLAIN_RESULT_TYPES: Final = frozenset((bytes, str, dict, list, int, float, bool, type(None)))
 """The types that handlers usually return. Checking for them is much faster than calling ``inspect.isawaitable``."""
 
 
@@ -27,7 +27,7 @@ class CallRunner:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._core = driver.core
-        self._answering: dict[effects.Call, Task] = {}
+        self._handler_tasks: dict[effects.Call, Task] = {}
 
     def invoke(self, effect: effects.Invoke) -> None:
         """Run the handler for an incoming call."""
@@ -35,34 +35,37 @@ class CallRunner:
         try:
             result = call.provider.handler(Call(call.message, call.deadline))
         except RAISED as error:  # Any exception from the handler is reported to the caller.
-            self._failed(call, error)
+            self._reply_with_error(call, error)
             return
-        if type(result) not in _VALUES and (inspect.isawaitable(result) or isinstance(result, AsyncIterable)):
-            task = self._driver.runtime.spawn(self._answer(call, result))
+
+        if type(result) not in _PLAIN_RESULT_TYPES and (
+            inspect.isawaitable(result) or isinstance(result, AsyncIterable)
+        ):
+            task = self._driver.runtime.spawn(self._await_and_reply(call, result))
             if not call.done:
-                self._answering[call] = task
+                self._handler_tasks[call] = task
         else:
             self._reply(call, result)
 
-    async def _answer(self, call: effects.Call, result: Any) -> None:
+    async def _await_and_reply(self, call: effects.Call, result: Any) -> None:
         try:
             if isinstance(result, AsyncIterable):
-                await self._answer_each(call, result)
+                await self._stream_replies(call, result)
                 self._driver.run(lambda now: self._core.calls.reply(call, b"", kinds.RAW, now))
             else:
                 self._reply(call, await result)
         except Exception as error:  # noqa: BLE001 - reported to the caller
-            self._failed(call, error)
+            self._reply_with_error(call, error)
         except BaseException as error:
             # Something the handler awaited was cancelled, or the program is exiting. A revoked call has already been
             # removed, and needs no reply.
-            if call in self._answering:
-                self._failed(call, error)
+            if call in self._handler_tasks:
+                self._reply_with_error(call, error)
             raise
         finally:
-            self._answering.pop(call, None)
+            self._handler_tasks.pop(call, None)
 
-    async def _answer_each(self, call: effects.Call, values: AsyncIterable[Any]) -> None:
+    async def _stream_replies(self, call: effects.Call, values: AsyncIterable[Any]) -> None:
         try:
             async for value in values:
                 self._reply(call, value, more=True)
@@ -80,15 +83,18 @@ class CallRunner:
             if isinstance(result, Answer):
                 if result.metadata:
                     fields = {kinds.METADATA: result.metadata}
-                result, codec = result.value, result.codec
-            body, number = encode(result, codec)
-            self._driver.run(lambda now: self._core.calls.reply(call, body, number, now, more=more, fields=fields))
+                codec = result.codec
+                result = result.value
+            body, codec_number = encode(result, codec)
+            self._driver.run(
+                lambda now: self._core.calls.reply(call, body, codec_number, now, more=more, fields=fields)
+            )
         except RelayError as error:
             if more:
                 raise
-            self._failed(call, error)
+            self._reply_with_error(call, error)
 
-    def _failed(self, call: effects.Call, raised: BaseException) -> None:
+    def _reply_with_error(self, call: effects.Call, raised: BaseException) -> None:
         error = raised if isinstance(raised, RelayError) else InternalError("the provider failed")
         if error is not raised and not call.done:
             self._driver.callbacks.report(f"the provider of {call.message.name}", raised)
@@ -96,6 +102,6 @@ class CallRunner:
 
     def revoke(self, effect: effects.Revoke) -> None:
         """Cancel the handler of a call whose result is no longer wanted."""
-        task = self._answering.pop(effect.call, None)
+        task = self._handler_tasks.pop(effect.call, None)
         if task is not None:
             task.cancel()

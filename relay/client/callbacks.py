@@ -39,7 +39,7 @@ class Callbacks:
         self.on_recovered = on_recovered
         self._on_notice = on_notice
         self._runtime = runtime
-        self._reports = ErrorLogThrottle(runtime.now)
+        self._log_throttle = ErrorLogThrottle(runtime.now)
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback`` unless it is None.
@@ -80,6 +80,6 @@ class Callbacks:
 
     def report(self, what: str, error: BaseException) -> None:
         """Log an error, subject to a rate limit."""
-        others = self._reports.due(f"{what} {type(error).__name__}")
-        if others is not None:
-            self._runtime.report(what + others, error)
+        suppressed_note = self._log_throttle.due(f"{what} {type(error).__name__}")
+        if suppressed_note is not None:
+            self._runtime.report(what + suppressed_note, error)

@@ -13,7 +13,7 @@ from weakref import ref
 from relay.client.events import Event
 from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.consumers import ConsumerState
-from relay.client.queue_leases import AT_WORK, IN_HAND, LOOSE, WAITING, LeaseTracker
+from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
 from relay.client.queue_worker import QueueWorker, Worker
 from relay.client.subscriptions import Confirmable
 from relay.errors import ConfigError, RelayError
@@ -108,6 +108,7 @@ class Delivery(Event):
             body["dead"] = True
         if reason:
             body["reason"] = reason[:REASON_CHARS_MAX]
+
         message = handshake.write(kinds.NACK, body, name=self.queue)
         message.fields = {kinds.OFFSET: self.offset}
         await self._settle(message, wait)
@@ -119,7 +120,7 @@ class Delivery(Event):
         """
         message = handshake.write(kinds.NACK, {"released": True}, name=self.queue)
         message.fields = {kinds.OFFSET: self.offset}
-        await self._settle(message, False)
+        await self._settle(message, wait=False)
 
     async def renew(self) -> None:
         """Renew the message's lease (ack timeout).
@@ -141,7 +142,7 @@ class Delivery(Event):
         await self._consumption.settle(self, message, wait)
 
     async def __aenter__(self) -> Self:
-        self.stage = AT_WORK
+        self.stage = PROCESSING
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -174,9 +175,9 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         self.queue = queue
         self.entry: ConsumerState = ConsumerState(queue, self, {})
         self.holdings = LeaseTracker(driver, self)
-        self._handling = None if handler is None else QueueWorker(driver, self, handler, explicit)
+        self._worker = None if handler is None else QueueWorker(driver, self, handler, explicit)
         self._on_end = on_end
-        self._loop: ref[_Loop] | None = None
+        self._iterator_ref: ref[_LoopIterator] | None = None
 
     # --- called by the driver ---------------------------------------------------------------------------------------
 
@@ -184,15 +185,16 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         """Pass a message to the handler or the iterator, unless it is a duplicate."""
         if self.holdings.again(event.message):
             return
+
         delivery = Delivery(event.message, self)
         self.holdings.add(delivery)
         if self._ended:
             self._release(delivery)  # It was in flight when the application stopped consuming.
-        elif self._handling is None:
+        elif self._worker is None:
             self._items.append(delivery)
             self._wake()
         else:
-            self._handling.take(delivery)
+            self._worker.take(delivery)
 
     def fail(self, error: RelayError) -> None:
         """End the consumer because the server rejected it."""
@@ -206,9 +208,10 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         self._ended = True
         self._error = error
         self._wake()
+
         if self._on_end is not None:
             self._driver.callbacks.call(self._on_end, error)
-        elif error is not None and self._handling is not None:
+        elif error is not None and self._worker is not None:
             self._driver.callbacks.report(f"{self!r} has ended", error)
 
     # --- settling -------------------------------------------------------------------------------------------------
@@ -235,39 +238,41 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
     def _send_settlement(self, delivery: Delivery, message: Message) -> None:
         core = self._driver.core
-        self.holdings.drop(delivery, message.kind == kinds.ACK)
+        self.holdings.drop(delivery, done=message.kind == kinds.ACK)
         if core.requests.closed is None or core.closing:
             generation = delivery.generation
             self._driver.run(lambda now: core.consumers.settle(self.entry, generation, message, None, now))
 
     async def settle(self, delivery: Delivery, message: Message, wait: bool) -> None:
         """Send the ack or nack ``message`` for a delivery, and wait for the response if ``wait`` is true."""
-        consumers, generation = self._driver.core.consumers, delivery.generation
-        done = message.kind == kinds.ACK
-        if not (wait and done):  # A nacked message may be redelivered before the response arrives.
-            self.holdings.drop(delivery, done)
+        consumers = self._driver.core.consumers
+        generation = delivery.generation
+        is_acknowledged = message.kind == kinds.ACK
+        if not (wait and is_acknowledged):  # A nacked message may be redelivered before the response arrives.
+            self.holdings.drop(delivery, is_acknowledged)
         if not wait:
             self._driver.run(lambda now: consumers.settle(self.entry, generation, message, None, now))
             return
-        delivery.stage = AT_WORK  # Keep renewing the lease until the outcome is known.
+
+        delivery.stage = PROCESSING  # Keep renewing the lease until the outcome is known.
         try:
             await self._driver.wait(lambda waiter, now: consumers.settle(self.entry, generation, message, waiter, now))
         except BaseException:
-            done = False
+            is_acknowledged = False
             raise
         finally:
-            self.holdings.drop(delivery, done)
+            self.holdings.drop(delivery, is_acknowledged)
 
     # --- for the application --------------------------------------------------------------------------------------
 
     async def stop(self) -> None:
         """Stop consuming. Running handlers continue, and buffered messages are returned to the queue."""
         self.end(None)
-        waiting = self._items if self._handling is None else self._handling.behind
-        items = list(waiting)
-        waiting.clear()
+        backlog = self._items if self._worker is None else self._worker.behind
+        unprocessed = list(backlog)
+        backlog.clear()
         await self._driver.wait(lambda waiter, now: self._driver.core.consumers.leave(self.entry, waiter, now))
-        for delivery in items:
+        for delivery in unprocessed:
             self._release(delivery)
 
     def goes_on(self) -> bool:
@@ -276,21 +281,22 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         This is true if the consumer has a handler or an ``async for`` loop is running. It is also true while the
         application has not yet settled the last message that it got from the iterator.
         """
-        current = self._current is not None and not self._current.settled
-        return self._handling is not None or current or (self._loop is not None and self._loop() is not None)
+        has_unsettled_message = self._current is not None and not self._current.settled
+        is_iterating = self._iterator_ref is not None and self._iterator_ref() is not None
+        return self._worker is not None or has_unsettled_message or is_iterating
 
     def __aiter__(self) -> AsyncIterator[Delivery]:
-        loop = _Loop(self)
-        self._loop = ref(loop)
-        return loop
+        iterator = _LoopIterator(self)
+        self._iterator_ref = ref(iterator)
+        return iterator
 
     async def __anext__(self) -> Delivery:
-        if self._current is not None and self._current.stage == IN_HAND:
-            self._current.stage = LOOSE
+        if self._current is not None and self._current.stage == YIELDED:
+            self._current.stage = UNATTENDED
         while True:
             delivery = await super().__anext__()
             if await self.holdings.keeps(delivery):
-                delivery.stage = IN_HAND
+                delivery.stage = YIELDED
                 return delivery
 
     async def __aenter__(self) -> Self:
@@ -303,7 +309,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         return f"<Consumption {self.queue}>"
 
 
-class _Loop:
+class _LoopIterator:
     """The iterator of one ``async for`` loop.
 
     The consumer holds only a weak reference to this object. When the reference dies, the consumer knows that the loop

@@ -49,33 +49,34 @@ class Driver:
         self._token_source = token_source
         self._adapter: TransportAdapter | None = None  # The connection in use.
         self._adapters: dict[int, TransportAdapter] = {}  # By attempt number, including those opening or closing.
-        self._queue: deque[effects.Effect] = deque()
-        self._performing = False
+        self._effect_queue: deque[effects.Effect] = deque()
+        self._is_draining = False
         self._timer: Task | None = None
         self._timer_at = float("inf")
         self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
-        answering = CallRunner(self)
-        self._perform: dict[type, Callable[[Any], None]] = {
+
+        call_runner = CallRunner(self)
+        self._effect_handlers: dict[type, Callable[[Any], None]] = {
             effects.Connect: self._connect,
-            effects.Chosen: self._chosen,
+            effects.Chosen: self._select_adapter,
             effects.Send: self._send,
             effects.Hangup: self._hangup,
-            effects.WantToken: self._want_token,
+            effects.WantToken: self._request_token,
             effects.TokenExpired: lambda effect: effect.listener.token_expired(effect.error),
             effects.Resolve: lambda effect: effect.waiter.succeed(effect.value),
             effects.Reject: lambda effect: effect.waiter.fail(effect.error),
             effects.Renewed: lambda effect: effect.listener.renew(effect.message),
             effects.Progress: lambda effect: effect.waiter.progress(effect.message),
             effects.Deliver: self._deliver,
-            effects.Invoke: answering.invoke,
-            effects.Revoke: answering.revoke,
+            effects.Invoke: call_runner.invoke,
+            effects.Revoke: call_runner.revoke,
             effects.Ended: lambda effect: effect.listener.end(effect.error),
-            effects.Changed: self._changed,
+            effects.Changed: self._handle_state_change,
             effects.Recovered: lambda effect: callbacks.call(callbacks.on_recovered, effect.channel, effect.recovered),
             effects.Gap: lambda effect: callbacks.call(callbacks.on_gap, effect.frames),
             effects.Notice: lambda effect: callbacks.notice(effect.name, effect.error),
-            effects.Closed: self._closed,
+            effects.Closed: self._handle_closed,
         }
 
     # --- calling the core -----------------------------------------------------------------------------------------
@@ -86,8 +87,8 @@ class Driver:
         try:
             return call(now)
         finally:
-            self._queue.extend(self.core.take(now))
-            if not self._performing:
+            self._effect_queue.extend(self.core.take(now))
+            if not self._is_draining:
                 self._drain()
 
     def tell(self, message: Message) -> None:
@@ -96,18 +97,15 @@ class Driver:
         try:
             self.core.requests.tell(message, now)
         finally:
-            pending_effects, adapter = self.core.take(now), self._adapter
+            pending_effects = self.core.take(now)
+            adapter = self._adapter
+            only_effect = pending_effects[0] if len(pending_effects) == 1 else None
             # Fast path: the message can be sent at once, and no timer has changed.
-            if (
-                len(pending_effects) == 1
-                and type(send := pending_effects[0]) is effects.Send
-                and adapter
-                and not self._performing
-            ):
-                adapter.write(adapter.framing.encode(send.message))
+            if type(only_effect) is effects.Send and adapter and not self._is_draining:
+                adapter.write(adapter.framing.encode(only_effect.message))
             else:
-                self._queue.extend(pending_effects)
-                if not self._performing:
+                self._effect_queue.extend(pending_effects)
+                if not self._is_draining:
                     self._drain()
 
     async def wait(self, call: Callable[[Waiter, float], object]) -> Any:
@@ -126,8 +124,8 @@ class Driver:
     def position(self, channel: str) -> Position | None:
         """Return the position up to which the application has handled a channel with history."""
         core = self.core
-        found = core.positions.position(channel)
-        return self.unhandled.behind(found, channel, core.subscriptions.listeners(channel), self._queue)
+        received = core.positions.position(channel)
+        return self.unhandled.behind(received, channel, core.subscriptions.listeners(channel), self._effect_queue)
 
     async def wait_closed(self) -> RelayError | None:
         """Wait until the client and its connections are closed. Return the error, or None after a normal close."""
@@ -138,22 +136,25 @@ class Driver:
     # --- performing -----------------------------------------------------------------------------------------------
 
     def _drain(self) -> None:
-        self._performing = True
-        queue, perform = self._queue, self._perform
+        self._is_draining = True
+        queue = self._effect_queue
+        handlers = self._effect_handlers
         try:
             while queue:
                 effect = queue.popleft()
-                perform[type(effect)](effect)
+                handlers[type(effect)](effect)
         finally:
-            self._performing = False
+            self._is_draining = False
+
         if self._adapter is not None:
             self._adapter.flush()
-        at = self.core.next_timer()
-        if at < self._timer_at:
+
+        wake_at = self.core.next_timer()
+        if wake_at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_at = at
-            self._timer = self.runtime.call_at(at, self._tick)
+            self._timer_at = wake_at
+            self._timer = self.runtime.call_at(wake_at, self._tick)
 
     def _tick(self) -> None:
         self._timer = None
@@ -165,7 +166,7 @@ class Driver:
         adapter = self._adapters[effect.attempt] = TransportAdapter(self, effect.attempt, framing)
         adapter.opening = self.runtime.open(effect.address, adapter)
 
-    def _chosen(self, effect: effects.Chosen) -> None:
+    def _select_adapter(self, effect: effects.Chosen) -> None:
         self._adapter = self._adapters.get(effect.attempt)
 
     def _send(self, effect: effects.Send) -> None:
@@ -184,9 +185,9 @@ class Driver:
         """Close a connection that is no longer needed."""
         if self._adapter is adapter:
             self._adapter = None
-        opened = adapter.transport is not None
+        was_open = adapter.transport is not None
         adapter.drop(abort)
-        if not opened:
+        if not was_open:
             self.gone(adapter)
 
     def gone(self, adapter: TransportAdapter) -> None:
@@ -197,7 +198,7 @@ class Driver:
         if self.closed is not None and not self._adapters:
             self._closed_event.happen()
 
-    def _want_token(self, effect: effects.WantToken) -> None:
+    def _request_token(self, effect: effects.WantToken) -> None:
         assert self._token_source is not None
         self.callbacks.spawn(self._get_token(self._token_source), "the token callback")
 
@@ -220,13 +221,13 @@ class Driver:
         if not effect.listeners:
             self.callbacks.call(self.callbacks.on_unclaimed, event)
 
-    def _changed(self, effect: effects.Changed) -> None:
+    def _handle_state_change(self, effect: effects.Changed) -> None:
         self.state = effect
         if effect.state == "ready":
             self.ready.happen()
         self.callbacks.call(self.callbacks.on_state, effect)
 
-    def _closed(self, effect: effects.Closed) -> None:
+    def _handle_closed(self, effect: effects.Closed) -> None:
         self.closed = effect
         if self._timer is not None:
             self._timer.cancel()
@@ -239,8 +240,8 @@ class Driver:
 async def fetch_token(source: TokenSource) -> str:
     """Call the application's token callback. Any failure is raised as a ``RelayError``."""
     try:
-        found = source()
-        token = await found if inspect.isawaitable(found) else found
+        result = source()
+        token = await result if inspect.isawaitable(result) else result
     except RelayError:
         raise
     except Exception as error:

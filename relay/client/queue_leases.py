@@ -4,10 +4,10 @@ A message is *settled* when the application acknowledges it or returns it to the
 server waits for the message to be settled before it delivers the message again. Until it is settled, a message is in
 one of these stages:
 
-    WAITING   buffered for an iterator or a handler
-    IN_HAND   returned by an iterator, and the application has not requested the next message yet
-    AT_WORK   in a running handler or an ``async with`` block
-    LOOSE     none of these; its lease is allowed to expire
+    WAITING     buffered for an iterator or a handler
+    YIELDED     returned by an iterator, and the application has not requested the next message yet
+    PROCESSING  in a running handler or an ``async with`` block
+    UNATTENDED  none of these; its lease is allowed to expire
 
 Leases are renewed for at most ``held_s_max``. A message can still be redelivered if the server cannot renew leases, the
 event loop stalls or the session is lost. The duplicate is not passed to the application. If the original is still being
@@ -30,12 +30,14 @@ if TYPE_CHECKING:
     from relay.client.driver import Driver
 
 WAITING: Final = 0
-IN_HAND: Final = 1
-AT_WORK: Final = 2
-LOOSE: Final = 3
+YIELDED: Final = 1
+PROCESSING: Final = 2
+UNATTENDED: Final = 3
 
 DONE_MAX: Final = 1000
 """How many finished messages are remembered, in case the server missed their acknowledgements."""
+_RENEW_BELOW_FRACTION: Final = 0.7
+"""A lease is renewed once less than this fraction of its time is left."""
 
 
 class ExpiredLeases(msgspec.Struct, frozen=True):
@@ -54,9 +56,9 @@ class LeaseTracker:
         self._driver = driver
         self._consumption = consumption
         self._deliveries: dict[int, Delivery] = {}
-        self._done: dict[tuple[int, int], None] = {}
+        self._recently_acknowledged: dict[tuple[int, int], None] = {}
         self._lease_s = 0.0
-        self._planned = False
+        self._is_renewal_scheduled = False
 
     def again(self, message: Message) -> bool:
         """Handle ``message`` if it is a duplicate, and return whether it was.
@@ -64,16 +66,19 @@ class LeaseTracker:
         A duplicate of a message that is still in progress extends that message's lease. A duplicate of a finished
         message is acknowledged again.
         """
-        offset, accepted_at = message.get(kinds.OFFSET, 0), message.get(kinds.ACCEPTED_AT, 0)
+        offset = message.get(kinds.OFFSET, 0)
+        accepted_at = message.get(kinds.ACCEPTED_AT, 0)
         entry = self._consumption.entry
-        known = self._deliveries.get(offset)
-        if known is not None and known.stage != LOOSE and known.accepted_at == accepted_at:
-            known.generation = entry.generation
-            known.until = self._driver.runtime.now() + self._lease_s
+        original = self._deliveries.get(offset)
+        if original is not None and original.stage != UNATTENDED and original.accepted_at == accepted_at:
+            original.generation = entry.generation
+            original.until = self._driver.runtime.now() + self._lease_s
             return True
-        if (offset, accepted_at) not in self._done:
+
+        if (offset, accepted_at) not in self._recently_acknowledged:
             return False
-        consumers, queue = self._driver.core.consumers, self._consumption.queue
+        consumers = self._driver.core.consumers
+        queue = self._consumption.queue
         self._driver.run(lambda now: consumers.acknowledge_again(queue, offset, now))
         return True
 
@@ -83,16 +88,16 @@ class LeaseTracker:
         self._lease_s = delivery.message.get(kinds.LEASE_MS, 0) / 1000
         delivery.since = self._driver.runtime.now()
         delivery.until = delivery.since + self._lease_s
-        self._plan(delivery.since)
+        self._schedule_renewal(delivery.since)
 
     def drop(self, delivery: Delivery, done: bool) -> None:
         """Stop tracking a delivery. ``done`` means that it was acknowledged."""
         if self._deliveries.get(delivery.offset) is delivery:
             del self._deliveries[delivery.offset]
         if done:
-            self._done[delivery.offset, delivery.accepted_at] = None
-            if len(self._done) > DONE_MAX:
-                del self._done[next(iter(self._done))]
+            self._recently_acknowledged[delivery.offset, delivery.accepted_at] = None
+            if len(self._recently_acknowledged) > DONE_MAX:
+                del self._recently_acknowledged[next(iter(self._recently_acknowledged))]
 
     async def keeps(self, delivery: Delivery) -> bool:
         """Return whether this client still holds the lease of a buffered message. If not, it will be redelivered."""
@@ -105,7 +110,7 @@ class LeaseTracker:
                 pass
             else:
                 return True
-        self.drop(delivery, False)
+        self.drop(delivery, done=False)
         return False
 
     async def renew(self, delivery: Delivery) -> None:
@@ -115,6 +120,7 @@ class LeaseTracker:
             raise Unsupported("the server does not renew leases")
         if delivery.generation != self._consumption.entry.generation:
             raise NotFound("the session that received this message has ended")
+
         started_at = self._driver.runtime.now()
         message = Message(kinds.RENEW, delivery.queue, fields={kinds.OFFSET: delivery.offset})
         reply = await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
@@ -124,9 +130,9 @@ class LeaseTracker:
 
     # --- automatic renewal ------------------------------------------------------------------------------------------
 
-    def _plan(self, now: float) -> None:
-        if not self._planned and self._lease_s > 0:
-            self._planned = True
+    def _schedule_renewal(self, now: float) -> None:
+        if not self._is_renewal_scheduled and self._lease_s > 0:
+            self._is_renewal_scheduled = True
             self._driver.core.deadlines.add(now + self._lease_s / 3, self._renew_all)
 
     def _renew_all(self, now: float) -> None:
@@ -135,21 +141,30 @@ class LeaseTracker:
         This runs three times per lease period, so no lease comes close to expiring. A message that is handled quickly
         needs no renewal.
         """
-        self._planned = False
+        self._is_renewal_scheduled = False
         core = self._driver.core
-        generation, limit_s = self._consumption.entry.generation, core.options.held_s_max
-        waiting = self._consumption.goes_on()
+        renewable_stages = {YIELDED, PROCESSING}
+        if self._consumption.goes_on():
+            renewable_stages.add(WAITING)
+
         due = [
-            each
-            for each in self._deliveries.values()
-            if each.until - now < self._lease_s * 0.7
-            and (each.stage in (IN_HAND, AT_WORK) or (each.stage == WAITING and waiting))
-            and each.generation == generation
-            and now - each.since < limit_s
+            delivery
+            for delivery in self._deliveries.values()
+            if delivery.until - now < self._lease_s * _RENEW_BELOW_FRACTION
+            and delivery.stage in renewable_stages
+            and delivery.generation == self._consumption.entry.generation
+            and now - delivery.since < core.options.held_s_max
         ]
         if due and core.consumers.renews and core.link.state == "ready":
-            core.consumers.renew(self._consumption.queue, [each.offset for each in due], now)
-            for each in due:
-                each.until = now + self._lease_s
+            core.consumers.renew(self._consumption.queue, [delivery.offset for delivery in due], now)
+            for delivery in due:
+                delivery.until = now + self._lease_s
+
         if self._deliveries:
-            self._plan(now)
+            self._schedule_renewal(now)
+
+
+# Former names, kept for compatibility.
+IN_HAND: Final = YIELDED
+AT_WORK: Final = PROCESSING
+LOOSE: Final = UNATTENDED

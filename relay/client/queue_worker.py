@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.callbacks import RAISED
-from relay.client.queue_leases import AT_WORK, LOOSE
+from relay.client.queue_leases import PROCESSING, UNATTENDED
 
 if TYPE_CHECKING:
     from relay.client.consumption import Consumption, Delivery
@@ -38,19 +38,20 @@ class QueueWorker:
         self._driver = driver
         self._consumption = consumption
         self._handler = handler
-        self._explicit = explicit
-        self._catching_up = False
+        self._has_explicit_acks = explicit
+        self._is_catching_up = False
         self.behind: deque[Delivery] = deque()
 
     def take(self, delivery: Delivery) -> None:
         """Handle a message now, or append it to ``behind`` if the worker is still catching up after a slow call."""
-        if self._catching_up:
+        if self._is_catching_up:
             self.behind.append(delivery)
             return
+
         started_at = self._driver.runtime.now()
-        self._call(delivery)
+        self._run_handler(delivery)
         if self._driver.runtime.now() - started_at > TURN_S:
-            self._catching_up = True
+            self._is_catching_up = True
             self._spawn(self._catch_up())
 
     async def _catch_up(self) -> None:
@@ -60,61 +61,63 @@ class QueueWorker:
                 waiter = runtime.waiter()
                 runtime.call_at(runtime.now(), partial(waiter.succeed, None))
                 await waiter
+
                 if not self.behind:
                     return
                 delivery = self.behind.popleft()
                 if await self._consumption.holdings.keeps(delivery):
-                    self._call(delivery)
+                    self._run_handler(delivery)
         finally:
-            self._catching_up = False
+            self._is_catching_up = False
 
-    def _call(self, delivery: Delivery) -> None:
-        delivery.stage = AT_WORK
+    def _run_handler(self, delivery: Delivery) -> None:
+        delivery.stage = PROCESSING
         try:
             result = self._handler(delivery)
         except RAISED as error:  # The message will be redelivered.
-            self._failed(delivery, error)
+            self._handle_failure(delivery, error)
             return
+
         if not inspect.isawaitable(result):
-            self._done(delivery)
-        elif self._explicit:
-            self._spawn(self._watch(result, delivery))
+            self._handle_success(delivery)
+        elif self._has_explicit_acks:
+            self._spawn(self._await_handler(result, delivery))
         else:
             self._driver.core.consumers.busy += 1
-            self._spawn(self._finish(result, delivery))
+            self._spawn(self._await_and_settle(result, delivery))
 
     def _spawn(self, coroutine: Awaitable[None]) -> None:
         self._driver.callbacks.spawn(coroutine, f"the handler of {self._consumption!r}")
 
-    async def _watch(self, result: Awaitable[Any], delivery: Delivery) -> None:
+    async def _await_handler(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
         finally:
-            delivery.stage = LOOSE  # The application is now responsible for settling it.
+            delivery.stage = UNATTENDED  # The application is now responsible for settling it.
 
-    async def _finish(self, result: Awaitable[Any], delivery: Delivery) -> None:
+    async def _await_and_settle(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
         except Exception as error:  # noqa: BLE001 - the handler may raise anything
-            self._failed(delivery, error)
+            self._handle_failure(delivery, error)
         except BaseException:
             self._consumption.give_back(delivery, "the handler was cancelled")
             raise
         else:
-            self._done(delivery)
+            self._handle_success(delivery)
         finally:
             self._driver.core.consumers.busy -= 1
             self._driver.run(lambda now: None)  # A graceful close may be waiting for this handler.
 
-    def _done(self, delivery: Delivery) -> None:
-        if self._explicit:
-            delivery.stage = LOOSE
+    def _handle_success(self, delivery: Delivery) -> None:
+        if self._has_explicit_acks:
+            delivery.stage = UNATTENDED
         else:
             self._consumption.acknowledge(delivery)
 
-    def _failed(self, delivery: Delivery, error: BaseException) -> None:
+    def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
         self._driver.callbacks.report(f"the handler of {self._consumption!r}", error)
-        if self._explicit:
-            delivery.stage = LOOSE
+        if self._has_explicit_acks:
+            delivery.stage = UNATTENDED
         else:
             self._consumption.give_back(delivery, f"{type(error).__name__}: {error}")

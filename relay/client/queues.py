@@ -85,6 +85,7 @@ class QueueCalls:
         """
         check_name(queue)
         check_name(name or queue)
+
         fields: dict[str, Any] = {
             **extras,
             "queue": queue,
@@ -95,6 +96,7 @@ class QueueCalls:
         resend = bool(extras.get("idempotency_key"))
         if resend:
             fields["level"] = 2
+
         message = compose(kinds.PUSH, name or queue, value, fields, codec, (), filters)
         reply = await self._queue_request(message, timeout_s, resend)
         return Queued(reply.get(kinds.OFFSET, 0), reply.get(kinds.REPEATED, False))
@@ -135,6 +137,7 @@ class QueueCalls:
             check_name(queue)
         if credits < 1:
             raise BadBody("credits: expected at least 1")
+
         consumption = Consumption(self._driver, queue, self._core.options.traced(handler), ack == "explicit", on_end)
         fields: Fields = {kinds.CREDITS: credits}
         if lease_s is not None:
@@ -165,9 +168,10 @@ class QueueCalls:
             The operation's result. Arguments and results are listed in ``docs/reference/protocol.md`` section 9.
         """
         message = handshake.write(kinds.QUEUE_KIND, {"op": op, **keys}, name=name)
-        reply = await self._queue_request(message, timeout_s, op in ("info", "peek", "dead"))
-        found: dict[str, Any] = handshake.read(reply, dict)
-        return found
+        is_read_only = op in ("info", "peek", "dead")
+        reply = await self._queue_request(message, timeout_s, resend=is_read_only)
+        result: dict[str, Any] = handshake.read(reply, dict)
+        return result
 
     async def _queue_request(self, message: Message, timeout_s: float | None, resend: bool) -> Message:
         reply: Message = await self._driver.wait(

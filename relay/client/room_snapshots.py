@@ -40,18 +40,24 @@ class SnapshotBuffer:
 
     def add(self, update: StateUpdate, now: float) -> bool:
         """Apply a state update. Return False if it is outdated or its base snapshot is missing."""
-        snapshots, state = self.stills, update.state
+        snapshots = self.stills
         if snapshots and update.tick <= snapshots[-1].tick:
             return False
+
+        state = update.state
         if update.base:
-            base = next((each for each in reversed(snapshots) if each.tick == update.base), None)
+            base = next((snapshot for snapshot in reversed(snapshots) if snapshot.tick == update.base), None)
             if base is None:
                 return False
             state = changed(base.state, state, update.gone)
         snapshots.append(RoomSnapshot(update.tick, update.time, state))
         self.input = update.input
+
         lag = now - update.time
-        self._lag = lag if lag < self._lag else self._lag + (lag - self._lag) * DRIFT
+        if lag < self._lag:
+            self._lag = lag
+        else:
+            self._lag += (lag - self._lag) * DRIFT
         return True
 
     def time(self, now: float) -> float:
@@ -67,6 +73,7 @@ class SnapshotBuffer:
         for before in reversed(self.stills):
             if before.time <= time:
                 span = after.time - before.time
-                return before.state, after.state, (time - before.time) / span if span > 0 else 0.0
+                factor = (time - before.time) / span if span > 0 else 0.0
+                return before.state, after.state, factor
             after = before
         return after.state, after.state, 0.0

@@ -35,6 +35,8 @@ LOSSY: Final = ("udp", "quic")
 EARLY_MAX: Final = 1000
 FIRST_S: Final = 30.0
 """How long to wait for the first snapshot."""
+_REJOINING: Final = "rejoining"
+"""Takes the place of a membership's session ID while the room is being rejoined."""
 
 _decode_update: Final = msgspec.json.Decoder(StateUpdate).decode
 _decode_event: Final = msgspec.json.Decoder(RoomEvent).decode
@@ -66,11 +68,11 @@ class Rooms:
         self.driver = driver
         self.pull = pull
         self.joined: dict[str, JoinedRoom] = {}
-        self._early: deque[StateUpdate | tuple[str, RoomEvent]] = deque(maxlen=EARLY_MAX)
-        self._pieces = rooms.Reassembler()
+        self._early_payloads: deque[StateUpdate | tuple[str, RoomEvent]] = deque(maxlen=EARLY_MAX)
+        self._reassembler = rooms.Reassembler()
         self._pending_joins = 0
-        self._abandoned = ""
-        Pushes(driver, f"{rooms.PREFIX}.*", self._pushed)
+        self._abandoned_member = ""
+        Pushes(driver, f"{rooms.PREFIX}.*", self._handle_push)
 
     async def join_or_create(
         self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
@@ -125,18 +127,21 @@ class Rooms:
         """
         self._pending_joins += 1
         try:
-            joined = seated(msgspec.json.decode((await self.pull(rooms.JOIN, criteria)).body, type=Seat))
+            reply = await self.pull(rooms.JOIN, criteria)
+            joined = seated(msgspec.json.decode(reply.body, type=Seat))
             self.joined[joined.name] = joined
-            early, self._early = self._early, deque(maxlen=EARLY_MAX)
+            early = self._early_payloads
+            self._early_payloads = deque(maxlen=EARLY_MAX)
         finally:
             self._pending_joins -= 1
-        for each in early:
-            self._dispatch(each)
+
+        for payload in early:
+            self._dispatch(payload)
         return joined
 
-    async def _join(self, criteria: JoinCriteria, more: JoinOptions) -> JoinedRoom:
-        criteria = msgspec.structs.replace(criteria, info=more.get("info"))
-        joined = await self.seat(criteria, lambda seat: JoinedRoom(self, seat, more))
+    async def _join(self, criteria: JoinCriteria, options: JoinOptions) -> JoinedRoom:
+        criteria = msgspec.structs.replace(criteria, info=options.get("info"))
+        joined = await self.seat(criteria, lambda seat: JoinedRoom(self, seat, options))
         try:
             await joined.first.wait()
         except BaseException:
@@ -144,11 +149,19 @@ class Rooms:
             raise
         return joined
 
-    def _pushed(self, event: Event) -> None:
-        whole = self._pieces.add(event.body) if event.name == rooms.PIECE else (event.name, event.body)
-        if whole is not None and whole[0] in (rooms.STATE, rooms.EVENT, rooms.LEFT):
-            name, body = whole
-            self._dispatch(_decode_update(body) if name == rooms.STATE else (name, _decode_event(body)))
+    def _handle_push(self, event: Event) -> None:
+        name = event.name
+        body = event.body
+        if name == rooms.PIECE:
+            reassembled = self._reassembler.add(body)
+            if reassembled is None:
+                return
+            name, body = reassembled
+
+        if name == rooms.STATE:
+            self._dispatch(_decode_update(body))
+        elif name in (rooms.EVENT, rooms.LEFT):
+            self._dispatch((name, _decode_event(body)))
 
     def _dispatch(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
         content = payload if isinstance(payload, StateUpdate) else payload[1]
@@ -156,10 +169,10 @@ class Rooms:
         if joined is not None and content.member in ("", joined.member):
             joined.take(payload)
         elif self._pending_joins:
-            self._early.append(payload)
-        elif isinstance(payload, StateUpdate) and content.member != self._abandoned:
+            self._early_payloads.append(payload)
+        elif isinstance(payload, StateUpdate) and content.member != self._abandoned_member:
             # This belongs to an abandoned join, so free the seat.
-            self._abandoned = content.member
+            self._abandoned_member = content.member
             leaving = self.pull(rooms.LEAVE, {"room": content.room, "member": content.member})
             self.driver.callbacks.spawn(leaving, f"leaving {content.room}")
 
@@ -178,21 +191,27 @@ class JoinedRoom:
     """
 
     def __init__(self, owner: Rooms, seat: Seat, more: JoinOptions) -> None:
-        self.name, self.member, self.key, self.code = seat.room, seat.member, seat.key, seat.code
-        self.spectator, self.rate, self.properties = seat.spectator, seat.rate, seat.properties
+        self.name = seat.room
+        self.member = seat.member
+        self.key = seat.key
+        self.code = seat.code
+        self.spectator = seat.spectator
+        self.rate = seat.rate
+        self.properties = seat.properties
         self.reason = ""
+
         self._owner = owner
-        self._more = more
+        self._options = more
         self._driver = driver = owner.driver
         self.first = OneShotEvent(driver.runtime)
-        self._next = OneShotEvent(driver.runtime)
+        self._state_changed = OneShotEvent(driver.runtime)
         self._snapshots = SnapshotBuffer()
         self._events: deque[RoomEvent] = deque(maxlen=EARLY_MAX)
-        self._seq = 0
-        self._value = msgspec.Raw(b"null")
+        self._input_seq = 0
+        self._input_value = msgspec.Raw(b"null")
         self._sent_at = float("-inf")
         self._started_at = driver.runtime.now()
-        self._session = self._session_now()
+        self._session = self._current_session_id()
         self._timer: Task = driver.runtime.call_at(self._started_at + LOOK_S, self._poll)
 
     @property
@@ -229,13 +248,16 @@ class JoinedRoom:
         """
         if self.spectator:
             raise errors.Denied("a spectator has no input")
-        self._value = msgspec.Raw(encode_body(value, kinds.JSON))
-        self._seq += 1
+        self._input_value = msgspec.Raw(encode_body(value, kinds.JSON))
+        self._input_seq += 1
         self._send_input()
-        state, runtime, seq = self._driver.state, self._driver.runtime, self._seq
+
+        state = self._driver.state
+        runtime = self._driver.runtime
+        seq = self._input_seq
         if state is not None and state.address.scheme in LOSSY:
-            runtime.call_at(runtime.now() + AGAIN_S, lambda: self._send_input() if seq == self._seq else None)
-        return self._seq
+            runtime.call_at(runtime.now() + AGAIN_S, lambda: self._send_input() if seq == self._input_seq else None)
+        return self._input_seq
 
     async def ask(self, name: str, value: object = None) -> Any:
         """Call the room's ``asked`` method and return its result. Raises ``RelayError``."""
@@ -253,7 +275,7 @@ class JoinedRoom:
         tick = 0
         while tick != self.tick or not self.reason:
             if tick == self.tick:
-                await self._next.wait()
+                await self._state_changed.wait()
             else:
                 tick = self.tick
                 yield self.state
@@ -262,23 +284,28 @@ class JoinedRoom:
 
     def take(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
         """Handle a state update or an event from the room. Events are buffered until the first state arrives."""
-        call, now = self._driver.callbacks.call, self._driver.runtime.now()
+        call = self._driver.callbacks.call
+        now = self._driver.runtime.now()
         if isinstance(payload, StateUpdate):
             if not self._snapshots.add(payload, now):
                 return
             if now - self._sent_at >= CONFIRM_S:
                 self._send_input()
-            call(self._more.get("on_state"), self.state)
+            call(self._options.get("on_state"), self.state)
             self.first.happen()
-            waiting, self._next = self._next, OneShotEvent(self._driver.runtime)
-            waiting.happen()
-        elif payload[0] == rooms.LEFT:
-            self.end(payload[1].name)
+            state_changed = self._state_changed
+            self._state_changed = OneShotEvent(self._driver.runtime)
+            state_changed.happen()
         else:
-            self._events.append(payload[1])
+            push_name, event = payload
+            if push_name == rooms.LEFT:
+                self.end(event.name)
+            else:
+                self._events.append(event)
+
         while self._events and self._snapshots.stills:
             event = self._events.popleft()
-            call(self._more.get("on_event"), event.name, event.value)
+            call(self._options.get("on_event"), event.name, event.value)
 
     def end(self, reason: str) -> None:
         """End the membership locally."""
@@ -288,52 +315,66 @@ class JoinedRoom:
         self._timer.cancel()
         if self._owner.joined.get(self.name) is self:
             del self._owner.joined[self.name]
+
         self.first.happen(errors.Gone(f"the seat in {self.name} has ended before its first state: {reason}"))
-        self._next.happen()
+        self._state_changed.happen()
         if self._snapshots.stills:
-            self._driver.callbacks.call(self._more.get("on_left"), reason)
+            self._driver.callbacks.call(self._options.get("on_left"), reason)
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _session_now(self) -> str:
+    def _current_session_id(self) -> str:
         """Return the session ID, or "" while the client is disconnected."""
-        state, welcome = self._driver.state, self._driver.core.link.welcome
-        return welcome.session if welcome is not None and state is not None and state.state == "ready" else ""
+        state = self._driver.state
+        welcome = self._driver.core.link.welcome
+        if welcome is None or state is None or state.state != "ready":
+            return ""
+        return welcome.session
 
     def _send_input(self) -> None:
         """Acknowledge the newest snapshot, and send the current input if the room has not processed it."""
-        core, snapshots = self._driver.core, self._snapshots
-        if self.reason or not self._session_now() or core.requests.closed is not None or not core.outbound.roomy:
+        core = self._driver.core
+        snapshots = self._snapshots
+        if self.reason or not self._current_session_id() or core.requests.closed is not None or not core.outbound.roomy:
             return
+
         payload = Input(self.name, snapshots.stills[-1].tick if snapshots.stills else 0)
-        if self._seq > snapshots.input:
-            payload.seq, payload.value = self._seq, self._value
-        flags, fields = kinds.UNRELIABLE | kinds.LATEST, {kinds.CONFLATION_KEY: self.name}
-        message = Message(kinds.PUSH, rooms.INPUT, msgspec.json.encode(payload), kinds.JSON, flags, 0, fields)
+        if self._input_seq > snapshots.input:
+            payload.seq = self._input_seq
+            payload.value = self._input_value
+        message = Message(
+            kinds.PUSH,
+            rooms.INPUT,
+            msgspec.json.encode(payload),
+            codec=kinds.JSON,
+            flags=kinds.UNRELIABLE | kinds.LATEST,
+            fields={kinds.CONFLATION_KEY: self.name},
+        )
         self._sent_at = self._driver.runtime.now()
         self._driver.run(lambda now: core.requests.tell(message, now))
 
     def _poll(self) -> None:
-        now, session = self._driver.runtime.now(), self._session_now()
+        now = self._driver.runtime.now()
+        session = self._current_session_id()
         self._timer = self._driver.runtime.call_at(now + LOOK_S, self._poll)
         if self._driver.closed is not None:
             self.end("left" if self._driver.closed.error is None else "lost")
         elif not self._snapshots.stills and now - self._started_at > FIRST_S:
             self.end("lost")
-        elif session and self._session not in (session, "asking"):
-            self._session = "asking"
+        elif session and self._session not in (session, _REJOINING):
+            self._session = _REJOINING
             self._driver.callbacks.spawn(self._rejoin(session), f"joining {self.name} again")
-        elif self._seq > self._snapshots.input and now - self._sent_at >= LOOK_S:
+        elif self._input_seq > self._snapshots.input and now - self._sent_at >= LOOK_S:
             self._send_input()
 
     async def _rejoin(self, session: str) -> None:
         try:
             await self._owner.seat(JoinCriteria(self.name, key=self.key), lambda seat: self)
         except errors.RelayError as error:
-            # Conflict means that an earlier attempt succeeded.
-            if not error.temporary and not isinstance(error, errors.Conflict):
+            if error.temporary:
+                session = ""  # The next poll tries again.
+            elif not isinstance(error, errors.Conflict):  # Conflict means that an earlier attempt succeeded.
                 self.end("expired")
-            session = "" if error.temporary else session
         self._session = session
 
 

@@ -96,8 +96,10 @@ class OneShotEvent:
         If ``error`` is given, it is raised in each waiter.
         """
         if not self._fired:
-            self._fired, self._error = True, error
-            waiters, self._waiters = self._waiters, []
+            self._fired = True
+            self._error = error
+            waiters = self._waiters
+            self._waiters = []
             for waiter in waiters:
                 if error is None:
                     waiter.succeed(None)

@@ -39,9 +39,9 @@ class MessageStream(MessageIterator[Event]):
     def __init__(self, driver: Driver, callback: Callback | None) -> None:
         MessageIterator.__init__(self, driver)
         self._callback = callback
-        self._running: dict[Event, None] = {}
+        self._events_in_progress: dict[Event, None] = {}
         """Events whose callback returned an awaitable that has not completed."""
-        self._loops = False
+        self._uses_async_for = False
         """Whether the application reads with ``async for``.
 
         If so, the event that was returned last counts as unhandled until the loop requests the next one.
@@ -56,10 +56,10 @@ class MessageStream(MessageIterator[Event]):
         if self._ended:
             return
         if self._callback is not None:
-            rest = self._driver.callbacks.begin(self._callback, event)
-            if rest is not None:
-                self._running[event] = None
-                self._driver.callbacks.spawn(self._finish(rest, event), f"the callback {self._callback!r}")
+            awaitable = self._driver.callbacks.begin(self._callback, event)
+            if awaitable is not None:
+                self._events_in_progress[event] = None
+                self._driver.callbacks.spawn(self._await_callback(awaitable, event), f"the callback {self._callback!r}")
         elif len(self._items) >= self._driver.core.options.events_max:
             self.end(Full(f"{len(self._items)} messages are unread in {self!r}; read faster or raise events_max"))
             self.cancel()
@@ -72,7 +72,7 @@ class MessageStream(MessageIterator[Event]):
         if not self._ended:
             self._ended = True
             self._error = error
-            if self._items or self._running or self._current is not None:
+            if self._items or self._events_in_progress or self._current is not None:
                 self._driver.unhandled.ended.add(self)
             self._wake()
             if error is not None and self._callback is not None:
@@ -83,18 +83,18 @@ class MessageStream(MessageIterator[Event]):
 
     def waiting(self, name: str) -> Message | None:
         """Return the first event of channel ``name`` that the application has not handled yet."""
-        current = (self._current,) if self._loops and self._current is not None else ()
-        return first_of(name, chain(self._running, current, self._items))
+        current = (self._current,) if self._uses_async_for and self._current is not None else ()
+        return first_of(name, chain(self._events_in_progress, current, self._items))
 
     def __aiter__(self) -> AsyncIterator[Event]:
-        self._loops = True
+        self._uses_async_for = True
         return self
 
-    async def _finish(self, rest: Awaitable[Any], event: Event) -> None:
+    async def _await_callback(self, awaitable: Awaitable[Any], event: Event) -> None:
         try:
-            await rest
+            await awaitable
         finally:
-            del self._running[event]
+            del self._events_in_progress[event]
 
     async def _consume(self, callback: Callback) -> None:
         async for event in self:
@@ -106,22 +106,22 @@ class Confirmable:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
-        self._answered = OneShotEvent(driver.runtime)
+        self._confirmation = OneShotEvent(driver.runtime)
 
     def succeed(self, message: Message | None) -> None:
         """Handle the server's confirmation."""
-        self._answered.happen()
+        self._confirmation.happen()
 
     def fail(self, error: RelayError) -> None:
         """Handle a rejection, or a failure to send the request."""
-        self._answered.happen(error)
+        self._confirmation.happen(error)
 
     def renew(self, message: Message) -> None:
         """Handle the server's confirmation in a new session."""
 
     async def confirmed(self) -> Self:
         """Wait for the server's confirmation and return ``self``. Raises ``RelayError`` if it was rejected."""
-        await self._answered.wait()
+        await self._confirmation.wait()
         return self
 
     def __await__(self) -> Generator[Any, Any, Self]:
@@ -179,7 +179,8 @@ class Subscription(MessageStream, Confirmable):
             elif kind == kinds.LEFT:
                 self._members.pop(event.member.key, None)
             elif self.user is not None:
-                self.user = handshake.UserPresence(kind == kinds.OCCUPIED, int(kind == kinds.OCCUPIED))
+                is_online = kind == kinds.OCCUPIED
+                self.user = handshake.UserPresence(is_online, int(is_online))
         MessageStream.deliver(self, event)  # ``super()`` is slow, and this runs for every event.
 
     @property
@@ -192,22 +193,26 @@ class Subscription(MessageStream, Confirmable):
 
     def renew(self, message: Message) -> None:
         """Compare the new session's presence list with the old one, and deliver the differences as events."""
-        before, user, whole = self._members, self.user, self._members_complete
-        self._read(message)
-        if user is not None and self.user is not None:
-            if user.online != self.user.online:
+        old_members = self._members
+        old_user = self.user
+        was_complete = self._members_complete
+        self._apply_confirmation(message)
+
+        if old_user is not None and self.user is not None:
+            if old_user.online != self.user.online:
                 self._emit_presence(kinds.OCCUPIED if self.user.online else kinds.VACATED, None)
             return
-        if is_pattern(self.name) or not (whole and self._members_complete):
+        if is_pattern(self.name) or not (was_complete and self._members_complete):
             return  # The lists describe the pattern's subscribers, or are truncated.
-        now = self._members
-        self._members = dict(before)
+
+        new_members = self._members
+        self._members = dict(old_members)
         # Report joins first, so that a user who reconnected under a new ID never appears absent.
-        for key in now.keys() - before.keys():
-            self._emit_presence(kinds.JOINED, now[key])
-        for key in before.keys() - now.keys():
-            self._emit_presence(kinds.LEFT, before[key])
-        self._members = now
+        for key in new_members.keys() - old_members.keys():
+            self._emit_presence(kinds.JOINED, new_members[key])
+        for key in old_members.keys() - new_members.keys():
+            self._emit_presence(kinds.LEFT, old_members[key])
+        self._members = new_members
 
     def _emit_presence(self, kind: int, member: handshake.Member | None) -> None:
         message = Message(kind, self.name) if member is None else handshake.write(kind, member, name=self.name)
@@ -216,26 +221,28 @@ class Subscription(MessageStream, Confirmable):
     def succeed(self, message: Message | None) -> None:
         """Handle the server's confirmation, which may include the presence list and position."""
         if message is not None:
-            self._read(message)
+            self._apply_confirmation(message)
         Confirmable.succeed(self, message)
 
-    def _read(self, message: Message) -> None:
+    def _apply_confirmation(self, message: Message) -> None:
         expires_in_ms = None
         if message.body:
             try:
                 if self.name.startswith("$user."):
                     self.user = handshake.read(message, handshake.UserPresence)
                 else:
-                    found = handshake.read(message, _SubscribeReply)
-                    self._members = {each.key: each for each in found.presence}
-                    self._members_complete = found.count == len(found.presence)
-                    expires_in_ms = found.expires_in_ms
+                    reply = handshake.read(message, _SubscribeReply)
+                    self._members = {member.key: member for member in reply.presence}
+                    self._members_complete = reply.count == len(reply.presence)
+                    expires_in_ms = reply.expires_in_ms
+
                     subscribed = handshake.read(message, handshake.Subscribed)
                     self.recovered = subscribed.recovered
                     if subscribed.offset is not None:
                         self.since = handshake.Position(subscribed.offset, subscribed.epoch)
             except BadBody as error:
                 self._driver.callbacks.report(f"{self!r}: the server's answer", error)
+
         if self._renewer is not None:
             self._renewer.confirmed(expires_in_ms)
 
@@ -285,17 +292,17 @@ class Replies(MessageStream):
 
     def __init__(self, driver: Driver, name: str) -> None:
         self.name = name
-        self._progressed = False
+        self._has_partial_replies = False
         super().__init__(driver, None)
 
     def progress(self, message: Message) -> None:
         """Deliver an intermediate reply."""
-        self._progressed = True
+        self._has_partial_replies = True
         self.deliver(Event(message))
 
     def succeed(self, message: Message) -> None:
         """Deliver the final reply, unless it is an empty one that only marks the end of the stream."""
-        if message.body or message.codec != kinds.RAW or not self._progressed:
+        if message.body or message.codec != kinds.RAW or not self._has_partial_replies:
             self.deliver(Event(message))
         self.end(None)
 

@@ -50,13 +50,14 @@ class Tracing:
     @contextmanager
     def span(self, event: Event) -> Iterator[None]:
         """Create a span for handling ``event``. Use this in the body of an ``async for`` loop."""
-        with use_span(self._start(event), end_on_exit=True):
+        with use_span(self._start_span(event), end_on_exit=True):
             yield
 
-    def _start(self, event: Event) -> Span:
+    def _start_span(self, event: Event) -> Span:
         fields = event.message.fields or {}
         names = {kinds.TRACEPARENT: "traceparent", kinds.TRACESTATE: "tracestate"}
-        context = _PROPAGATOR.extract({name: fields[each] for each, name in names.items() if each in fields}, Context())
+        carrier = {name: fields[number] for number, name in names.items() if number in fields}
+        context = _PROPAGATOR.extract(carrier, Context())
         attributes = {"messaging.system": "relay", "messaging.destination.name": event.name}
         return self._tracer.start_span(f"handler {event.kind}", context, SpanKind.CONSUMER, attributes)
 
@@ -70,27 +71,29 @@ class Tracing:
 
             return coroutine
 
-        def plain(event: Event) -> Any:
+        def wrapper(event: Event) -> Any:
             if inspect.isasyncgenfunction(function):
-                return self._each(event, function(event))
-            span, result = self._start(event), None
+                return self._iterate_in_span(event, function(event))
+
+            span = self._start_span(event)
+            result = None
             try:
                 with use_span(span):
                     result = function(event)
             finally:
                 if not inspect.isawaitable(result):
                     span.end()
-            return _rest(span, result) if inspect.isawaitable(result) else result
+            return _await_in_span(span, result) if inspect.isawaitable(result) else result
 
-        return plain
+        return wrapper
 
-    async def _each(self, event: Event, values: AsyncIterable[Any]) -> AsyncIterator[Any]:
+    async def _iterate_in_span(self, event: Event, values: AsyncIterable[Any]) -> AsyncIterator[Any]:
         with self.span(event):
             async for value in values:
                 yield value
 
 
-async def _rest(span: Span, result: Awaitable[Any]) -> Any:
+async def _await_in_span(span: Span, result: Awaitable[Any]) -> Any:
     """Await a handler's result, then end its span."""
     with use_span(span, end_on_exit=True):
         return await result

@@ -20,7 +20,15 @@ from typing import Any, Unpack
 from twisted.internet import endpoints, ssl
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError, DNSLookupError
-from twisted.internet.interfaces import IConsumer, IPushProducer, IReadDescriptor, IResolutionReceiver, ITransport
+from twisted.internet.interfaces import (
+    IConsumer,
+    IDelayedCall,
+    IPushProducer,
+    IReactorFDSet,
+    IReadDescriptor,
+    IResolutionReceiver,
+    ITransport,
+)
 from twisted.internet.protocol import DatagramProtocol, Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -84,7 +92,7 @@ class _StreamProtocol(Protocol):
     def connectionMade(self) -> None:
         assert self.transport is not None
         IConsumer(self.transport).registerProducer(self, True)
-        self._adapter.opened(_Closable(self.transport))
+        self._adapter.opened(_StreamTransport(self.transport))
 
     def dataReceived(self, data: bytes) -> None:
         self._adapter.received(data)
@@ -104,7 +112,7 @@ class _StreamProtocol(Protocol):
         """Do nothing: ``connectionLost`` follows."""
 
 
-class _Closable:
+class _StreamTransport:
     """Adapts a Twisted transport to ``relay.client.runtime.Transport``."""
 
     def __init__(self, transport: ITransport) -> None:
@@ -131,7 +139,7 @@ class _DatagramProtocol(DatagramProtocol):
 
     def __init__(self, factory: Make, host: str, port: int) -> None:
         self._remote = host, port
-        self.connection = factory(self._send, self._shut)
+        self.connection = factory(self._send, self._close_socket)
 
     def startProtocol(self) -> None:
         transport: Any = self.transport
@@ -152,7 +160,7 @@ class _DatagramProtocol(DatagramProtocol):
         for datagram in datagrams:
             transport.write(datagram)
 
-    def _shut(self) -> None:
+    def _close_socket(self) -> None:
         transport: Any = self.transport
         if transport is not None:
             transport.stopListening()
@@ -160,10 +168,10 @@ class _DatagramProtocol(DatagramProtocol):
 
 @implementer(IResolutionReceiver)
 class _AddressReceiver:
-    """Collects the results of a DNS lookup. ``found`` fires with the addresses, or fails with ``DNSLookupError``."""
+    """Collects the results of a DNS lookup. ``result`` fires with the addresses, or fails with ``DNSLookupError``."""
 
     def __init__(self) -> None:
-        self.found: Deferred[list[str]] = Deferred()
+        self.result: Deferred[list[str]] = Deferred()
         self._hosts: list[str] = []
 
     def resolutionBegan(self, resolutionInProgress: object) -> None:  # noqa: N802, N803 - Twisted's names
@@ -174,9 +182,9 @@ class _AddressReceiver:
 
     def resolutionComplete(self) -> None:  # noqa: N802 - Twisted's name
         if self._hosts:
-            self.found.callback(self._hosts)
+            self.result.callback(self._hosts)
         else:
-            self.found.errback(DNSLookupError("no address was found"))
+            self.result.errback(DNSLookupError("no address was found"))
 
 
 class TwistedRuntime:
@@ -200,10 +208,10 @@ class TwistedRuntime:
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:
         """Run ``coroutine`` in the background. It starts synchronously."""
         deferred = Deferred.fromCoroutine(coroutine)
-        deferred.addErrback(self._unhandled)
+        deferred.addErrback(self._log_failure)
         return deferred
 
-    def _unhandled(self, failure: Failure) -> None:
+    def _log_failure(self, failure: Failure) -> None:
         if not failure.check(CancelledError):
             log.failure("a background task", failure)
 
@@ -216,7 +224,7 @@ class TwistedRuntime:
         receiver = _AddressReceiver()
         self._reactor.nameResolver.resolveHostName(receiver, host, transportSemantics="UDP")
         try:
-            return in_turn(await receiver.found)
+            return in_turn(await receiver.result)
         except DNSLookupError as error:
             raise Unavailable(f"{host}: {error}") from None
 
@@ -231,10 +239,12 @@ class TwistedRuntime:
             opening = DatagramOpening()
             opening.task = self.spawn(self._open_datagrams(address, line, opening))
             return opening
+
         try:
-            endpoint = self._endpoint(address)
+            endpoint = self._create_endpoint(address)
         except OSError as error:  # A certificate file cannot be read.
             return self.spawn(self._refuse(line, str(error)))
+
         factory = Factory.forProtocol(lambda: _StreamProtocol(line))
         factory.noisy = False  # Otherwise Twisted logs two lines per attempt throughout an outage.
         deferred: Deferred[Any] = endpoint.connect(factory)
@@ -249,10 +259,11 @@ class TwistedRuntime:
                 self._reactor.nameResolver.resolveHostName(
                     receiver, address.host, address.port, transportSemantics="UDP"
                 )
-                ips = in_turn(await receiver.found)
+                ips = in_turn(await receiver.result)
                 ip = ips[0]
                 if len(ips) > 1:
                     adapter.told(ips)
+
             protocol = _DatagramProtocol(maker(address, self._options, self, adapter), ip, address.port)
             opening.connection = protocol.connection
             self._reactor.listenUDP(0, protocol, interface="::" if ":" in ip else "")
@@ -262,19 +273,19 @@ class TwistedRuntime:
     async def _refuse(self, adapter: TransportAdapter, reason: str) -> None:
         adapter.lost(reason)
 
-    def _endpoint(self, address: Address) -> Any:
+    def _create_endpoint(self, address: Address) -> Any:
         reactor = self._reactor
         if address.scheme == "unix":
             return endpoints.UNIXClientEndpoint(reactor, address.path, timeout=CONNECT_TIMEOUT_S)
-        host = endpoints.HostnameEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S)
+        endpoint = endpoints.HostnameEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S)
         if not address.tls:
-            return host
-        return endpoints.wrapClientTLS(tls_options(self._tls, address.host), host)
+            return endpoint
+        return endpoints.wrapClientTLS(tls_options(self._tls, address.host), endpoint)
 
 
 @implementer(IReadDescriptor)
 class _Reader:
-    def __init__(self, reactor: Any, descriptor: int, readable: Callable[[], None]) -> None:
+    def __init__(self, reactor: IReactorFDSet, descriptor: int, readable: Callable[[], None]) -> None:
         self._reactor = reactor
         self._descriptor = descriptor
         self._readable = readable
@@ -296,7 +307,7 @@ class _Reader:
 
 
 class _Timer:
-    def __init__(self, call: Any) -> None:
+    def __init__(self, call: IDelayedCall) -> None:
         self._call = call
 
     def cancel(self) -> None:
@@ -309,12 +320,16 @@ def tls_options(files: TlsFiles, host: str) -> Any:
     trust = None
     if files.ca:
         end = b"-----END CERTIFICATE-----"
-        found = [each + end for each in Path(files.ca).read_bytes().split(end) if b"BEGIN CERTIFICATE" in each]
-        trust = ssl.trustRootFromCertificates([ssl.Certificate.loadPEM(each) for each in found])
+        blocks = Path(files.ca).read_bytes().split(end)
+        authorities = [ssl.Certificate.loadPEM(block + end) for block in blocks if b"BEGIN CERTIFICATE" in block]
+        trust = ssl.trustRootFromCertificates(authorities)
+
     certificate = None
     if files.certificate:
         pem = Path(files.certificate).read_bytes() + b"\n"
-        certificate = ssl.PrivateCertificate.loadPEM(pem + (Path(files.key).read_bytes() if files.key else b""))
+        if files.key:
+            pem += Path(files.key).read_bytes()
+        certificate = ssl.PrivateCertificate.loadPEM(pem)
     return ssl.optionsForClientTLS(files.server_name or host, trust, certificate)
 
 

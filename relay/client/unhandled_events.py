@@ -11,7 +11,6 @@ garbage-collected. After that, its buffered events no longer count as unhandled.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -28,10 +27,10 @@ if TYPE_CHECKING:
 
 def first_of(name: str, events: Iterable[Event]) -> Message | None:
     """Return the first of ``events`` that has an offset in the history of channel ``name``."""
-    return next((each.message for each in events if _counts(name, each.message)), None)
+    return next((event.message for event in events if _is_history_event(name, event.message)), None)
 
 
-def _counts(name: str, message: Message) -> bool:
+def _is_history_event(name: str, message: Message) -> bool:
     return message.name == name and message.get(kinds.OFFSET) is not None and not message.flags & kinds.RETAINED
 
 
@@ -46,7 +45,7 @@ class UnhandledEvents:
     def __init__(self) -> None:
         self.current: Message | None = None
         self.ended: WeakSet[MessageStream] = WeakSet()
-        self._woken: list[Waiter] = []
+        self._waiters_to_wake: list[Waiter] = []
 
     def wake(self, waiter: Waiter) -> None:
         """Resume an iterator, but only after every listener has received the current message.
@@ -57,15 +56,16 @@ class UnhandledEvents:
         if self.current is None:
             waiter.succeed(None)
         else:
-            self._woken.append(waiter)
+            self._waiters_to_wake.append(waiter)
 
     def told(self) -> None:
         """Resume the waiting iterators, now that every listener has received the current message."""
         self.current = None
-        if self._woken:
-            woken, self._woken = self._woken, []
-            for each in woken:
-                each.succeed(None)
+        if self._waiters_to_wake:
+            waiters = self._waiters_to_wake
+            self._waiters_to_wake = []
+            for waiter in waiters:
+                waiter.succeed(None)
 
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
@@ -76,19 +76,24 @@ class UnhandledEvents:
         still waiting for delivery in ``queue``. If every event has been handled, the result is ``found``, the position
         of the last received event.
         """
-        waiting = [each.waiting(name) for each in (*listeners, *self.ended)]
-        messages = [each for each in waiting if each is not None]
-        if not messages:
-            if self.current is not None and _counts(name, self.current):
-                messages = [self.current]
-            else:
-                delivered = (
-                    each.message for each in queue if isinstance(each, Deliver) and _counts(name, each.message)
-                )
-                messages = list(islice(delivered, 1))
-        if not messages:
-            return found
+        oldest_per_stream = [stream.waiting(name) for stream in (*listeners, *self.ended)]
+        unhandled = [message for message in oldest_per_stream if message is not None]
+        if not unhandled:
+            undelivered = self._first_undelivered(name, queue)
+            if undelivered is None:
+                return found
+            unhandled = [undelivered]
+
         # Events from an earlier epoch are older than all events of the current epoch.
-        newest = "" if found is None else found.epoch
-        first = min(messages, key=lambda each: (each.get(kinds.EPOCH, "") == newest, each.get(kinds.OFFSET)))
+        epoch = "" if found is None else found.epoch
+        first = min(unhandled, key=lambda message: (message.get(kinds.EPOCH, "") == epoch, message.get(kinds.OFFSET)))
         return Position(first.get(kinds.OFFSET) - 1, first.get(kinds.EPOCH, ""))
+
+    def _first_undelivered(self, name: str, queue: Iterable[Effect]) -> Message | None:
+        """Return the first event of channel ``name`` that has not reached all of its listeners yet."""
+        if self.current is not None and _is_history_event(name, self.current):
+            return self.current
+        for effect in queue:
+            if isinstance(effect, Deliver) and _is_history_event(name, effect.message):
+                return effect.message
+        return None

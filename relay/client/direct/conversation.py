@@ -102,7 +102,10 @@ class Direct:
         If ``ack`` is False, wait only until the send window has space.
         """
         self.tell(name, value, codec=codec)
-        await (self._listener.confirmed() if ack else self._listener.room())
+        if ack:
+            await self._listener.confirmed()
+        else:
+            await self._listener.room()
 
     async def call(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, timeout_s: float | None = None
@@ -150,13 +153,13 @@ class Direct:
     async def close(self) -> None:
         """End the conversation once the other client has received everything, or after ``close_timeout_s``."""
         runtime = self._driver.runtime
-        late = runtime.call_at(runtime.now() + self._driver.core.options.close_timeout_s, self.abort)
+        timeout = runtime.call_at(runtime.now() + self._driver.core.options.close_timeout_s, self.abort)
         try:
             await self._listener.confirmed()
         except ConnectionClosed:
             return  # Already closed, which is what the caller wanted.
         finally:
-            late.cancel()
+            timeout.cancel()
             self.abort()
 
     def abort(self) -> None:
@@ -188,8 +191,8 @@ class ConversationListener:
         self.error: RelayError | None = None
         self._driver = driver
         self._encoding = form
-        self._paths = paths
-        self._from = {
+        self._get_paths = paths
+        self._sender_fields = {
             kinds.FROM_USER: invite.user,
             kinds.FROM_SESSION: invite.session,
             kinds.FROM_DEVICE: invite.device,
@@ -197,15 +200,17 @@ class ConversationListener:
         self._pause_reasons: set[str] = set()
         self._seq = 0
         self._pending_calls: dict[int, Waiter] = {}
-        self._answering: dict[object, Task | None] = {}
-        self._unconfirmed: deque[tuple[int, Waiter]] = deque()
+        self._handler_tasks: dict[object, Task | None] = {}
+        self._ack_waiters: deque[tuple[int, Waiter]] = deque()
         self._blocked_senders: list[Waiter] = []
 
     def send(self, message: Message) -> None:
         """Encode and send a message. Raises ``ConnectionClosed``, ``FrameTooLarge`` or ``Full``."""
-        paths, limit = self._paths(), self._driver.core.options.direct.queue_bytes_max
+        paths = self._get_paths()
+        limit = self._driver.core.options.direct.queue_bytes_max
         if paths.over:
-            raise self._closed("not_done")
+            raise self._closed_error("not_done")
+
         frame = self._encoding.encode(message)
         if len(frame) > paths.node.frame_bytes_max:
             raise FrameTooLarge(f"a conversation's messages are limited to {paths.node.frame_bytes_max} bytes")
@@ -215,44 +220,51 @@ class ConversationListener:
 
     async def confirmed(self) -> None:
         """Wait until the other client has acknowledged everything sent so far."""
-        counted = self._paths().counted
-        if counted.confirmed < counted.sent:
-            waiter = self._waiter()
-            self._unconfirmed.append((counted.sent, waiter))
+        channel = self._get_paths().counted
+        if channel.confirmed < channel.sent:
+            waiter = self._create_waiter()
+            self._ack_waiters.append((channel.sent, waiter))
             await waiter
 
     async def room(self) -> None:
         """Wait until the send window has space."""
-        if not self._paths().counted.roomy:
-            self._blocked_senders.append(waiter := self._waiter())
+        if not self._get_paths().counted.roomy:
+            waiter = self._create_waiter()
+            self._blocked_senders.append(waiter)
             await waiter
 
     async def ask(self, message: Message, timeout_s: float | None) -> Message:
         """Send a call and return its reply."""
-        runtime, options = self._driver.runtime, self._driver.core.options
+        runtime = self._driver.runtime
+        options = self._driver.core.options
         if len(self._pending_calls) >= options.pending_max:
             raise Full(f"{options.pending_max} calls are already waiting for replies (pending_max)")
-        message.seq = self._seq = self._seq + 1
+
+        self._seq += 1
+        message.seq = self._seq
         self.send(message)
+
         waiter = self._pending_calls[message.seq] = runtime.waiter()
-        at = runtime.now() + (options.request_timeout_s if timeout_s is None else timeout_s)
-        late = runtime.call_at(at, lambda: waiter.fail(DeadlineExceeded(f"no answer to {message.name} in time")))
+        deadline = runtime.now() + (options.request_timeout_s if timeout_s is None else timeout_s)
+        timeout = runtime.call_at(
+            deadline, lambda: waiter.fail(DeadlineExceeded(f"no answer to {message.name} in time"))
+        )
         try:
             reply: Message = await waiter
         finally:
-            late.cancel()
+            timeout.cancel()
             del self._pending_calls[message.seq]
         return reply
 
     def hold(self, reason: str) -> None:
         """Pause delivery until ``release`` is called with the same ``reason``."""
         self._pause_reasons.add(reason)
-        self._paths().counted.paused = True
+        self._get_paths().counted.paused = True
 
     def release(self, reason: str) -> None:
         """Remove one reason for pausing, and resume delivery if it was the last."""
         self._pause_reasons.discard(reason)
-        paths = self._paths()
+        paths = self._get_paths()
         paths.counted.paused = bool(self._pause_reasons) or paths.over
         paths.heard([])
 
@@ -261,16 +273,20 @@ class ConversationListener:
     def frame(self, frame: bytes) -> None:
         """Dispatch an incoming push, call or reply."""
         message = self._encoding.decode(frame)
-        message.fields = {**message.fields, **self._from} if message.fields else self._from
+        message.fields = {**message.fields, **self._sender_fields} if message.fields else self._sender_fields
+
         if message.kind == kinds.PUSH:
-            self._driver.callbacks.call(self.pushes.get(message.name) or self.pushes.get("**"), Event(message))
+            callback = self.pushes.get(message.name) or self.pushes.get("**")
+            self._driver.callbacks.call(callback, Event(message))
         elif message.kind == kinds.PULL:
+            # On Twisted, the handler can finish and remove its key before spawn() returns.
             key = object()
-            self._answering[key] = None
-            task = self._driver.runtime.spawn(self._answer(key, message))
-            if key in self._answering:
-                self._answering[key] = task
-        elif (waiter := self._pending_calls.get(message.seq)) is not None:
+            self._handler_tasks[key] = None
+            task = self._driver.runtime.spawn(self._handle_call(key, message))
+            if key in self._handler_tasks:
+                self._handler_tasks[key] = task
+        elif message.seq in self._pending_calls:
+            waiter = self._pending_calls[message.seq]
             if message.kind == kinds.ERROR:
                 waiter.fail(error_of(message))
             else:
@@ -278,75 +294,88 @@ class ConversationListener:
 
     def progressed(self) -> None:
         """Resume the senders that were waiting for acknowledgements or window space."""
-        counted = self._paths().counted
-        while self._unconfirmed and self._unconfirmed[0][0] <= counted.confirmed:
-            self._unconfirmed.popleft()[1].succeed(None)
-        if self._blocked_senders and counted.roomy:
-            blocked, self._blocked_senders = self._blocked_senders, []
+        channel = self._get_paths().counted
+        while self._ack_waiters:
+            frame_number, waiter = self._ack_waiters[0]
+            if frame_number > channel.confirmed:
+                break
+            self._ack_waiters.popleft()
+            waiter.succeed(None)
+
+        if self._blocked_senders and channel.roomy:
+            blocked = self._blocked_senders
+            self._blocked_senders = []
             for waiter in blocked:
                 waiter.succeed(None)
 
     def moved(self) -> None:
         """Notify the ``on_path`` callbacks."""
         for watcher in self.watchers:
-            self._driver.callbacks.call(watcher, "direct" if self._paths().direct else "node")
+            self._driver.callbacks.call(watcher, "direct" if self._get_paths().direct else "node")
 
     def ended(self, error: RelayError | None) -> None:
         """Fail all pending operations and cancel running handlers."""
         self.error = error
         self.hold("over")
         self.progressed()
-        waiting = [*(waiter for _, waiter in self._unconfirmed), *self._blocked_senders, *self._pending_calls.values()]
-        self._unconfirmed.clear()
+
+        waiters = [waiter for _, waiter in self._ack_waiters]
+        waiters += self._blocked_senders
+        waiters += self._pending_calls.values()
+        self._ack_waiters.clear()
         self._blocked_senders = []
-        for waiter in waiting:
-            waiter.fail(self._closed("unknown"))
-        for task in list(self._answering.values()):
+        for waiter in waiters:
+            waiter.fail(self._closed_error("unknown"))
+
+        for task in list(self._handler_tasks.values()):
             if task is not None:
                 task.cancel()
         self.gone.happen()
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _waiter(self) -> Waiter:
-        if self._paths().over:
-            raise self._closed("unknown")
+    def _create_waiter(self) -> Waiter:
+        if self._get_paths().over:
+            raise self._closed_error("unknown")
         return self._driver.runtime.waiter()
 
-    def _closed(self, outcome: Outcome) -> ConnectionClosed:
+    def _closed_error(self, outcome: Outcome) -> ConnectionClosed:
         reason = f": {self.error}" if self.error else ""
         return ConnectionClosed(f"the conversation has ended{reason}", outcome=outcome)
 
-    async def _answer(self, key: object, pull: Message) -> None:
+    async def _handle_call(self, key: object, request: Message) -> None:
         try:
             try:
-                self.send(await self._reply(pull))
+                self.send(await self._run_handler(request))
             except Exception as error:  # noqa: BLE001 - reported to the caller
-                if self._paths().over:
+                if self._get_paths().over:
                     return
                 if not isinstance(error, RelayError):
-                    self._driver.callbacks.report(f"the provider of {pull.name}", error)
+                    self._driver.callbacks.report(f"the provider of {request.name}", error)
                 reported = error if isinstance(error, RelayError) else InternalError("the provider failed")
-                self.send(error_message(pull.seq, reported))
+                self.send(error_message(request.seq, reported))
         except Full as error:  # The other client keeps calling but does not read the replies.
-            self._answering.pop(key)
-            self._paths().end(error)
+            self._handler_tasks.pop(key)
+            self._get_paths().end(error)
         finally:
-            self._answering.pop(key, None)
+            self._handler_tasks.pop(key, None)
 
-    async def _reply(self, pull: Message) -> Message:
-        handler, limit = self.handlers.get(pull.name), self._driver.core.options.calls_max
+    async def _run_handler(self, request: Message) -> Message:
+        handler = self.handlers.get(request.name)
+        limit = self._driver.core.options.calls_max
         if handler is None:
-            raise NoProvider(f"the other side does not provide {pull.name}")
-        if len(self._answering) > limit:
+            raise NoProvider(f"the other side does not provide {request.name}")
+        if len(self._handler_tasks) > limit:
             raise LimitExceeded(f"the other side is answering {limit} calls, its limit (calls_max)", temporary=True)
-        result = handler(Call(pull, float("inf")))
+
+        result = handler(Call(request, float("inf")))
         if inspect.isawaitable(result):
             result = await result
+
         answer = result if isinstance(result, Answer) else Answer(result)
         extras = {"metadata": answer.metadata} if answer.metadata else {}
         reply = compose(kinds.REPLY, "", answer.value, extras, answer.codec)
-        reply.seq = pull.seq
+        reply.seq = request.seq
         return reply
 
 

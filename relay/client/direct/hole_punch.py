@@ -43,6 +43,7 @@ ATTEMPT_TICKS_MAX: Final = 1000
 """Limits an attempt to 25 seconds, because NATs drop an idle mapping after 30 seconds."""
 ASK_TICKS: Final = 4
 RESEND_S_MIN: Final = 0.005
+_PROBE_KEY_BYTES: Final = 20
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -108,28 +109,28 @@ class HolePunchPath:
         self._runtime = runtime
         self._signaling = signaling
         self._owner = owner
-        self._private = runtime.random_bytes(KEY_BYTES)
+        self._private_key = runtime.random_bytes(KEY_BYTES)
         self._sockets = Sockets(runtime, self._receive)
         self._timers = Timers(runtime)
         self._started_at = runtime.now()
         self._ticks = 0
-        self._local: tuple[HostPort, ...] = ()
-        self._nat: NatDetector | None = None
-        self._own: Offer | None = None
-        self._other: Offer | None = None
+        self._local_addresses: tuple[HostPort, ...] = ()
+        self._nat_detector: NatDetector | None = None
+        self._own_offer: Offer | None = None
+        self._peer_offer: Offer | None = None
         self._method: Method | None = None
         self._puncher: HolePuncher | None = None
         self._link: kcp_link.SecureKcpLink | None = None
         self._path: tuple[int, HostPort] | None = None
         self._is_open = False
-        self._silent = 0
+        self._missed_keepalives = 0
         self._resend_at: int | None = None
         self._closed = False
 
     def start(self) -> None:
         """Start NAT detection."""
         self._timers.after("tick", TICK_S, self._tick)
-        self._timers.keep("survey", self._runtime.spawn(self._begin()))
+        self._timers.keep("survey", self._runtime.spawn(self._start_nat_detection()))
 
     def signalled(self, signal: dict[str, Any]) -> None:
         """Handle a signal from the other client. Raises ``RemoteProtocolError``."""
@@ -137,12 +138,15 @@ class HolePunchPath:
             parsed = msgspec.convert(signal, Signal)
         except msgspec.ValidationError as error:
             raise RemoteProtocolError(str(error)) from None
-        if parsed.offer is not None and self._other is None:
-            self._other = parsed.offer
-            if self._signaling.calling and self._own is not None:
-                self._timers.keep("plan", self._runtime.spawn(self._plan(self._own.profile, parsed.offer.profile)))
+
+        if parsed.offer is not None and self._peer_offer is None:
+            self._peer_offer = parsed.offer
+            if self._signaling.calling and self._own_offer is not None:
+                self._timers.keep(
+                    "plan", self._runtime.spawn(self._choose_method(self._own_offer.profile, parsed.offer.profile))
+                )
         elif parsed.method is not None and not self._signaling.calling and self._puncher is None:
-            self._punch(parsed.method)
+            self._start_punching(parsed.method)
         elif parsed.word is not None and self._puncher is not None and self._path is None:
             self._puncher.signal_received(parsed.word)
 
@@ -156,15 +160,17 @@ class HolePunchPath:
         """Send buffered data and any retransmissions that are due."""
         if self._closed or self._link is None or self._path is None:
             return
-        now = int(self._runtime.now() * 1000)
+
+        now_ms = int(self._runtime.now() * 1000)
         try:
-            at = self._link.flush(now)
+            resend_at = self._link.flush(now_ms)
         except RemoteProtocolError:
             self._fail()
             return
-        if at is not None and (self._resend_at is None or not now < self._resend_at <= at):
-            self._resend_at = at
-            self._timers.after("resend", max(RESEND_S_MIN, (at - now) / 1000), self._resend)
+
+        if resend_at is not None and (self._resend_at is None or not now_ms < self._resend_at <= resend_at):
+            self._resend_at = resend_at
+            self._timers.after("resend", max(RESEND_S_MIN, (resend_at - now_ms) / 1000), self._resend)
 
     def close(self) -> None:
         """Notify the other client and close the sockets."""
@@ -177,45 +183,54 @@ class HolePunchPath:
 
     # --- finding the path -----------------------------------------------------------------------------------------
 
-    async def _begin(self) -> None:
+    async def _start_nat_detection(self) -> None:
         try:
             hosts, servers = await self._signaling.places()
             self._sockets.add(1)
         except (RelayError, OSError):  # DNS or sockets are unavailable; the next attempt may succeed.
             self._timers.after("tick", 0, self._fail)
             return
-        self._local = self._sockets.local(hosts)
-        self._nat = NatDetector(servers, lambda *kind: self._sockets.send(0, *kind), self._runtime.random_bytes)
-        self._nat.start()
+
+        self._local_addresses = self._sockets.local(hosts)
+        self._nat_detector = NatDetector(
+            servers, lambda *args: self._sockets.send(0, *args), self._runtime.random_bytes
+        )
+        self._nat_detector.start()
         self._advance()
 
-    async def _plan(self, own: NatProfile, other: NatProfile) -> None:
+    async def _choose_method(self, own: NatProfile, other: NatProfile) -> None:
         try:
             method = await self._signaling.method(own.kind, other.kind)
             self._owner.signal({"method": method})
-            self._punch(method)
+            self._start_punching(method)
         except RelayError:  # The node is unreachable, or the other client's key is invalid.
             self._timers.after("tick", 0, self._fail)
 
-    def _punch(self, method: Method) -> None:
-        own, other, calling = self._own, self._other, self._signaling.calling
-        if own is None or other is None or self._nat is None:
+    def _start_punching(self, method: Method) -> None:
+        own = self._own_offer
+        other = self._peer_offer
+        is_caller = self._signaling.calling
+        if own is None or other is None or self._nat_detector is None:
             raise RemoteProtocolError("a punching method arrived before the offers")
-        if method != "dial" and method not in methods_for(*self._kinds()):
+        if method != "dial" and method not in methods_for(*self._nat_kinds()):
             raise RemoteProtocolError(f"the method {method} does not work between these networks")
-        secret = agree(self._private, other.key, own.key + other.key if calling else other.key + own.key)
 
-        def side(offer: Offer) -> PeerCandidates:
-            return PeerCandidates(
-                offer.key[:4].hex(), expand(secret, b"probes" + offer.key, 20), offer.profile, offer.local
-            )
+        public_keys = own.key + other.key if is_caller else other.key + own.key
+        secret = agree(self._private_key, other.key, public_keys)
 
-        sending, receiving = (expand(secret, b"direct records" + each.key, KEY_BYTES) for each in (own, other))
-        self._link = kcp_link.SecureKcpLink(sending, receiving, self._send, self._signaling.held_bytes_max)
+        def candidates_of(offer: Offer) -> PeerCandidates:
+            username = offer.key[:4].hex()
+            probe_key = expand(secret, b"probes" + offer.key, _PROBE_KEY_BYTES)
+            return PeerCandidates(username, probe_key, offer.profile, offer.local)
+
+        send_key = expand(secret, b"direct records" + own.key, KEY_BYTES)
+        receive_key = expand(secret, b"direct records" + other.key, KEY_BYTES)
+        self._link = kcp_link.SecureKcpLink(send_key, receive_key, self._send, self._signaling.held_bytes_max)
+
         self._method = method
-        plan = PunchPlan(calling, method, self._signaling.seen, self._nat.ttl)
-        outlets = PunchSockets(self._sockets, self._owner)
-        self._puncher = HolePuncher(side(own), side(other), plan, outlets, self._runtime.random_bytes)
+        plan = PunchPlan(is_caller, method, self._signaling.seen, self._nat_detector.ttl)
+        sockets = PunchSockets(self._sockets, self._owner)
+        self._puncher = HolePuncher(candidates_of(own), candidates_of(other), plan, sockets, self._runtime.random_bytes)
         self._puncher.start()
 
     def _tick(self) -> None:
@@ -226,22 +241,24 @@ class HolePunchPath:
                 self._link.say(kcp_link.ASK)
         elif self._puncher is not None:
             self._puncher.tick()
-        elif self._nat is not None and self._own is None:
-            self._nat.tick()
+        elif self._nat_detector is not None and self._own_offer is None:
+            self._nat_detector.tick()
         self._advance()
 
     def _advance(self) -> None:
         """Move to the next phase of the attempt if the current one has finished."""
         puncher = self._puncher
-        if self._ticks > ATTEMPT_TICKS_MAX or (puncher is not None and puncher.missed and self._path is None):
+        has_punch_failed = puncher is not None and puncher.missed and self._path is None
+        if self._ticks > ATTEMPT_TICKS_MAX or has_punch_failed:
             self._fail()
-        elif self._own is None and self._nat is not None and self._nat.done:
-            self._own = Offer(ephemeral_public(self._private), profile_of(self._nat.seen, self._local), self._local)
-            self._owner.signal({"offer": self._own})
+        elif self._own_offer is None and self._nat_detector is not None and self._nat_detector.done:
+            profile = profile_of(self._nat_detector.seen, self._local_addresses)
+            self._own_offer = Offer(ephemeral_public(self._private_key), profile, self._local_addresses)
+            self._owner.signal({"offer": self._own_offer})
         elif puncher is not None and puncher.found is not None and self._signaling.calling and self._path is None:
-            self._choose(puncher.found.socket, puncher.found.address)
+            self._select_path(puncher.found.socket, puncher.found.address)
 
-    def _choose(self, socket: int, address: HostPort) -> None:
+    def _select_path(self, socket: int, address: HostPort) -> None:
         assert self._link is not None
         self._path = socket, address
         self._sockets.keep(socket)
@@ -251,36 +268,40 @@ class HolePunchPath:
 
     def _send(self, datagram: bytes) -> None:
         if self._path is not None:
-            self._sockets.send(self._path[0], datagram, self._path[1])
+            socket, address = self._path
+            self._sockets.send(socket, datagram, address)
 
     def _receive(self, socket: int, datagram: bytes, source: HostPort) -> None:
         if self._link is None or not datagram.startswith(kcp_link.MARK):
             if self._puncher is not None and self._path is None:
                 self._puncher.receive(socket, datagram, source)
-            elif self._nat is not None and self._own is None:
-                self._nat.receive(datagram, source)
+            elif self._nat_detector is not None and self._own_offer is None:
+                self._nat_detector.receive(datagram, source)
             self._advance()
             return
+
         payload = self._link.open(datagram)
         if payload is None:
             return
         if self._path is None:
-            self._choose(socket, source)
+            self._select_path(socket, source)
+
         try:
-            lines = self._link.take(payload, int(self._runtime.now() * 1000))
+            records = self._link.take(payload, int(self._runtime.now() * 1000))
         except RemoteProtocolError:
             self._fail()
             return
         if self._link.ended:
             self._fail()
             return
+
         if self._link.answered and not self._is_open:
             self._is_open = True
             self._timers.after("tick", BEAT_S, self._keepalive)
-            self._report_result(True)
+            self._report_result(opened=True)
         self._owner.soon()
-        if lines and not self._closed:
-            self._owner.heard(lines)
+        if records and not self._closed:
+            self._owner.heard(records)
 
     def _resend(self) -> None:
         self._resend_at = None
@@ -288,9 +309,9 @@ class HolePunchPath:
 
     def _keepalive(self) -> None:
         assert self._link is not None
-        self._silent = 0 if self._link.answered else self._silent + 1
+        self._missed_keepalives = 0 if self._link.answered else self._missed_keepalives + 1
         self._link.answered = False
-        if self._silent >= SILENT_BEATS:
+        if self._missed_keepalives >= SILENT_BEATS:
             self._fail()
         else:
             self._link.say(kcp_link.ASK)
@@ -302,17 +323,21 @@ class HolePunchPath:
             if self._is_open:
                 self._owner.broken()
             else:
-                self._report_result(False)
+                self._report_result(opened=False)
 
-    def _kinds(self) -> tuple[Kind, Kind]:
+    def _nat_kinds(self) -> tuple[Kind, Kind]:
         """Return the NAT kinds of the caller and the callee."""
-        own, other = (NatProfile().kind if each is None else each.profile.kind for each in (self._own, self._other))
+        unknown = NatProfile().kind
+        own = unknown if self._own_offer is None else self._own_offer.profile.kind
+        other = unknown if self._peer_offer is None else self._peer_offer.profile.kind
         return (own, other) if self._signaling.calling else (other, own)
 
     def _report_result(self, opened: bool) -> None:
-        found = self._puncher.found if self._puncher is not None else None
-        method = found.method if found is not None else (self._method or "dial").partition("-")[0]
-        caller, callee = self._kinds()
+        method = (self._method or "dial").partition("-")[0]
+        if self._puncher is not None and self._puncher.found is not None:
+            method = self._puncher.found.method
+
+        caller, callee = self._nat_kinds()
         if self._signaling.calling and self._method is not None:
             self._signaling.result(caller, callee, self._method, opened)
         own, other = (caller, callee) if self._signaling.calling else (callee, caller)

@@ -52,13 +52,13 @@ class SecureKcpLink:
         self._buffered_bytes_max = held_bytes_max
         self._kcp = Kcp(0, PROFILES["bulk"], DATAGRAM_BYTES - len(MARK) - OVERHEAD_BYTES)
         self._encoding = BinaryEncoding()
-        self._lines: list[Line] = []
-        self._pieces: list[bytes] = []
+        self._unsent_records: list[Line] = []
+        self._received_chunks: list[bytes] = []
         self._missing_bytes = 0
 
     def write(self, line: Line) -> None:
         """Buffer a record until the next ``flush``."""
-        self._lines.append(line)
+        self._unsent_records.append(line)
 
     def say(self, payload: bytes) -> None:
         """Encrypt ``payload`` and send it as one datagram."""
@@ -67,9 +67,9 @@ class SecureKcpLink:
     def flush(self, now: int) -> int | None:
         """Send pending data and return when to flush next. Raises ``RemoteProtocolError`` if the peer is stalled."""
         kcp = self._kcp
-        if self._lines:
-            kcp.send(self._encoding.join(self._lines))
-            self._lines = []
+        if self._unsent_records:
+            kcp.send(self._encoding.join(self._unsent_records))
+            self._unsent_records = []
         for payload in kcp.flush(now):
             self.say(payload)
         if kcp.dead or kcp.queued_bytes > self._buffered_bytes_max:
@@ -88,19 +88,22 @@ class SecureKcpLink:
             self.answered |= payload == YES
             self.ended |= payload == END
             return []
+
         kcp = self._kcp
         acknowledged = kcp.una
         kcp.input(payload, now)
         self.answered |= kcp.una > acknowledged
+
         while (data := kcp.receive()) is not None:
-            self._pieces.append(data)
+            self._received_chunks.append(data)
             self._missing_bytes -= len(data)
-        if self._missing_bytes > 0 or not self._pieces:
+        if self._missing_bytes > 0 or not self._received_chunks:
             return []
-        data = b"".join(self._pieces)
-        lines, used, needed = self._encoding.whole(data)
-        if needed > self._buffered_bytes_max:
-            raise RemoteProtocolError(f"a record of {needed} bytes is too large")
-        self._pieces = [data[used:]]
-        self._missing_bytes = needed - (len(data) - used)
-        return lines
+
+        data = b"".join(self._received_chunks)
+        records, used_bytes, needed_bytes = self._encoding.whole(data)
+        if needed_bytes > self._buffered_bytes_max:
+            raise RemoteProtocolError(f"a record of {needed_bytes} bytes is too large")
+        self._received_chunks = [data[used_bytes:]]
+        self._missing_bytes = needed_bytes - (len(data) - used_bytes)
+        return records

@@ -42,9 +42,9 @@ class ConversationManager:
     def __init__(self, driver: Driver, pull: Pulling) -> None:
         self._driver = driver
         self._call_node = pull
-        self._open: dict[str, tuple[Direct, FrameEncoding]] = {}
+        self._conversations: dict[str, tuple[Direct, FrameEncoding]] = {}
         self._pending_invites = 0
-        self._early: deque[Event] = deque(maxlen=EARLY_MAX)
+        self._early_events: deque[Event] = deque(maxlen=EARLY_MAX)
         self._invite_route: LocalRoute | None = None
         for name in ("signal", "frames", "end"):
             driver.core.calls.listen(LocalRoute(f"$direct.{name}", self))
@@ -56,11 +56,12 @@ class ConversationManager:
             reply = await self._call_node("$direct.call", {**target, "ways": [PUNCH]}, timeout_s=timeout_s)
         finally:
             self._pending_invites -= 1
-            early = list(self._early)
+            early = list(self._early_events)
             if not self._pending_invites:
-                self._early.clear()
-        direct = self._begin(handshake.read(reply.message, CallInvite), True)
-        self._early.clear()  # deliver() buffers the events of other pending invitations again.
+                self._early_events.clear()
+
+        direct = self._start_conversation(handshake.read(reply.message, CallInvite), calling=True)
+        self._early_events.clear()  # deliver() buffers the events of other pending invitations again.
         for event in early:
             self.deliver(event)
         direct.begin()
@@ -70,54 +71,62 @@ class ConversationManager:
         """Start accepting invitations, and return a function that stops it."""
         if self._invite_route is not None:
             raise ConfigError("on_direct already has a handler; remove it before setting another")
-        pulls = self._driver.core.calls.pulls
-        answering = Registration(self._driver, "$direct.ring", partial(self._handle_invite, handler, accept), None)
-        route = self._invite_route = LocalRoute("$direct.ring", answering)
-        pulls.add(route.pattern, route)
+
+        call_routes = self._driver.core.calls.pulls
+        registration = Registration(self._driver, "$direct.ring", partial(self._handle_invite, handler, accept), None)
+        route = self._invite_route = LocalRoute("$direct.ring", registration)
+        call_routes.add(route.pattern, route)
 
         def stop() -> None:
             if self._invite_route is route:
                 self._invite_route = None
-                pulls.remove(route.pattern, route)
+                call_routes.remove(route.pattern, route)
 
         return stop
 
     def deliver(self, event: Event) -> None:
         """Route a notification from the node to its conversation."""
-        call, _, rest = event.message.body.partition(b" ")
-        found = self._open.get(call.decode("ascii", "replace"))
-        if found is None:
+        call_id, _, payload = event.message.body.partition(b" ")
+        conversation = self._conversations.get(call_id.decode("ascii", "replace"))
+        if conversation is None:
             if self._pending_invites:
-                self._early.append(event)
+                self._early_events.append(event)
             return
-        paths, encoding = found[0].paths, found[1]
+
+        direct, encoding = conversation
+        paths = direct.paths
         if paths.over:
             return
+
         if event.name == "$direct.signal":
-            paths.signalled(rest)
+            paths.signalled(payload)
         elif event.name == "$direct.end":
             paths.unreachable()
         else:
             try:
-                lines = encoding.split(rest)
+                records = encoding.split(payload)
             except RemoteProtocolError as error:
                 paths.end(error)
             else:
-                paths.heard(lines)
+                paths.heard(records)
 
     def end(self, error: RelayError | None) -> None:
         """End all conversations because the client has closed."""
-        for direct, _ in list(self._open.values()):
+        for direct, _ in list(self._conversations.values()):
             direct.paths.end(error)
 
     async def _handle_invite(
-        self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, pull: Call
+        self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, request: Call
     ) -> CallAccepted:
-        invite = handshake.read(pull.message, CallInvite)
+        invite = handshake.read(request.message, CallInvite)
         verdict = True if accept is None else accept(invite)
-        if (await verdict if inspect.isawaitable(verdict) else verdict) is False:
+        if inspect.isawaitable(verdict):
+            verdict = await verdict
+        if verdict is False:
             raise Refused("declined")
-        direct, runtime = self._begin(invite, False), self._driver.runtime
+
+        direct = self._start_conversation(invite, calling=False)
+        runtime = self._driver.runtime
         # Deferred until this reply is sent, because until then the node rejects the conversation's messages.
         runtime.call_at(runtime.now(), lambda: self._spawn(self._run_handler(handler, direct)))
         return CallAccepted((PUNCH,))
@@ -130,11 +139,11 @@ class ConversationManager:
         if inspect.isawaitable(result):
             await result
 
-    def _begin(self, invite: CallInvite, calling: bool) -> Direct:
+    def _start_conversation(self, invite: CallInvite, calling: bool) -> Direct:
         driver = self._driver
         encoding: FrameEncoding = BinaryEncoding() if PUNCH in invite.ways else TextEncoding()
         direct = Direct(driver, invite, calling, encoding, self._path_factory(invite, calling))
-        self._open[invite.call] = direct, encoding
+        self._conversations[invite.call] = direct, encoding
         self._spawn(self._remove_when_closed(invite.call, direct))
         direct.paths.start()
         return direct
@@ -147,11 +156,13 @@ class ConversationManager:
         signaling = NodeSignaling(driver, self._call_node, invite, calling)
         if PUNCH in invite.ways:
             return partial(HolePunchPath, driver.runtime, signaling)
-        return partial(WebRtcPath, driver.runtime, calling, signaling.ice_servers) if find_spec("aiortc") else None
+        if find_spec("aiortc"):
+            return partial(WebRtcPath, driver.runtime, calling, signaling.ice_servers)
+        return None
 
     async def _remove_when_closed(self, call: str, direct: Direct) -> None:
         await direct.wait_closed()
-        del self._open[call]
+        del self._conversations[call]
 
     def _spawn(self, coroutine: Any) -> None:
         self._driver.callbacks.spawn(coroutine, "the handler of a conversation")

@@ -61,22 +61,23 @@ async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatRepor
         sockets.add(1)
         local = sockets.local(hosts)
         detector.start()
-        await _ticking(runtime, lambda _: detector.tick(), lambda _: detector.done)
+        await _tick_until(runtime, lambda _: detector.tick(), lambda _: detector.done)
+
     profile = profile_of(detector.seen, local)
-    admits = "unknown" if detector.other is None else await _admits(runtime, addresses[0], detector.other)
-    outside = profile.outside
+    admits = "unknown" if detector.other is None else await _detect_filtering(runtime, addresses[0], detector.other)
+    external = profile.outside
     return NatReport(
-        profile.kind,
-        tuple(host for host, _ in local),
-        "" if outside is None else outside[0],
-        outside is not None and outside not in local,
-        admits,
-        len(addresses),
-        servers.turn,
+        kind=profile.kind,
+        local=tuple(host for host, _ in local),
+        outside="" if external is None else external[0],
+        translated=external is not None and external not in local,
+        admits=admits,
+        servers=len(addresses),
+        turn=servers.turn,
     )
 
 
-async def _admits(runtime: Runtime, server: HostPort, other: HostPort) -> Admits:
+async def _detect_filtering(runtime: Runtime, server: HostPort, alternate: HostPort) -> Admits:
     """Test the NAT's filtering behaviour (RFC 5780 section 4.4) on a fresh socket."""
     responders: set[HostPort] = set()
     transactions = {
@@ -89,21 +90,25 @@ async def _admits(runtime: Runtime, server: HostPort, other: HostPort) -> Admits
                 responders.add(source)
 
     def send_queries(ticks: int) -> None:
-        for change, transaction in transactions.items() if not ticks or ticks in RETRY_TICKS else ():
+        if ticks and ticks not in RETRY_TICKS:
+            return
+        for change, transaction in transactions.items():
             request = StunMessage(stun.BINDING, stun.REQUEST, transaction, {stun.CHANGE_REQUEST: change})
             sockets.send(0, stun.encode(request), server)
 
     with closing(Sockets(runtime, receive)) as sockets:
         sockets.add(1)
-        await _ticking(runtime, send_queries, lambda ticks: other in responders or ticks >= FILTER_TICKS)
-    if other in responders:
+        await _tick_until(runtime, send_queries, lambda ticks: alternate in responders or ticks >= FILTER_TICKS)
+
+    if alternate in responders:
         return "everybody"
-    return "known addresses" if (server[0], other[1]) in responders else "known addresses and ports"
+    same_host_other_port = (server[0], alternate[1])
+    return "known addresses" if same_host_other_port in responders else "known addresses and ports"
 
 
-async def _ticking(runtime: Runtime, tick: Callable[[int], object], done: Callable[[int], bool]) -> None:
+async def _tick_until(runtime: Runtime, tick: Callable[[int], object], is_done: Callable[[int], bool]) -> None:
     ticks = 0
-    while not done(ticks):
+    while not is_done(ticks):
         tick(ticks)
         ticks += 1
         waiter = runtime.waiter()

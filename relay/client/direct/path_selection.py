@@ -78,41 +78,42 @@ class PathSelector:
     ) -> None:
         self._options = options = driver.core.options.direct
         self.counted = SequencedChannel(self._write, to.frame, relayed_path.WINDOW_BYTES, options.held_bytes_max)
-        self.node = relayed_path.RelayedPath(driver, call, form, self._refused)
+        self.node = relayed_path.RelayedPath(driver, call, form, self._handle_relay_error)
         self.direct = False
         self.over = False
         self.attempts: deque[AttemptResult] = deque(maxlen=ATTEMPTS_KEPT)
         self._driver = driver
-        self._call = call
-        self._calling = calling
+        self._call_id = call
+        self._is_caller = calling
         self._path_factory = make
         self._listener = to
         self._timers = Timers(driver.runtime)
-        self._session = self._session_now()
-        self._relayed = True  # Whether the node still knows the conversation.
+        self._session = self._current_session_id()
+        self._can_relay = True  # Whether the node still knows the conversation.
         self._path: DirectPath | None = None
         self._generation = 0
         self._attempt_times: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
         self._failures = 0
-        self._flushing = False
+        self._is_flush_scheduled = False
 
     def start(self) -> None:
         """Start monitoring the session and, on the calling side, start the first attempt."""
-        self._watch()
-        if self._calling:
-            self._attempt()
+        self._check_session()
+        if self._is_caller:
+            self._start_attempt()
 
     def signalled(self, text: bytes) -> None:
         """Handle a signal (a message for setting up a direct path) that the node forwarded from the other client."""
         try:
             signal = msgspec.json.decode(text, type=dict[str, Any])
             generation = msgspec.convert(signal.get("generation"), int)
-            if generation > self._generation and not self._calling:
-                self._attempt_times.append(now := self._driver.runtime.now())
+            if generation > self._generation and not self._is_caller:
+                now = self._driver.runtime.now()
+                self._attempt_times.append(now)
                 if len(self._attempt_times) == ATTEMPTS_KEPT and now - self._attempt_times[0] < HASTE_S:
                     raise RemoteProtocolError(f"{ATTEMPTS_KEPT} attempts within {HASTE_S:g} s")
                 self._generation = generation - 1
-                self._attempt()
+                self._start_attempt()
             if generation == self._generation and self._path is not None:
                 self._path.signalled(signal)
         except (msgspec.MsgspecError, RemoteProtocolError) as error:
@@ -120,7 +121,7 @@ class PathSelector:
 
     def unreachable(self, error: RelayError | None = None) -> None:
         """Stop using the relayed path because the node no longer knows the conversation."""
-        self._relayed = False
+        self._can_relay = False
         self.node.clear()
         if not self.direct:
             self.end(error)
@@ -130,14 +131,17 @@ class PathSelector:
         if self.over:
             return
         self.over = True
+
         self.counted.report()
         if self._path is not None:
             self._path.flush()
-        if self._relayed:
+        if self._can_relay:
             self.node.clear()
-            self.node.write((0, self.counted.received, b""))
+            final_ack = (0, self.counted.received, b"")
+            self.node.write(final_ack)
             self.node.flush(everything=True)
-            relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.end", self._call.encode(), kinds.TEXT))
+            relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.end", self._call_id.encode(), kinds.TEXT))
+
         if self._path is not None:
             self._path.close()
         self._timers.stop()
@@ -147,7 +151,7 @@ class PathSelector:
 
     def signal(self, signal: dict[str, Any]) -> None:
         """Send a signal to the other client. If it is lost, the current attempt fails."""
-        body = f"{self._call} ".encode() + msgspec.json.encode({"generation": self._generation, **signal})
+        body = f"{self._call_id} ".encode() + msgspec.json.encode({"generation": self._generation, **signal})
         relayed_path.ask(self._driver, Message(kinds.PULL, "$direct.signal", body, kinds.TEXT))
 
     def tried(self, attempt: AttemptResult) -> None:
@@ -155,19 +159,21 @@ class PathSelector:
         self.attempts.append(attempt)
         if attempt.opened:
             self._failures = 0
-            self._use(True)
+            self._switch_path(direct=True)
         else:
             self.broken()
 
     def broken(self) -> None:
         """Fall back to the relayed path and, on the calling side, schedule another attempt."""
         self._path = None
-        if not self._relayed:
+        if not self._can_relay:
             self.end(None)
             return
-        self._use(False)
-        if self._calling:
-            self._timers.after("attempt", AGAIN_S[min(self._failures, len(AGAIN_S) - 1)], self._attempt)
+
+        self._switch_path(direct=False)
+        if self._is_caller:
+            delay_s = AGAIN_S[min(self._failures, len(AGAIN_S) - 1)]
+            self._timers.after("attempt", delay_s, self._start_attempt)
             self._failures += 1
 
     def heard(self, lines: list[Line]) -> None:
@@ -176,9 +182,9 @@ class PathSelector:
         Call this with an empty list to deliver the frames that were buffered during a pause.
         """
         try:
-            for line in lines:
+            for record in lines:
                 if not self.over:
-                    self.counted.take(line)
+                    self.counted.take(record)
             self.counted.hand_on()
         except RemoteProtocolError as error:
             self.end(error)
@@ -187,44 +193,53 @@ class PathSelector:
 
     def soon(self) -> None:
         """Schedule an acknowledgement and a flush for the next event loop iteration."""
-        if not self._flushing:
-            self._flushing = True
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._timers.after("flush", 0, self._flush)
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _attempt(self) -> None:
-        if self._path_factory is None or not self._relayed:
+    def _start_attempt(self) -> None:
+        if self._path_factory is None or not self._can_relay:
             return
         if self._path is not None:
             self._path.close()
+
         self._generation += 1
         self._path = path = self._path_factory(self)
-        self._use(False)
+        self._switch_path(direct=False)
         if not self.over:
             path.start()
 
-    def _use(self, direct: bool) -> None:
+    def _switch_path(self, direct: bool) -> None:
         if direct != self.direct and not self.over:
             self.direct = direct
             self.node.clear()
-            self.counted.again(self._options.window_bytes if direct else relayed_path.WINDOW_BYTES)
+            self._retransmit()
             self._listener.moved()
             self._listener.progressed()
 
-    def _write(self, line: Line) -> None:
-        if not (self.direct and self._path is not None and self._path.write(line)):
-            self.node.write(line)
+    def _retransmit(self) -> None:
+        """Resend all unacknowledged frames on the current path."""
+        window_bytes = self._options.window_bytes if self.direct else relayed_path.WINDOW_BYTES
+        self.counted.again(window_bytes)
+
+    def _write(self, record: Line) -> None:
+        is_written = False
+        if self.direct and self._path is not None:
+            is_written = self._path.write(record)
+        if not is_written:
+            self.node.write(record)
         self.soon()
 
     def _flush(self) -> None:
         self.counted.report()
-        self._flushing = False
+        self._is_flush_scheduled = False
         self.node.flush()
         if self._path is not None:
             self._path.flush()
 
-    def _refused(self, error: RelayError) -> None:
+    def _handle_relay_error(self, error: RelayError) -> None:
         if self.over:
             return
         if isinstance(error, NoReceiver):
@@ -232,22 +247,19 @@ class PathSelector:
         elif not error.temporary:
             self.unreachable(error)
         else:
-            window = self._options.window_bytes
-            self._timers.after(
-                "repeat", REPEAT_S, lambda: self.counted.again(window if self.direct else relayed_path.WINDOW_BYTES)
-            )
+            self._timers.after("repeat", REPEAT_S, self._retransmit)
 
-    def _session_now(self) -> str:
+    def _current_session_id(self) -> str:
         welcome = self._driver.core.link.welcome
         return "" if welcome is None else welcome.session
 
-    def _watch(self) -> None:
+    def _check_session(self) -> None:
         """Check periodically whether the client has a new session, and if so stop using the relayed path.
 
         The relayed path belongs to the old session and ends with it. The node cannot report that to the new session, so
         the client has to poll.
         """
-        if self._session_now() == self._session:
-            self._timers.after("watch", REPEAT_S, self._watch)
+        if self._current_session_id() == self._session:
+            self._timers.after("watch", REPEAT_S, self._check_session)
         else:
             self.unreachable(ConnectionClosed("the conversation has ended with the session"))

@@ -24,6 +24,7 @@ LINE_BYTES: Final = 33
 """The maximum size of a record's header. A record consists of this header and one frame of the conversation."""
 ENVELOPE_BYTES: Final = 512
 """The space reserved for the overhead of the ``$direct.send`` call that carries a batch."""
+_DEFAULT_FRAME_BYTES_MAX: Final = 1_048_576
 
 
 class ReplyWaiter:
@@ -57,44 +58,53 @@ class RelayedPath:
     def __init__(self, driver: Driver, call: str, form: FrameEncoding, failed: Callable[[RelayError], object]) -> None:
         welcome = driver.core.link.welcome
         assert welcome is not None
-        self.frame_bytes_max = (welcome.limits.frame_bytes_max or 1_048_576) - ENVELOPE_BYTES
+        self.frame_bytes_max = (welcome.limits.frame_bytes_max or _DEFAULT_FRAME_BYTES_MAX) - ENVELOPE_BYTES
         self._driver = driver
-        self._head = f"{call} ".encode()
+        self._body_prefix = f"{call} ".encode()
         self._encoding = form
         self._codec = kinds.RAW if isinstance(form, BinaryEncoding) else kinds.TEXT
-        self._failed = failed
-        self._lines: deque[Line] = deque()
-        self._batches = 0
+        self._on_failure = failed
+        self._records: deque[Line] = deque()
+        self._batches_in_flight = 0
 
     def write(self, line: Line) -> None:
         """Buffer a record until the next ``flush``."""
-        if self._lines and not self._lines[-1][0]:
-            self._lines.pop()  # Every record carries an acknowledgement, so a bare one is redundant.
-        self._lines.append(line)
+        if self._records:
+            last_number, _, _ = self._records[-1]
+            if last_number == 0:
+                self._records.pop()  # Every record carries an acknowledgement, so a bare one is redundant.
+        self._records.append(line)
 
     def clear(self) -> None:
         """Discard the buffered records."""
-        self._lines.clear()
+        self._records.clear()
 
     def flush(self, everything: bool = False) -> None:
         """Send the buffered records in batches.
 
         Sending stops when ``BATCHES_MAX`` batches are in flight, unless ``everything`` is true.
         """
-        lines, limit = self._lines, min(BATCH_BYTES, self.frame_bytes_max)
-        while lines and (everything or self._batches < BATCHES_MAX):
-            batch = [lines.popleft()]
-            size = len(batch[0][2])
-            while lines and (size := size + len(lines[0][2]) + LINE_BYTES) < limit:
-                batch.append(lines.popleft())
-            self._batches += 1
-            body = self._head + self._encoding.join(batch)
-            ask(self._driver, Message(kinds.PULL, "$direct.send", body, self._codec), self._answered)
+        records = self._records
+        limit = min(BATCH_BYTES, self.frame_bytes_max)
+        while records and (everything or self._batches_in_flight < BATCHES_MAX):
+            _, _, frame = records[0]
+            size = len(frame)
+            batch = [records.popleft()]
+            while records:
+                _, _, frame = records[0]
+                size += len(frame) + LINE_BYTES
+                if size >= limit:
+                    break
+                batch.append(records.popleft())
 
-    def _answered(self, error: RelayError | None) -> None:
-        self._batches -= 1
+            self._batches_in_flight += 1
+            body = self._body_prefix + self._encoding.join(batch)
+            ask(self._driver, Message(kinds.PULL, "$direct.send", body, self._codec), self._handle_response)
+
+    def _handle_response(self, error: RelayError | None) -> None:
+        self._batches_in_flight -= 1
         if error is None:
             self.flush()
         else:
-            self._lines.clear()
-            self._failed(error)
+            self._records.clear()
+            self._on_failure(error)

@@ -56,7 +56,7 @@ class FrameEncoding(Protocol):
 class TextEncoding:
     """The ``FrameEncoding`` for browsers: ``NUMBER RECEIVED JSON`` records separated by line feeds."""
 
-    _LINE: Final = re.compile(rb"(\d{1,15}) (\d{1,15})(?: (.*))?", re.DOTALL)
+    _RECORD: Final = re.compile(rb"(\d{1,15}) (\d{1,15})(?: (.*))?", re.DOTALL)
 
     def encode(self, message: Message) -> bytes:
         """Encode a message as JSON that contains no line feed."""
@@ -66,13 +66,21 @@ class TextEncoding:
         return text.decode_json(frame)
 
     def join(self, lines: Sequence[Line]) -> bytes:
-        return b"\n".join(b"%d %d %b" % line if line[0] else b"0 %d" % line[1] for line in lines)
+        encoded = []
+        for record in lines:
+            number, received, _ = record
+            encoded.append(b"%d %d %b" % record if number else b"0 %d" % received)
+        return b"\n".join(encoded)
 
     def split(self, data: bytes) -> list[Line]:
-        found = [self._LINE.fullmatch(line) for line in data.split(b"\n")]
-        if None in found:
-            raise RemoteProtocolError("malformed conversation record")
-        return [(int(each[1]), int(each[2]), each[3] or b"") for each in found if each]
+        records = []
+        for line in data.split(b"\n"):
+            match = self._RECORD.fullmatch(line)
+            if match is None:
+                raise RemoteProtocolError("malformed conversation record")
+            number, received, frame = match.groups(b"")
+            records.append((int(number), int(received), frame))
+        return records
 
 
 class BinaryEncoding:
@@ -88,15 +96,17 @@ class BinaryEncoding:
 
     def join(self, lines: Sequence[Line]) -> bytes:
         pack = self.HEAD.pack
-        return b"".join(
-            [part for number, received, frame in lines for part in (pack(len(frame), number, received), frame)]
-        )
+        parts = []
+        for number, received, frame in lines:
+            parts.append(pack(len(frame), number, received))
+            parts.append(frame)
+        return b"".join(parts)
 
     def split(self, data: bytes) -> list[Line]:
-        lines, used, _ = self.whole(data)
-        if used < len(data):
+        records, used_bytes, _ = self.whole(data)
+        if used_bytes < len(data):
             raise RemoteProtocolError("truncated conversation record")
-        return lines
+        return records
 
     def whole(self, data: bytes) -> tuple[list[Line], int, int]:
         """Split the complete records off the start of ``data``.
@@ -104,15 +114,18 @@ class BinaryEncoding:
         Returns:
             The records, their total size in bytes, and the minimum size of the incomplete record that follows them.
         """
-        lines: list[Line] = []
-        at, size = 0, self.HEAD.size
-        while len(data) - at >= size:
-            length, number, received = self.HEAD.unpack_from(data, at)
-            if at + size + length > len(data):
-                return lines, at, size + length
-            lines.append((number, received, data[at + size : at + size + length]))
-            at += size + length
-        return lines, at, size
+        records: list[Line] = []
+        offset = 0
+        header_bytes = self.HEAD.size
+        while len(data) - offset >= header_bytes:
+            length, number, received = self.HEAD.unpack_from(data, offset)
+            start = offset + header_bytes
+            end = start + length
+            if end > len(data):
+                return records, offset, header_bytes + length
+            records.append((number, received, data[start:end]))
+            offset = end
+        return records, offset, header_bytes
 
 
 class SequencedChannel:
@@ -147,14 +160,14 @@ class SequencedChannel:
         self._write = write
         self._deliver = deliver
         self._window_bytes = window_bytes
-        self._early_bytes_max = early_bytes_max
+        self._reorder_bytes_max = early_bytes_max
         self._waiting: deque[bytes] = deque()
         self._in_flight: deque[bytes] = deque()
         self._in_flight_bytes = 0
-        self._early: dict[int, bytes] = {}
-        self._early_bytes = 0
-        self._reported = 0
-        self._delivering = False
+        self._reorder_buffer: dict[int, bytes] = {}
+        self._reorder_bytes = 0
+        self._last_ack_sent = 0
+        self._is_delivering = False
 
     @property
     def roomy(self) -> bool:
@@ -166,7 +179,7 @@ class SequencedChannel:
         self.sent += 1
         self.kept_bytes += len(frame)
         self._waiting.append(frame)
-        self._fill()
+        self._fill_window()
         return self.sent
 
     def take(self, line: Line) -> None:
@@ -174,35 +187,42 @@ class SequencedChannel:
         number, received, frame = line
         if received > self.sent or number > self.received + FRAMES_MAX or (number and not frame):
             raise RemoteProtocolError("invalid sequence numbers in a conversation record")
+
         if received > self.confirmed:
-            self._confirm(received)
+            self._handle_ack(received)
+
         if number > self.received:
-            if number not in self._early:
-                self._early[number] = frame
-                self._early_bytes += len(frame)
-                if self._early_bytes > self._early_bytes_max:
-                    raise RemoteProtocolError(f"the other side has sent more than {self._early_bytes_max} bytes ahead")
+            if number not in self._reorder_buffer:
+                self._reorder_buffer[number] = frame
+                self._reorder_bytes += len(frame)
+                if self._reorder_bytes > self._reorder_bytes_max:
+                    raise RemoteProtocolError(
+                        f"the other side has sent more than {self._reorder_bytes_max} bytes ahead"
+                    )
             self.hand_on()
         elif number:
-            self._reported = -1  # A duplicate suggests that our acknowledgement was lost.
+            self._last_ack_sent = -1  # A duplicate suggests that our acknowledgement was lost.
 
     def hand_on(self) -> None:
         """Deliver the frames that are next in sequence, unless paused."""
-        if self._delivering:
+        if self._is_delivering:
             return
-        self._delivering = True
+        self._is_delivering = True
         try:
-            while not self.paused and (frame := self._early.pop(self.received + 1, None)) is not None:
+            while not self.paused:
+                frame = self._reorder_buffer.pop(self.received + 1, None)
+                if frame is None:
+                    break
                 self.received += 1
-                self._early_bytes -= len(frame)
+                self._reorder_bytes -= len(frame)
                 self._deliver(frame)
         finally:
-            self._delivering = False
+            self._is_delivering = False
 
     def report(self) -> None:
         """Send an acknowledgement if there is anything new to acknowledge."""
-        if self._reported != self.received:
-            self._reported = self.received
+        if self._last_ack_sent != self.received:
+            self._last_ack_sent = self.received
             self._write((0, self.received, b""))
 
     def again(self, window_bytes: int) -> None:
@@ -211,11 +231,11 @@ class SequencedChannel:
         self._waiting.extendleft(reversed(self._in_flight))
         self._in_flight.clear()
         self._in_flight_bytes = 0
-        self._reported = -1
-        self._fill()
+        self._last_ack_sent = -1
+        self._fill_window()
         self.report()
 
-    def _confirm(self, received: int) -> None:
+    def _handle_ack(self, received: int) -> None:
         for _ in range(received - self.confirmed):
             if self._in_flight:
                 size = len(self._in_flight.popleft())
@@ -224,15 +244,16 @@ class SequencedChannel:
                 size = len(self._waiting.popleft())  # It had arrived on the previous path.
             self.kept_bytes -= size
         self.confirmed = received
-        self._fill()
+        self._fill_window()
 
-    def _fill(self) -> None:
-        waiting, in_flight = self._waiting, self._in_flight
+    def _fill_window(self) -> None:
+        waiting = self._waiting
+        in_flight = self._in_flight
         while waiting and len(in_flight) < FRAMES_MAX:
             if in_flight and self._in_flight_bytes + len(waiting[0]) > self._window_bytes:
                 return
             frame = waiting.popleft()
             in_flight.append(frame)
             self._in_flight_bytes += len(frame)
-            self._reported = self.received
+            self._last_ack_sent = self.received
             self._write((self.confirmed + len(in_flight), self.received, frame))

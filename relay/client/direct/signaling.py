@@ -39,7 +39,7 @@ class NodeSignaling:
         self._driver = driver
         self._call_node = pull
         self._invite = invite
-        self._missed: list[Method] = []
+        self._failed_methods: list[Method] = []
 
     async def places(self) -> tuple[list[str], list[HostPort]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
@@ -50,10 +50,12 @@ class NodeSignaling:
         """Return the STUN servers and the node's TURN server as WebRTC ``RTCIceServer`` dictionaries."""
         host = node_host(self._driver)
         host = f"[{host}]" if ":" in host else host
-        servers: list[dict[str, Any]] = [{"urls": _at(url, host)} for url in self._invite.stun]
+        servers: list[dict[str, Any]] = [{"urls": _with_default_host(url, host)} for url in self._invite.stun]
         if self._invite.turn:
-            turn = handshake.read((await self._call_node("$turn.credentials", {})).message, Credentials)
-            urls = [_at(url, host) for url in sorted(turn.urls, key=lambda url: "udp" not in url)]
+            reply = await self._call_node("$turn.credentials", {})
+            turn = handshake.read(reply.message, Credentials)
+            udp_first = sorted(turn.urls, key=lambda url: "udp" not in url)
+            urls = [_with_default_host(url, host) for url in udp_first]
             servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
         return servers
 
@@ -64,18 +66,19 @@ class NodeSignaling:
         """
         methods = methods_for(caller, callee) if self.seen else ("dial",)
         if len(methods) > 1:
-            order = (await self._call_node("$direct.plan", {"caller": caller, "callee": callee})).value
-            methods = tuple(each for each in order if each in methods) or methods
-        return min(methods, key=self._missed.count)
+            reply = await self._call_node("$direct.plan", {"caller": caller, "callee": callee})
+            recommended = tuple(method for method in reply.value if method in methods)
+            methods = recommended or methods
+        return min(methods, key=self._failed_methods.count)
 
     def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
         """Record the outcome and report it to the node, which uses it to rank the methods."""
-        self._missed = [] if opened else [*self._missed[-8:], method]
+        self._failed_methods = [] if opened else [*self._failed_methods[-8:], method]
         outcome = {"call": self._invite.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
         ask(self._driver, compose(kinds.PULL, "$direct.result", outcome, {}))
 
 
-def _at(url: str, host: str) -> str:
+def _with_default_host(url: str, host: str) -> str:
     """Insert the node's host into a URL that lacks one: ``stun::3478`` becomes ``stun:HOST:3478``."""
     scheme, _, rest = url.partition(":")
     return f"{scheme}:{host}{rest}" if rest.startswith(":") else url

@@ -24,7 +24,7 @@ SPARE_DESCRIPTORS: Final = 32
 That leaves some descriptors for the application.
 """
 STUN_PORT: Final = 3478
-_MAPPED: Final = "::ffff:"
+_IPV4_MAPPED_PREFIX: Final = "::ffff:"
 
 
 class Sockets:
@@ -33,7 +33,7 @@ class Sockets:
     def __init__(self, runtime: Runtime, receive: Callable[[int, bytes, HostPort], object]) -> None:
         self._runtime = runtime
         self._receive = receive
-        self._open: dict[int, tuple[socket.socket, Task]] = {}
+        self._sockets: dict[int, tuple[socket.socket, Task]] = {}
 
     def add(self, count: int) -> range:
         """Open ``count`` more sockets, or fewer if file descriptors run out.
@@ -41,59 +41,67 @@ class Sockets:
         Running out of descriptors raises ``OSError`` only if the set has no socket at all. Any other failure to open a
         socket always raises ``OSError``.
         """
-        first = len(self._open)
+        first = len(self._sockets)
         for number in range(first, first + count):
             try:
-                sock = _bound()
+                sock = _bind_socket()
             except OSError as error:
                 if not number or error.errno not in (errno.EMFILE, errno.ENFILE):
                     raise
                 for spare in range(max(first, number - SPARE_DESCRIPTORS), number):
-                    self._shut(spare)
+                    self._close_socket(spare)
                 break
-            self._open[number] = sock, self._runtime.watch(sock.fileno(), partial(self._read, number, sock))
-        return range(first, len(self._open))
+            self._sockets[number] = sock, self._runtime.watch(sock.fileno(), partial(self._read, number, sock))
+        return range(first, len(self._sockets))
 
     def local(self, hosts: Sequence[str]) -> tuple[HostPort, ...]:
         """Return the local addresses that socket 0 would use to reach ``hosts``, without sending anything."""
-        port = self._open[0][0].getsockname()[1]
-        found: dict[HostPort, None] = {}
+        sock, _ = self._sockets[0]
+        port = sock.getsockname()[1]
+        addresses: dict[HostPort, None] = {}
         for host in hosts:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect((host, STUN_PORT))
-                found[probe.getsockname()[0], port] = None
-        return tuple(found)
+                addresses[probe.getsockname()[0], port] = None
+        return tuple(addresses)
 
     def send(self, number: int, datagram: bytes, place: HostPort, life: int = 0) -> None:
         """Send a datagram with the TTL ``life`` (0 for the default). Send errors count as packet loss."""
-        sock = self._open[number][0]
+        sock, _ = self._sockets[number]
         is_ipv4 = ":" not in place[0]
-        to = (_MAPPED + place[0], place[1]) if is_ipv4 and sock.family == socket.AF_INET6 else place
+        destination = place
+        if is_ipv4 and sock.family == socket.AF_INET6:
+            host, port = place
+            destination = (_IPV4_MAPPED_PREFIX + host, port)
+
         with suppress(OSError):
             if not life:
-                sock.sendto(datagram, to)
+                sock.sendto(datagram, destination)
                 return
+
             option = (socket.IPPROTO_IP, socket.IP_TTL) if is_ipv4 else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
             default_ttl = sock.getsockopt(*option)
             sock.setsockopt(*option, life)
             try:
-                sock.sendto(datagram, to)
+                sock.sendto(datagram, destination)
             finally:
                 sock.setsockopt(*option, default_ttl)
 
     def keep(self, kept: int) -> None:
         """Close all sockets except ``kept``, and enlarge its buffers for carrying data."""
-        for number in [each for each in self._open if each != kept]:
-            self._shut(number)
+        for number in list(self._sockets):
+            if number != kept:
+                self._close_socket(number)
+
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             with suppress(OSError):
-                self._open[kept][0].setsockopt(socket.SOL_SOCKET, option, DATAGRAM_BUFFER_BYTES)
+                self._sockets[kept][0].setsockopt(socket.SOL_SOCKET, option, DATAGRAM_BUFFER_BYTES)
 
     def close(self) -> None:
         """Close all sockets."""
-        for number in list(self._open):
-            self._shut(number)
+        for number in list(self._sockets):
+            self._close_socket(number)
 
     def _read(self, number: int, sock: socket.socket) -> None:
         for _ in range(READS_MAX):
@@ -101,11 +109,11 @@ class Sockets:
                 datagram, source = sock.recvfrom(DATAGRAM_BYTES_MAX)
             except OSError:  # There is no more data, or the receiver closed the socket.
                 return
-            self._receive(number, datagram, (source[0].removeprefix(_MAPPED), source[1]))
+            self._receive(number, datagram, (source[0].removeprefix(_IPV4_MAPPED_PREFIX), source[1]))
 
-    def _shut(self, number: int) -> None:
-        sock, watching = self._open.pop(number)
-        watching.cancel()
+    def _close_socket(self, number: int) -> None:
+        sock, reader = self._sockets.pop(number)
+        reader.cancel()
         sock.close()
 
 
@@ -116,23 +124,30 @@ async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[st
     client addresses that the servers report. Names that do not resolve are skipped.
     """
     addresses: list[HostPort] = []
-    for url in [each for each in urls if each.startswith("stun:")][:SERVERS_MAX]:
+    stun_urls = [url for url in urls if url.startswith("stun:")]
+    for url in stun_urls[:SERVERS_MAX]:
         host, colon, port = url.removeprefix("stun:").rpartition(":")
         if not colon or not port.isdecimal():
-            host, port = url.removeprefix("stun:"), str(STUN_PORT)
+            host = url.removeprefix("stun:")
+            port = str(STUN_PORT)
         with suppress(RelayError):
-            found = await runtime.resolve(host.strip("[]")) if host else hosts
-            addresses += [(each, int(port)) for each in sorted(found, key=lambda each: ":" in each)[:1]]
-    return [each for each in addresses if ":" not in each[0]] or addresses
+            ips = await runtime.resolve(host.strip("[]")) if host else hosts
+            ipv4_first = sorted(ips, key=lambda ip: ":" in ip)
+            if ipv4_first:
+                addresses.append((ipv4_first[0], int(port)))
+
+    ipv4_addresses = [(ip, port) for ip, port in addresses if ":" not in ip]
+    return ipv4_addresses or addresses
 
 
-def _bound() -> socket.socket:
+def _bind_socket() -> socket.socket:
     try:
         sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     except OSError as error:
         if error.errno != errno.EAFNOSUPPORT:
             raise
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+
     try:
         if sock.family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)

@@ -21,10 +21,10 @@ class Timers:
 
     def keep(self, name: str, task: Task) -> None:
         """Add a running task under ``name``."""
-        last = task if self._stopped else self._tasks.get(name)
+        to_cancel = task if self._stopped else self._tasks.get(name)
         self._tasks[name] = task
-        if last is not None:
-            last.cancel()
+        if to_cancel is not None:
+            to_cancel.cancel()
 
     def stop(self) -> None:
         """Cancel all timers and tasks, including any that are added later."""

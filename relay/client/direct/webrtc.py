@@ -28,6 +28,9 @@ LINE_BYTES_MAX: Final = 60_000
 ATTEMPT_BEATS_MAX: Final = 60
 SIGNALS_MAX: Final = 256
 """The maximum number of signals per attempt. A browser has a few dozen ICE candidates at most."""
+_PING: Final = "?"
+_PONG: Final = "!"
+_CANDIDATE_FIELDS_MIN: Final = 8
 
 Json = dict[str, Any]
 Servers = Callable[[], Awaitable[list[Json]]]
@@ -39,8 +42,11 @@ def may_probe(candidate: str) -> bool:
 
     As in hole punching, ordinary public addresses and private network addresses are safe. So are ``.local`` names.
     """
-    words = candidate.split()
-    return len(words) >= 8 and (words[4].endswith(".local") or scope_of(words[4]) in ("public", "private"))
+    fields = candidate.split()
+    if len(fields) < _CANDIDATE_FIELDS_MIN:
+        return False
+    address = fields[4]
+    return address.endswith(".local") or scope_of(address) in ("public", "private")
 
 
 class Peer:
@@ -50,7 +56,7 @@ class Peer:
     """
 
     def __init__(self, calling: bool, back: Callable[[str, Any], None]) -> None:
-        self._calling = calling
+        self._is_caller = calling
         self._notify = back
         self._loop = asyncio.SelectorEventLoop()
         self._signals: asyncio.Queue[Json | None] = asyncio.Queue()
@@ -64,15 +70,15 @@ class Peer:
 
     def signal(self, signal: Json | None) -> None:
         """Pass on a signal from the browser, or None to close the connection."""
-        self._call(self._signals.put_nowait, signal)
+        self._call_in_thread(self._signals.put_nowait, signal)
         if signal is None and self._task is None:
             self._loop.close()
 
     def send(self, texts: list[str]) -> None:
         """Send messages on the data channel, if it is open."""
-        self._call(self._send, texts)
+        self._call_in_thread(self._send, texts)
 
-    def _call(self, function: Callable[[Any], object], argument: object) -> None:
+    def _call_in_thread(self, function: Callable[[Any], object], argument: object) -> None:
         with suppress(RuntimeError):  # The loop is closed, so the failure has already been reported.
             self._loop.call_soon_threadsafe(function, argument)
 
@@ -86,50 +92,60 @@ class Peer:
             if self._channel is not None and self._channel.readyState == "open":
                 self._channel.send(text)
 
+    def _receive(self, data: str | bytes) -> None:
+        if data == _PING:
+            self._send([_PONG])
+        else:
+            self._notify("message", data)
+
     async def _run(self, servers: list[Json]) -> None:
         connection = None
         try:
             from aiortc import RTCConfiguration, RTCIceServer, RTCPeerConnection
 
             # Always pass a list, even an empty one. Otherwise aiortc contacts a public STUN server.
-            connection = RTCPeerConnection(RTCConfiguration([RTCIceServer(**each) for each in servers]))
+            connection = RTCPeerConnection(RTCConfiguration([RTCIceServer(**server) for server in servers]))
             self._channel = channel = connection.createDataChannel("relay", negotiated=True, id=0)
-            channel.on("open", lambda: self._send(["?"]))
-            channel.on("message", lambda data: self._send(["!"]) if data == "?" else self._notify("message", data))
+            channel.on("open", lambda: self._send([_PING]))
+            channel.on("message", self._receive)
             channel.on("close", lambda: self._notify("failed", None))
-            if self._calling:
-                await self._describe(connection, await connection.createOffer())
-            await self._follow(connection)
+
+            if self._is_caller:
+                await self._send_description(connection, await connection.createOffer())
+            await self._process_signals(connection)
         except Exception as error:  # noqa: BLE001 - aiortc raises arbitrary exceptions for invalid signals
             self._notify("failed", error)
         finally:
             if connection is not None:
                 await connection.close()
 
-    async def _follow(self, connection: Any) -> None:
+    async def _process_signals(self, connection: Any) -> None:
         from aiortc import RTCSessionDescription
         from aiortc.sdp import candidate_from_sdp
 
         candidates: list[Json] = []
         while (signal := await self._signals.get()) is not None:
-            if description := signal.get("description"):
+            description = signal.get("description")
+            if description:
                 lines = description["sdp"].splitlines(keepends=True)
-                sdp = "".join(each for each in lines if not each.startswith("a=candidate:") or may_probe(each))
+                sdp = "".join(line for line in lines if not line.startswith("a=candidate:") or may_probe(line))
                 await connection.setRemoteDescription(RTCSessionDescription(sdp, description["type"]))
                 if description["type"] == "offer":
-                    await self._describe(connection, await connection.createAnswer())
+                    await self._send_description(connection, await connection.createAnswer())
             elif signal.get("candidate") and may_probe(signal["candidate"]["candidate"]):
                 candidates.append(signal["candidate"])
+
             while candidates and connection.remoteDescription is not None:
                 init = candidates.pop()
                 candidate = candidate_from_sdp(init["candidate"].removeprefix("candidate:"))
-                candidate.sdpMid, candidate.sdpMLineIndex = init.get("sdpMid"), init.get("sdpMLineIndex")
+                candidate.sdpMid = init.get("sdpMid")
+                candidate.sdpMLineIndex = init.get("sdpMLineIndex")
                 await connection.addIceCandidate(candidate)
 
-    async def _describe(self, connection: Any, description: Any) -> None:
+    async def _send_description(self, connection: Any, description: Any) -> None:
         await connection.setLocalDescription(description)
-        own = connection.localDescription
-        self._notify("signal", {"description": {"type": own.type, "sdp": own.sdp}})
+        local = connection.localDescription
+        self._notify("signal", {"description": {"type": local.type, "sdp": local.sdp}})
 
 
 class WebRtcPath:
@@ -137,17 +153,17 @@ class WebRtcPath:
 
     def __init__(self, runtime: Runtime, calling: bool, servers: Servers, owner: PathOwner) -> None:
         self._runtime = runtime
-        self._servers = servers
+        self._get_ice_servers = servers
         self._owner = owner
         self._peer = Peer(calling, self._notify)
         self._timers = Timers(runtime)
         self._encoding = TextEncoding()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._events: deque[tuple[str, Any]] = deque()
-        self._texts: list[str] = []
+        self._unsent_records: list[str] = []
         self._started_at = runtime.now()
         self._signals = 0
-        self._silent = 0
+        self._missed_heartbeats = 0
         self._is_open = False
         self._closed = False
 
@@ -156,7 +172,7 @@ class WebRtcPath:
         self._wake_writer.setblocking(False)
         self._timers.keep("bell", self._runtime.watch(self._wake_reader.fileno(), self._process_events))
         self._timers.after("beat", BEAT_S, self._heartbeat)
-        self._timers.keep("begin", self._runtime.spawn(self._begin()))
+        self._timers.keep("begin", self._runtime.spawn(self._start_peer()))
 
     def signalled(self, signal: Json) -> None:
         """Handle a signal from the browser. Raises ``RemoteProtocolError`` if there are too many."""
@@ -167,15 +183,16 @@ class WebRtcPath:
 
     def write(self, line: Line) -> bool:
         """Buffer a record until the next ``flush``. Return False if it is too large for the data channel."""
-        if len(line[2]) > LINE_BYTES_MAX:
+        _, _, frame = line
+        if len(frame) > LINE_BYTES_MAX:
             return False
-        self._texts.append(self._encoding.join([line]).decode())
+        self._unsent_records.append(self._encoding.join([line]).decode())
         return True
 
     def flush(self) -> None:
-        if self._texts:
-            self._peer.send(self._texts)
-            self._texts = []
+        if self._unsent_records:
+            self._peer.send(self._unsent_records)
+            self._unsent_records = []
 
     def close(self) -> None:
         if not self._closed:
@@ -185,9 +202,9 @@ class WebRtcPath:
             self._wake_reader.close()
             self._wake_writer.close()
 
-    async def _begin(self) -> None:
+    async def _start_peer(self) -> None:
         try:
-            servers = await self._servers()
+            servers = await self._get_ice_servers()
         except RelayError:  # The node is unreachable; the next attempt retries.
             self._timers.after("beat", 0, self._fail)
         else:
@@ -202,6 +219,7 @@ class WebRtcPath:
     def _process_events(self) -> None:
         with suppress(BlockingIOError):
             self._wake_reader.recv(65_536)
+
         for _ in range(len(self._events)):
             kind, value = self._events.popleft()
             if self._closed:
@@ -209,32 +227,33 @@ class WebRtcPath:
             if kind == "signal":
                 self._owner.signal(value)
             elif kind == "message":
-                self._message(value)
+                self._handle_message(value)
             else:
                 if value is not None:
                     self._runtime.report("the direct path to a browser", value)
                 self._fail()
 
-    def _message(self, data: str | bytes) -> None:
-        if data == "!":
-            self._silent = 0
+    def _handle_message(self, data: str | bytes) -> None:
+        if data == _PONG:
+            self._missed_heartbeats = 0
             if not self._is_open:
                 self._is_open = True
                 self._owner.tried(AttemptResult(True, "webrtc", self._runtime.now() - self._started_at))
             return
+
         try:
-            lines = self._encoding.split(data.encode() if isinstance(data, str) else data)
+            records = self._encoding.split(data.encode() if isinstance(data, str) else data)
         except RemoteProtocolError:
             self._fail()
         else:
-            self._owner.heard(lines)
+            self._owner.heard(records)
 
     def _heartbeat(self) -> None:
-        self._silent += 1
-        if self._silent > (SILENT_BEATS if self._is_open else ATTEMPT_BEATS_MAX):
+        self._missed_heartbeats += 1
+        if self._missed_heartbeats > (SILENT_BEATS if self._is_open else ATTEMPT_BEATS_MAX):
             self._fail()
         else:
-            self._peer.send(["?"])
+            self._peer.send([_PING])
             self._timers.after("beat", BEAT_S, self._heartbeat)
 
     def _fail(self) -> None:

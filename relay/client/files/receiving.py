@@ -40,6 +40,7 @@ SENDER_TRANSFERS_MAX: Final = 8
 IDLE_S: Final = 30.0
 """A transfer that has been idle this long may be evicted by a new one."""
 DIRECT_WINDOW_BYTES: Final = 4_194_304
+_STAT_BLOCK_BYTES: Final = 512
 
 
 class Incoming(NamedTuple):
@@ -98,32 +99,35 @@ class Receiver:
         self._accept = accept
         self._on_received = on_received
         self._on_progress = on_progress
-        self._direct = direct
+        self._accepts_direct = direct
         self._window_bytes = window_bytes
         self._transfers: dict[str, _Transfer] = {}
         self._opening: dict[str, asyncio.Task[_Transfer | None]] = {}
         self._offered_by: dict[str, str] = {}
         """The sender of each transfer in ``_opening``."""
-        self._stops: list[Callable[[], object]] = []
+        self._cleanups: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
         on_call = self._client.on_call
-        self._stops = [
-            on_call(f"{PEER}.offer", lambda pull: self.offered(pull.sender_user, read_answer(pull, Offer))),
-            on_call(f"{PEER}.data", lambda pull: self.take(pull.sender_user, files.read_piece(pull.body), "node")),
-            on_call(f"{PEER}.done", lambda pull: self.finish(pull.sender_user, str(pull.value))),
-            on_call(f"{PEER}.cancel", lambda pull: self._cancel(pull.sender_user, str(pull.value))),
+        self._cleanups = [
+            on_call(f"{PEER}.offer", lambda call: self.offered(call.sender_user, read_answer(call, Offer))),
+            on_call(f"{PEER}.data", lambda call: self.take(call.sender_user, files.read_piece(call.body), "node")),
+            on_call(f"{PEER}.done", lambda call: self.finish(call.sender_user, str(call.value))),
+            on_call(f"{PEER}.cancel", lambda call: self._cancel(call.sender_user, str(call.value))),
         ]
-        if self._direct:
-            self._stops.append(self._client.on_direct(self._called, accept=lambda invite: invite.info == {PEER: True}))
+        if self._accepts_direct:
+            self._cleanups.append(
+                self._client.on_direct(self._handle_conversation, accept=lambda invite: invite.info == {PEER: True})
+            )
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for stop in self._stops:
+        for stop in self._cleanups:
             stop()
         for task in self._opening.values():
             task.cancel()
-        finishing = [each.finishing for each in self._transfers.values() if each.finishing is not None]
+
+        finishing = [transfer.finishing for transfer in self._transfers.values() if transfer.finishing is not None]
         await asyncio.gather(*finishing, return_exceptions=True)
         for transfer in self._transfers.values():
             transfer.part.close()
@@ -137,7 +141,8 @@ class Receiver:
 
     async def fetch(self, stored: StoredFileInfo) -> None:
         """Download a stored file if ``accept`` allows it, then delete it from the node. Raises ``RelayError``."""
-        client, source = self._client, _StoredSource(self._client, stored)
+        client = self._client
+        source = _StoredSource(client, stored)
         await source.load()
         destination = _LocalDestination(self, stored.sender, piece_bytes(client))
         await FileTransfer(source, destination, lambda progress: None, lambda: client.state == "closed").run()
@@ -152,72 +157,78 @@ class Receiver:
         if transfer is not None and transfer.finishing is not None:
             await asyncio.shield(transfer.finishing)
             transfer = None
+
         if transfer is None:
             if transfer_id not in self._opening:
                 self._free_transfer_slot(user)
                 self._offered_by[transfer_id] = user
                 task = self._opening[transfer_id] = asyncio.create_task(self._open(transfer_id, user, offer))
-                task.add_done_callback(lambda _: self._opened(transfer_id))
+                task.add_done_callback(lambda _: self._finish_opening(transfer_id))
             # Shielded, so that a sender that disconnects and offers again gets the same response.
             transfer = await asyncio.shield(self._opening[transfer_id])
+
         session = self._client.welcome.session
         if transfer is None:
-            return OfferAccepted(transfer_id, b"", self._window_bytes, True, session)
+            return OfferAccepted(transfer_id, b"", self._window_bytes, whole=True, session=session)
         transfer.used_at = time.monotonic()
-        return OfferAccepted(transfer_id, transfer.part.have(), self._window(), False, session)
+        return OfferAccepted(
+            transfer_id, transfer.part.have(), self._window_per_transfer(), whole=False, session=session
+        )
 
     def take(self, user: str, piece: ChunkPart, path: str) -> int:
         """Handle ``file.data`` by writing the piece. Raises ``RelayError``.
 
         Return the sender's new window, which is the number of bytes that it may have in flight.
         """
-        transfer = self._find(user, piece.transfer)
+        transfer = self._get_transfer(user, piece.transfer)
         if transfer.finishing is None:
             transfer.part.write(piece)
             self._on_progress(Progress(transfer.offer.name, transfer.part.done, transfer.offer.size, path))
-        return DIRECT_WINDOW_BYTES if path == "direct" else self._window()
+        return DIRECT_WINDOW_BYTES if path == "direct" else self._window_per_transfer()
 
     async def finish(self, user: str, mark: str) -> None:
         """Handle ``file.done`` by verifying and renaming the file. Raises ``RelayError``."""
-        transfer = self._find(user, mark)
+        transfer = self._get_transfer(user, mark)
         if transfer.finishing is None:
             transfer.finishing = asyncio.create_task(self._finish(mark, transfer))
         await asyncio.shield(transfer.finishing)
 
     def _cancel(self, user: str, transfer_id: str) -> None:
-        if self._find(user, transfer_id).finishing is None:
+        if self._get_transfer(user, transfer_id).finishing is None:
             self._transfers.pop(transfer_id).part.discard()
 
-    def _called(self, direct: Direct) -> None:
-        def receive_part(pull: Event) -> int:
-            return self.take(direct.user, files.read_piece(pull.body), direct.path)
+    def _handle_conversation(self, direct: Direct) -> None:
+        def receive_part(call: Event) -> int:
+            return self.take(direct.user, files.read_piece(call.body), direct.path)
 
         direct.register(f"{PEER}.data", receive_part)
 
-    def _find(self, user: str, transfer_id: str) -> _Transfer:
+    def _get_transfer(self, user: str, transfer_id: str) -> _Transfer:
         transfer = self._transfers.get(transfer_id)
         if transfer is None or transfer.user != user:
             raise errors.NotFound("the receiver does not know this transfer; offer the file again", temporary=True)
         transfer.used_at = time.monotonic()
         return transfer
 
-    def _window(self) -> int:
-        oldest = time.monotonic() - IDLE_S
-        return self._window_bytes // max(1, sum(each.used_at > oldest for each in self._transfers.values()))
+    def _window_per_transfer(self) -> int:
+        idle_cutoff = time.monotonic() - IDLE_S
+        active_count = sum(transfer.used_at > idle_cutoff for transfer in self._transfers.values())
+        return self._window_bytes // max(1, active_count)
 
-    def _opened(self, transfer_id: str) -> None:
+    def _finish_opening(self, transfer_id: str) -> None:
         del self._offered_by[transfer_id]
         task = self._opening.pop(transfer_id)
         if not task.cancelled():
             task.exception()  # Mark it as retrieved: it is meant for the sender, which may have left.
 
     def _free_transfer_slot(self, user: str) -> None:
-        oldest = time.monotonic() - IDLE_S
-        for transfer_id in [
-            transfer_id for transfer_id, each in self._transfers.items() if each.used_at < oldest and not each.finishing
-        ]:
-            self._transfers.pop(transfer_id).part.close()
-        senders = self._offered_by | {transfer_id: each.user for transfer_id, each in self._transfers.items()}
+        idle_cutoff = time.monotonic() - IDLE_S
+        for transfer_id, transfer in list(self._transfers.items()):
+            if transfer.used_at < idle_cutoff and not transfer.finishing:
+                del self._transfers[transfer_id]
+                transfer.part.close()
+
+        senders = self._offered_by | {transfer_id: transfer.user for transfer_id, transfer in self._transfers.items()}
         if len(senders) >= TRANSFERS_MAX:
             raise errors.LimitExceeded(f"the receiver accepts at most {TRANSFERS_MAX} files at once", temporary=True)
         if list(senders.values()).count(user) >= SENDER_TRANSFERS_MAX:
@@ -228,10 +239,14 @@ class Receiver:
         """Accept an offer and open the partial file. Return None if the complete file already exists."""
         final = self._directory / offer.name
         path = self._directory / f"{offer.name}.{transfer_id}.part"
-        verdict = self._accept(Incoming(user, offer.name, offer.size, await asyncio.to_thread(os.path.lexists, path)))
-        if not (await verdict if inspect.isawaitable(verdict) else verdict):
+        is_resumed = await asyncio.to_thread(os.path.lexists, path)
+        verdict = self._accept(Incoming(user, offer.name, offer.size, is_resumed))
+        if inspect.isawaitable(verdict):
+            verdict = await verdict
+        if not verdict:
             raise errors.Refused(f"the receiver has declined {offer.name}")
-        part = await asyncio.to_thread(_prepare, path, final, offer)
+
+        part = await asyncio.to_thread(_open_partial_file, path, final, offer)
         if part is None:
             self._on_received(Received(user, final, offer.size))
             return None
@@ -239,12 +254,13 @@ class Receiver:
         return transfer
 
     async def _finish(self, transfer_id: str, transfer: _Transfer) -> None:
-        part, final = transfer.part, self._directory / transfer.offer.name
+        part = transfer.part
+        final = self._directory / transfer.offer.name
 
         def finish() -> None:
             part.seal(transfer.offer.root)
             part.strip()
-            _name(part.path, final)
+            _rename_without_overwrite(part.path, final)
 
         try:
             await asyncio.to_thread(finish)
@@ -254,7 +270,7 @@ class Receiver:
         self._on_received(Received(transfer.user, final, part.size))
 
 
-def _prepare(path: Path, final: Path, offer: Offer) -> PartialFile | None:
+def _open_partial_file(path: Path, final: Path, offer: Offer) -> PartialFile | None:
     """Open the partial file, or return None if ``final`` already has the offered content. Raises ``RelayError``."""
     with disk():
         if os.path.lexists(final):
@@ -263,9 +279,9 @@ def _prepare(path: Path, final: Path, offer: Offer) -> PartialFile | None:
             path.unlink(missing_ok=True)
             return None
         if offer.size and os.path.lexists(path) and _matches_offer(path, offer):
-            _name(path, final)  # The previous transfer was interrupted just before the rename.
+            _rename_without_overwrite(path, final)  # The previous transfer was interrupted just before the rename.
             return None
-        allocated_bytes = path.lstat().st_blocks * 512 if os.path.lexists(path) else 0
+        allocated_bytes = path.lstat().st_blocks * _STAT_BLOCK_BYTES if os.path.lexists(path) else 0
     check_free_space(path.parent, offer.size - allocated_bytes)
     return PartialFile(path, offer.size)
 
@@ -278,7 +294,7 @@ def _matches_offer(path: Path, offer: Offer) -> bool:
         os.close(descriptor)
 
 
-def _name(path: Path, final: Path) -> None:
+def _rename_without_overwrite(path: Path, final: Path) -> None:
     """Rename ``path`` to ``final`` without overwriting. Raises ``RelayError``."""
     with disk():
         try:
@@ -318,13 +334,13 @@ class _LocalDestination:
     def __init__(self, receiver: Receiver, user: str, size: int) -> None:
         self._receiver = receiver
         self._user = user
-        self._size = size
+        self._piece_bytes = size
 
     async def offer(self, offer: Offer) -> OfferAccepted:
         return await self._receiver.offered(self._user, offer)
 
     def way(self) -> ChunkSender:
-        return ChunkSender("store", self._size, self._write_part)
+        return ChunkSender("store", self._piece_bytes, self._write_part)
 
     async def done(self, transfer: str) -> None:
         await self._receiver.finish(self._user, transfer)

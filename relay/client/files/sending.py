@@ -88,7 +88,7 @@ async def send(
             return client.state == "closed"
 
         if store != "always":
-            peer = _Peer(client, to, device, direct)
+            peer = _PeerDestination(client, to, device, direct)
             upload = FileTransfer(source, peer, on_progress, is_closed, patience_s, wait)
             try:
                 await upload.run()
@@ -100,8 +100,9 @@ async def send(
                 return None
             finally:
                 peer.close()
+
         source.offer = msgspec.structs.replace(source.offer, to=to, keep_s=keep_s)
-        uploader = _Store(client)
+        uploader = _StoreDestination(client)
         upload = FileTransfer(source, uploader, on_progress, is_closed, patience_s, wait=True)
         await upload.run()
         return uploader.stored or read_answer(await client.call(f"{STORE}.done", upload.transfer), StoredFileInfo)
@@ -116,20 +117,20 @@ class FileSource:
     """
 
     def __init__(self, descriptor: int, name: str) -> None:
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode):
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode):
             raise errors.ConfigError(f"{name} is not a regular file; pack a directory with tar or zip first")
         self._descriptor = descriptor
-        self.hashes = hashes_of(descriptor, found.st_size)
-        self.offer = Offer(name, found.st_size, root_of(self.hashes))
+        self.hashes = hashes_of(descriptor, status.st_size)
+        self.offer = Offer(name, status.st_size, root_of(self.hashes))
 
     async def read(self, offset: int, size: int) -> bytes:
         return os.pread(self._descriptor, size, offset)
 
 
-def _chunk_sender(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:
+def _chunk_sender(path: str, piece_bytes: int, call: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:
     async def send_piece(piece: ChunkPart) -> int:
-        return read_answer(await pull(write_piece(piece)), int)
+        return read_answer(await call(write_piece(piece)), int)
 
     return ChunkSender(path, piece_bytes, send_piece)
 
@@ -137,10 +138,12 @@ def _chunk_sender(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable
 def piece_bytes(client: Client) -> int:
     """Return the largest piece size that fits in the node's frame limit, even after base64 encoding."""
     limit = client.welcome.limits.frame_bytes_max or 4 * PIECE_BYTES
-    return max(1, min(PIECE_BYTES, limit * 3 // 4 - min(ENVELOPE_BYTES, limit // 2)))
+    decoded_bytes = limit * 3 // 4  # Base64 encodes three bytes as four.
+    envelope_bytes = min(ENVELOPE_BYTES, limit // 2)
+    return max(1, min(PIECE_BYTES, decoded_bytes - envelope_bytes))
 
 
-class _Store:
+class _StoreDestination:
     """A ``Destination`` that uploads to the node's file store."""
 
     def __init__(self, client: Client) -> None:
@@ -157,7 +160,7 @@ class _Store:
         self.stored = read_answer(await self._client.call(f"{STORE}.done", transfer, timeout_s=LONG_S), StoredFileInfo)
 
 
-class _Peer:
+class _PeerDestination:
     """A ``Destination`` that sends to another client. All data goes to the session that accepted the latest offer."""
 
     def __init__(self, client: Client, user: str, device: str, direct: bool) -> None:
@@ -167,26 +170,28 @@ class _Peer:
         self._wants_direct = direct
         self._session = ""
         self._direct: Direct | None = None
-        self._calling: asyncio.Task[None] | None = None
+        self._invite_task: asyncio.Task[None] | None = None
 
     async def offer(self, offer: Offer) -> OfferAccepted:
         self.close()
         send_offer = partial(self._client.call, f"{PEER}.offer", offer, timeout_s=LONG_S)
         try:
-            answer = await (
-                send_offer(user=self._user, device=self._device) if self._device else send_offer(user=self._user)
-            )
+            if self._device:
+                answer = await send_offer(user=self._user, device=self._device)
+            else:
+                answer = await send_offer(user=self._user)
         except errors.NoProvider:
             # The offer went only to the user's newest session. An invitation reaches all of them, and one that receives
             # files will accept it.
-            await self._call("")
+            await self._open_conversation("")
             if self._direct is None:
                 raise
             answer = await send_offer(session=self._direct.session)
+
         accepted = read_answer(answer, OfferAccepted)
         self._session = accepted.session
         if self._wants_direct and self._direct is None:
-            self._calling = asyncio.create_task(self._call(self._session))
+            self._invite_task = asyncio.create_task(self._open_conversation(self._session))
         return accepted
 
     def way(self) -> ChunkSender:
@@ -194,21 +199,22 @@ class _Peer:
         if direct is not None and direct.path == "direct":
             size = min(DIRECT_PIECE_BYTES, piece_bytes(self._client))
             return _chunk_sender("direct", size, partial(direct.call, f"{PEER}.data"))
-        pull = partial(self._client.call, f"{PEER}.data", session=self._session)
-        return _chunk_sender("node", piece_bytes(self._client), pull)
+        call = partial(self._client.call, f"{PEER}.data", session=self._session)
+        return _chunk_sender("node", piece_bytes(self._client), call)
 
     async def done(self, transfer: str) -> None:
         await self._client.call(f"{PEER}.done", transfer, session=self._session, timeout_s=LONG_S)
 
     def close(self) -> None:
-        if self._calling is not None:
-            self._calling.cancel()
+        if self._invite_task is not None:
+            self._invite_task.cancel()
         if self._direct is not None:
             self._direct.abort()
-        self._calling = self._direct = None
+        self._invite_task = self._direct = None
 
-    async def _call(self, session: str) -> None:
+    async def _open_conversation(self, session: str) -> None:
         if self._wants_direct:
-            user, device = ("", "") if session else (self._user, self._device)
+            user = "" if session else self._user
+            device = "" if session else self._device
             with suppress(RelayError):  # If either side cannot use direct paths, the node relays everything.
                 self._direct = await self._client.direct(user, session=session, device=device, info={PEER: True})

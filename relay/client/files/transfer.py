@@ -118,57 +118,66 @@ class FileTransfer:
         self._on_progress = on_progress
         self._is_closed = over
         self._stall_timeout_s = patience_s
-        self._wait = wait
-        self._done = 0
-        self._window = 0
+        self._waits_for_receiver = wait
+        self._done_bytes = 0
+        self._window_bytes = 0
 
     async def run(self) -> None:
         """Run until the destination has the whole file. Raises ``RelayError``."""
-        best_progress, stuck_at, damaged = -1, time.monotonic(), 0
+        most_chunks_done = -1
+        progressed_at = time.monotonic()
+        corrupt_chunks = 0
         backoff = Backoff(AGAIN_S_MIN, AGAIN_S_MAX)
         while True:
             try:
                 return await self._attempt()
             except RelayError as error:
-                whole = self._done // CHUNK_BYTES
-                if whole > best_progress:
-                    best_progress, stuck_at, damaged = whole, time.monotonic(), 0
+                chunks_done = self._done_bytes // CHUNK_BYTES
+                if chunks_done > most_chunks_done:
+                    most_chunks_done = chunks_done
+                    progressed_at = time.monotonic()
+                    corrupt_chunks = 0
                     backoff.reset()
-                damaged += isinstance(error, errors.BadBody)
-                retryable = error.temporary or isinstance(error, errors.ConnectionClosed)
-                late = time.monotonic() - stuck_at > self._stall_timeout_s
-                if (
-                    not retryable
-                    or not (self.transfer or self._wait)
-                    or late
-                    or damaged > DAMAGED_MAX
-                    or self._is_closed()
-                ):
+                if isinstance(error, errors.BadBody):
+                    corrupt_chunks += 1
+
+                is_stalled = time.monotonic() - progressed_at > self._stall_timeout_s
+                if is_stalled or corrupt_chunks > DAMAGED_MAX or not self._can_retry(error):
                     raise
                 self._report_progress("waiting", str(error))
             await asyncio.sleep(backoff.next_s())
 
+    def _can_retry(self, error: RelayError) -> bool:
+        if not self.transfer and not self._waits_for_receiver:
+            return False  # No offer has been accepted yet.
+        is_temporary = error.temporary or isinstance(error, errors.ConnectionClosed)
+        return is_temporary and not self._is_closed()
+
     async def _attempt(self) -> None:
         size = self._source.offer.size
         accepted = await self._destination.offer(self._source.offer)
-        self.transfer, self._window, self._done = accepted.transfer, accepted.window, size
+        self.transfer = accepted.transfer
+        self._window_bytes = accepted.window
+        self._done_bytes = size
+
         if not accepted.whole:
-            have = accepted.have.ljust(chunks_of(size) // 8 + 1, b"\0")
-            missing = [chunk for chunk in range(chunks_of(size)) if not have[chunk >> 3] >> (chunk & 7) & 1]
-            self._done -= sum(chunk_bytes(size, chunk) for chunk in missing)
+            bitmap = accepted.have.ljust(chunks_of(size) // 8 + 1, b"\0")
+            missing = [chunk for chunk in range(chunks_of(size)) if not bitmap[chunk >> 3] >> (chunk & 7) & 1]
+            self._done_bytes -= sum(chunk_bytes(size, chunk) for chunk in missing)
             self._report_progress(self._destination.way().path)
-            await self._send(missing)
+            await self._send_chunks(missing)
             await self._destination.done(self.transfer)
         self._report_progress(self._destination.way().path)
 
-    async def _send(self, missing: list[int]) -> None:
+    async def _send_chunks(self, missing: list[int]) -> None:
         in_flight: deque[tuple[asyncio.Task[int], int, str]] = deque()
         in_flight_bytes = 0
         try:
-            for sender, chunk, offset, size in self._pieces(missing):
-                while in_flight and in_flight_bytes + size > min(self._window, WINDOW_BYTES_MAX):
+            for sender, chunk, offset, size in self._split_into_pieces(missing):
+                while in_flight and in_flight_bytes + size > min(self._window_bytes, WINDOW_BYTES_MAX):
                     in_flight_bytes -= await self._await_oldest(in_flight)
-                in_flight.append((asyncio.create_task(self._piece(sender, chunk, offset, size)), size, sender.path))
+                task = asyncio.create_task(self._send_piece(sender, chunk, offset, size))
+                in_flight.append((task, size, sender.path))
                 in_flight_bytes += size
             while in_flight:
                 await self._await_oldest(in_flight)
@@ -177,14 +186,15 @@ class FileTransfer:
                 task.cancel()
             await asyncio.gather(*(task for task, _, _ in in_flight), return_exceptions=True)
 
-    def _pieces(self, missing: list[int]) -> Iterator[tuple[ChunkSender, int, int, int]]:
+    def _split_into_pieces(self, missing: list[int]) -> Iterator[tuple[ChunkSender, int, int, int]]:
         for chunk in missing:
-            sender, size = self._destination.way(), chunk_bytes(self._source.offer.size, chunk)
-            step = min(sender.piece_bytes, max(self._window, PIECE_BYTES_MIN))
+            sender = self._destination.way()
+            size = chunk_bytes(self._source.offer.size, chunk)
+            step = min(sender.piece_bytes, max(self._window_bytes, PIECE_BYTES_MIN))
             for offset in range(0, size, step):
                 yield sender, chunk, offset, min(step, size - offset)
 
-    async def _piece(self, sender: ChunkSender, chunk: int, offset: int, size: int) -> int:
+    async def _send_piece(self, sender: ChunkSender, chunk: int, offset: int, size: int) -> int:
         data = await self._source.read(chunk * CHUNK_BYTES + offset, size)
         if len(data) != size:
             raise errors.Conflict(f"{self._source.offer.name} has become shorter while it was sent")
@@ -193,12 +203,12 @@ class FileTransfer:
 
     async def _await_oldest(self, in_flight: deque[tuple[asyncio.Task[int], int, str]]) -> int:
         task, size, path = in_flight[0]
-        self._window = await task
+        self._window_bytes = await task
         in_flight.popleft()
-        self._done += size
+        self._done_bytes += size
         self._report_progress(path)
         return size
 
     def _report_progress(self, path: str, reason: str = "") -> None:
         offer = self._source.offer
-        self._on_progress(Progress(offer.name, self._done, offer.size, path, reason))
+        self._on_progress(Progress(offer.name, self._done_bytes, offer.size, path, reason))

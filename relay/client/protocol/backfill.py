@@ -78,13 +78,13 @@ class HistoryBackfill:
         self._on_page = on_page
         self._on_failure = on_failure
         self._waiting: deque[tuple[BackfillCursor, int]] = deque()
-        self._active = 0
-        self._sessions = 0
+        self._active_count = 0
+        self._session_generation = 0
 
     def fresh(self) -> None:
         """Abandon all backfills because a new session has started."""
-        self._sessions += 1
-        self._active = 0
+        self._session_generation += 1
+        self._active_count = 0
         self._waiting.clear()
 
     def begin(self, cursor: BackfillCursor, now: float) -> None:
@@ -94,31 +94,32 @@ class HistoryBackfill:
         self._start_waiting(now)
 
     def _start_waiting(self, now: float) -> None:
-        while self._waiting and self._active < FILLS_MAX:
+        while self._waiting and self._active_count < FILLS_MAX:
             cursor, number = self._waiting.popleft()
             if cursor.number == number and self._requests.closed is None:
-                self._active += 1
+                self._active_count += 1
                 self._request_page(cursor, now)
 
     def _request_page(self, cursor: BackfillCursor, now: float) -> None:
-        session, number = self._sessions, cursor.number
+        generation = self._session_generation
+        number = cursor.number
         page: dict[int, Message] = {}
 
-        def answered(result: Message | RelayError, now: float) -> None:
-            if session != self._sessions:
+        def on_response(result: Message | RelayError, now: float) -> None:
+            if generation != self._session_generation:
                 return
-            if cursor.number != number or not self._answered(cursor, page, result, now):
-                self._active -= 1
+            if cursor.number != number or not self._handle_response(cursor, page, result, now):
+                self._active_count -= 1
                 self._start_waiting(now)
 
-        def more(message: Message) -> None:
+        def collect_event(message: Message) -> None:
             page[message.get(kinds.OFFSET, 0)] = message
 
         options = HistoryOptions(cursor.offset, limit=PAGE, epoch=cursor.epoch)
         message = handshake.write(kinds.HISTORY, options, name=cursor.name)
-        self._requests.ask(message, None, now, fate="drop", answer=answered, more=more, forced=True)
+        self._requests.ask(message, None, now, fate="drop", answer=on_response, more=collect_event, forced=True)
 
-    def _answered(
+    def _handle_response(
         self, cursor: BackfillCursor, page: dict[int, Message], result: Message | RelayError, now: float
     ) -> bool:
         """Handle a history response, and return whether the next page was requested."""
@@ -130,6 +131,7 @@ class HistoryBackfill:
             else:
                 self._on_failure(cursor, now)
             return False
+
         try:
             end = handshake.read(result, HistoryEnd)
         except BadBody as error:

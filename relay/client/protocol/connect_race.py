@@ -41,11 +41,11 @@ class ConnectRace:
     """
 
     __slots__ = (
-        "_due",
+        "_attempt_count",
+        "_attempt_deadlines",
         "_effects",
         "_failure_reasons",
         "_may_retry",
-        "_number",
         "_options",
         "_waiting",
         "attempt",
@@ -65,9 +65,9 @@ class ConnectRace:
         self.next_at = _INF
         self.deadline = _INF
         self._may_retry = False
-        self._due: dict[int, float] = {}
+        self._attempt_deadlines: dict[int, float] = {}
         """For each attempt, the time by which the server's handshake response must arrive."""
-        self._number = 0
+        self._attempt_count = 0
         self._options = options
         self._effects = effects
         self._waiting: deque[Address] = deque()
@@ -80,20 +80,21 @@ class ConnectRace:
         """
         self._may_retry = again
         self._waiting = deque(ways)
-        self._due.clear()
+        self._attempt_deadlines.clear()
         self._failure_reasons = []
         self.begin(now)
 
     def begin(self, now: float) -> None:
         """Start an attempt on the next waiting address or, if none is waiting, on the address tried most recently."""
-        self._number += 1
-        self.attempt = self._number
-        due = self._due[self.attempt] = now + self._options.connect_timeout_s
+        self._attempt_count += 1
+        self.attempt = self._attempt_count
+        deadline = self._attempt_deadlines[self.attempt] = now + self._options.connect_timeout_s
         if self._waiting:
             self.way = self._waiting.popleft()
-            self.deadline = due
+            self.deadline = deadline
             self._effects.append(Changed("connecting", self.way))
         self.running[self.attempt] = self.way
+
         self.next_at = _INF
         if self._waiting:
             self.next_at = now + self._options.fallback_delay_s
@@ -122,9 +123,10 @@ class ConnectRace:
         """
         self.way = self.running.pop(attempt)
         self.attempt = attempt
-        self.deadline = self._due[attempt]
+        self.deadline = self._attempt_deadlines[attempt]
+
         self._effects.append(Chosen(attempt))
-        self._effects.extend(Hangup(other, True) for other in self.running)
+        self._effects.extend(Hangup(other, abort=True) for other in self.running)
         self._waiting.extendleft(address for address in reversed(self.running.values()) if address != self.way)
         self.running = {}
         self.greeted.clear()
@@ -134,12 +136,13 @@ class ConnectRace:
         """Record the failure of a running attempt or of the winner."""
         address = self.running.pop(attempt, self.way)
         self.greeted.discard(attempt)
-        self._failure_reasons.append(f"{address}{f' ({address.at})' if address.at else ''}: {reason}")
+        label = f"{address} ({address.at})" if address.at else str(address)
+        self._failure_reasons.append(f"{label}: {reason}")
 
     def give_up(self, reason: str) -> None:
         """Abort all running attempts."""
         for attempt in list(self.running):
-            self._effects.append(Hangup(attempt, True))
+            self._effects.append(Hangup(attempt, abort=True))
             self.out(attempt, reason)
 
     def proceed(self, now: float) -> str:

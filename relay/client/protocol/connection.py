@@ -24,14 +24,14 @@ running (``relay.client.protocol.connect_race``). Section numbers refer to ``doc
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from relay.client.options import ClientOptions, Identity
 from relay.client.protocol.connect_race import ConnectRace
 from relay.client.protocol.credentials import Credentials
 from relay.client.protocol.effects import Changed, Closed, Effect, Gap, Hangup, Send
 from relay.client.protocol.heartbeat import HeartbeatMonitor
-from relay.client.protocol.reconnect import ReconnectPolicy
+from relay.client.protocol.reconnect import Address, ReconnectPolicy
 from relay.client.protocol.resume_buffer import ResumeBuffer
 from relay.client.protocol.send_queue import SendQueue
 from relay.errors import (
@@ -58,11 +58,18 @@ _ERROR_OF_REASON: dict[int, type[RelayError]] = {
     kinds.TOO_LARGE: FrameTooLarge,
     kinds.VERSION_MISMATCH: Unsupported,
 }
-_NEW_TOKEN = frozenset({kinds.UNAUTHORIZED, kinds.EXPIRED, kinds.REVOKED})
+_TOKEN_REJECTED_REASONS = frozenset({kinds.UNAUTHORIZED, kinds.EXPIRED, kinds.REVOKED})
 
 
 class CannotConnect(Unavailable):
     """No server address could be reached, or every server temporarily rejected the client."""
+
+
+class _ResumeKey(NamedTuple):
+    """Identifies the session to resume, and proves that it belongs to this client."""
+
+    session: str
+    secret: str
 
 
 class ConnectionDelegate(Protocol):
@@ -104,11 +111,11 @@ class ClientConnection:
         self._effects = effects
         self._deadline = _INF
         self._race = ConnectRace(policy.address, options, effects)
-        self._resume: tuple[str, str] | None = None  # session, secret
+        self._resume_key: _ResumeKey | None = None
         self.credentials = Credentials(identity, effects)
         self._heartbeat = HeartbeatMonitor()
-        self._probed = False
-        self._pings = 0
+        self._is_ack_requested = False
+        self._ping_seq = 0
         self._welcomed_at = 0.0
         self._lost_at: float | None = None
 
@@ -130,6 +137,7 @@ class ClientConnection:
         hello_sent = attempt in race.greeted
         if address is None or (hello_sent and not reached):
             return
+
         if reached:
             race.win(attempt)
             self.attempt = attempt
@@ -138,12 +146,18 @@ class ClientConnection:
             self._outbound.apart = address.apart
         else:
             race.greeted.add(attempt)
-        if hello_sent:
-            return
-        identity, options, resume_buffer = self._identity, self._options, self._outbound.ledger
+        if not hello_sent:
+            hello = self._build_hello(address)
+            self._effects.append(Send(hello, 0 if reached else attempt))
+
+    def _build_hello(self, address: Address) -> Message:
+        identity = self._identity
+        options = self._options
+        resume_buffer = self._outbound.ledger
         resume = None
-        if self._resume is not None and resume_buffer is not None:
-            resume = handshake.Resume(*self._resume, resume_buffer.received)
+        if self._resume_key is not None and resume_buffer is not None:
+            resume = handshake.Resume(*self._resume_key, resume_buffer.received)
+
         supported = (("resume", options.resume), ("renew", True), ("operate", options.operates))
         hello = handshake.Hello(
             realm=identity.realm,
@@ -158,7 +172,7 @@ class ClientConnection:
             client=CLIENT_NAME,
             info=identity.info,
         )
-        self._effects.append(Send(handshake.write(kinds.HELLO, hello), 0 if reached else attempt))
+        return handshake.write(kinds.HELLO, hello)
 
     def told(self, attempt: int, places: Sequence[str], now: float) -> None:
         """Handle the IP addresses found for an attempt, or a "port unreachable" error.
@@ -177,18 +191,19 @@ class ClientConnection:
             self.connected(attempt, now)
         if attempt != self.attempt or self.state not in ("greeting", "ready"):
             return
+
         self._heartbeat.heard(now)
-        report = False
+        is_ack_due = False
         try:
             for message in messages:
                 if message.kind < kinds.SESSION_KIND_MIN:
-                    self._control(message, now)
+                    self._handle_control_frame(message, now)
                 elif self.state == "ready":
                     self._heartbeat.happened()
                     resume_buffer = self._outbound.ledger
                     out_of_band = self._outbound.apart
                     if resume_buffer is not None and not (out_of_band and is_loose(message, out_of_band)):
-                        report = resume_buffer.heard(message) or report
+                        is_ack_due |= resume_buffer.heard(message)
                     self._delegate.frame(message, now)
                 else:
                     raise RemoteProtocolError(f"{message.describe()} before the welcome")
@@ -197,8 +212,9 @@ class ClientConnection:
         except (RemoteProtocolError, BadBody) as error:
             self.failed(attempt, error, now)
             return
-        if report:
-            self._effects.append(_heartbeat_frame(self, kinds.PONG))
+
+        if is_ack_due:
+            self._send_heartbeat(kinds.PONG)
 
     def failed(self, attempt: int, error: RelayError, now: float) -> None:
         """Handle a protocol violation by the server.
@@ -207,18 +223,19 @@ class ClientConnection:
         """
         if attempt != self.attempt or self.state not in ("greeting", "ready"):
             return
+
         goodbye = handshake.Goodbye(kinds.PROTOCOL, "protocol", text=str(error))
         self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
-        self._resume = None
-        self._effects.append(Hangup(attempt, False))
+        self._resume_key = None
+        self._effects.append(Hangup(attempt, abort=False))
         self._retry(f"the server broke the protocol: {error}", now)
 
     def lost(self, attempt: int, reason: str, now: float) -> None:
         """Handle a transport that was lost or could not be opened."""
-        running = attempt in self._race.running
-        if running:
+        was_racing = attempt in self._race.running
+        if was_racing:
             self._race.out(attempt, reason)
-        if running or (attempt == self.attempt and self.state in ("greeting", "ready")):
+        if was_racing or (attempt == self.attempt and self.state in ("greeting", "ready")):
             self._retry(reason, now)
 
     def token(self, token: str, now: float) -> None:
@@ -250,6 +267,7 @@ class ClientConnection:
         """Handle any expired timeout."""
         if now < self.next_wake():
             return
+
         if self.state == "waiting":
             self._open(now)
         elif self.state == "token":
@@ -261,29 +279,29 @@ class ClientConnection:
             problem = "no connection" if self.state == "connecting" else "no welcome"
             reason = f"{problem} within {self._options.connect_timeout_s:g} s"
             if self.state == "greeting":
-                self._effects.append(Hangup(self.attempt, True))
+                self._effects.append(Hangup(self.attempt, abort=True))
             self._race.give_up(reason)
             self._retry(reason, now)
         elif self.state == "ready":
             if self._heartbeat.ask(now):
                 self.ping()
             else:
-                goodbye = handshake.Goodbye(kinds.IDLE, "idle", True)
+                goodbye = handshake.Goodbye(kinds.IDLE, "idle", reconnect=True)
                 self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
-                self._effects.append(Hangup(self.attempt, True))
+                self._effects.append(Hangup(self.attempt, abort=True))
                 self._retry(f"the server sent nothing for {now - self._heartbeat.heard_at:.1f} s", now)
 
     # --- called by the session layer --------------------------------------------------------------------------------
 
     def ping(self) -> None:
         """Send a ping. The server's pong also acknowledges the frames that it has received."""
-        self._pings = self._pings % 0xFFFF_FFFF + 1
-        self._effects.append(_heartbeat_frame(self, kinds.PING, self._pings))
+        self._ping_seq = self._ping_seq % 0xFFFF_FFFF + 1
+        self._send_heartbeat(kinds.PING, self._ping_seq)
 
     def probe(self) -> None:
         """Request an acknowledgement from the server, unless such a request is already pending."""
-        if self.state == "ready" and not self._probed:
-            self._probed = True
+        if self.state == "ready" and not self._is_ack_requested:
+            self._is_ack_requested = True
             self.ping()
 
     def finish(self, error: RelayError | None = None) -> None:
@@ -292,7 +310,7 @@ class ClientConnection:
             goodbye = handshake.Goodbye(kinds.NORMAL, "normal")
             self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
         if self.state in ("greeting", "ready"):
-            self._effects.append(Hangup(self.attempt, self.state != "ready"))
+            self._effects.append(Hangup(self.attempt, abort=self.state != "ready"))
         self._close(error)
 
     # --- internals --------------------------------------------------------------------------------------------------
@@ -303,75 +321,89 @@ class ClientConnection:
             self.state = "token"
             self.credentials.want()
             return
+
         self.state = "connecting"
-        self._race.open(self._policy.ways(now), now, self.welcome is not None)
+        self._race.open(self._policy.ways(now), now, again=self.welcome is not None)
         self.attempt = self._race.attempt
 
-    def _control(self, message: Message, now: float) -> None:
+    def _handle_control_frame(self, message: Message, now: float) -> None:
         kind = message.kind
         if kind == kinds.PING:
-            self._effects.append(_heartbeat_frame(self, kinds.PONG, message.seq))
+            self._send_heartbeat(kinds.PONG, message.seq)
         if kind in (kinds.PING, kinds.PONG):
-            resume_buffer = self._outbound.ledger
-            if resume_buffer is None or self.state != "ready":
-                return
-            if kinds.SKIPPED in (message.fields or ()):
-                frames = message.get(kinds.SKIPPED)
-                resume_buffer.skip(frames)
-                self._effects.append(Gap(frames))
-                self._delegate.left_out(now)
-            received = message.get(kinds.RECEIVED)
-            if received is not None:
-                self._probed = False
-                if resume_buffer.acknowledge(received):
-                    self._outbound.flush(now)
+            self._handle_frame_counts(message, now)
         elif kind == kinds.WELCOME and self.state == "greeting":
             self._handle_welcome(handshake.read(message, handshake.Welcome), now)
         elif kind == kinds.GOODBYE:
-            self._goodbye(handshake.read(message, handshake.Goodbye), now)
+            self._handle_goodbye(handshake.read(message, handshake.Goodbye), now)
         elif kind in kinds.KINDS:
             raise RemoteProtocolError(f"{message.describe()} in the state {self.state}")
 
+    def _handle_frame_counts(self, message: Message, now: float) -> None:
+        """Apply the numbers of skipped and received frames that a ping or pong carries."""
+        resume_buffer = self._outbound.ledger
+        if resume_buffer is None or self.state != "ready":
+            return
+
+        skipped = message.get(kinds.SKIPPED)
+        if skipped is not None:
+            resume_buffer.skip(skipped)
+            self._effects.append(Gap(skipped))
+            self._delegate.left_out(now)
+
+        received = message.get(kinds.RECEIVED)
+        if received is not None:
+            self._is_ack_requested = False
+            if resume_buffer.acknowledge(received):
+                self._outbound.flush(now)
+
     def _handle_welcome(self, welcome: handshake.Welcome, now: float) -> None:
-        address, outbound = self._race.way, self._outbound
-        resumed = welcome.resumed
-        if resumed and (self._resume is None or welcome.session != self._resume[0] or outbound.ledger is None):
+        address = self._race.way
+        outbound = self._outbound
+        is_same_session = self._resume_key is not None and welcome.session == self._resume_key.session
+        if welcome.resumed and (not is_same_session or outbound.ledger is None):
             raise RemoteProtocolError("the server resumed a session that the client did not ask for")
+
         self._lost_at = None
         self._welcomed_at = now
         expires_in_ms = welcome.expires_in_ms
         self.credentials.accepted(None if expires_in_ms is None else now + expires_in_ms / 1000)
-        self._heartbeat = HeartbeatMonitor(
-            now, welcome.heartbeat_ms / 1000 or _INF, IDLE_FACTOR, address.heartbeat_s > 0
-        )
-        self._probed = False
+        heartbeat_s = welcome.heartbeat_ms / 1000 or _INF
+        self._heartbeat = HeartbeatMonitor(now, heartbeat_s, IDLE_FACTOR, datagrams=address.heartbeat_s > 0)
+        self._is_ack_requested = False
+
         self._policy.answered(address, now)
         self._policy.learn(welcome.addresses)
         limits = (welcome.limits.frame_bytes_max, address.frame_bytes_max)
         outbound.frame_bytes_max = min((limit for limit in limits if limit), default=0)
+
         self.state = "ready"
-        if resumed:
-            assert self._resume is not None
-            self._effects.append(Changed("ready", address, True))
+        if welcome.resumed:
+            assert self._resume_key is not None
+            self._effects.append(Changed("ready", address, resumed=True))
             self.welcome = welcome
-            self._resume = (welcome.session, welcome.secret or self._resume[1])
+            self._resume_key = _ResumeKey(welcome.session, welcome.secret or self._resume_key.secret)
             outbound.resume(welcome.received, now)
             return
+
         resumable = self._options.resume and "resume" in welcome.features and welcome.secret != ""
         lost = outbound.renew(ResumeBuffer(welcome.resume_ack_bytes // 2) if resumable else None)
         self.welcome = welcome
-        self._resume = (welcome.session, welcome.secret) if resumable else None
-        self._effects.append(Changed("ready", address, False, lost))
+        self._resume_key = _ResumeKey(welcome.session, welcome.secret) if resumable else None
+        self._effects.append(Changed("ready", address, resumed=False, lost=lost))
         self._delegate.fresh(welcome, now)
         outbound.restore(now)
 
-    def _goodbye(self, goodbye: handshake.Goodbye, now: float) -> None:
+    def _handle_goodbye(self, goodbye: handshake.Goodbye, now: float) -> None:
         name, _ = kinds.CLOSE_REASONS.get(goodbye.reason, (goodbye.name or str(goodbye.reason), False))
-        reason = f"the server closed the connection ({name})" + (f": {goodbye.text}" if goodbye.text else "")
-        self._effects.append(Hangup(self.attempt, False))
+        reason = f"the server closed the connection ({name})"
+        if goodbye.text:
+            reason += f": {goodbye.text}"
+        self._effects.append(Hangup(self.attempt, abort=False))
+
         reconnect = goodbye.reconnect
-        if goodbye.reason in _NEW_TOKEN and self.credentials.refused():
-            self._resume = None
+        if goodbye.reason in _TOKEN_REJECTED_REASONS and self.credentials.refused():
+            self._resume_key = None
             reconnect = True
         if reconnect:
             self._retry(reason, now, goodbye)
@@ -379,7 +411,7 @@ class ClientConnection:
             self._close(_ERROR_OF_REASON.get(goodbye.reason, ConnectionClosed)(reason))
 
     def _retry(self, reason: str, now: float, goodbye: handshake.Goodbye | None = None) -> None:
-        policy, options = self._policy, self._options
+        options = self._options
         address = self._race.way
         if self.state in ("connecting", "greeting") and goodbye is None:
             if self.state == "greeting":
@@ -389,17 +421,13 @@ class ClientConnection:
             if not reason:
                 self.state = "connecting"
                 return
+
         self._outbound.detach()
         if self._lost_at is None:
             self._lost_at = now
-        wait_s, prefer = (goodbye.reconnect_after_ms / 1000, goodbye.reconnect_to) if goodbye else (0.0, "")
-        if self.state == "ready":
-            delay = policy.dropped(now - self._welcomed_at, wait_s, prefer)
-        elif wait_s or prefer:
-            delay = policy.redirected(wait_s, prefer)
-        else:
-            delay = policy.failed()
-        if self.welcome is None and 0 < options.connect_rounds_max <= policy.rounds:
+        delay = self._plan_reconnect(goodbye, now)
+
+        if self.welcome is None and 0 < options.connect_rounds_max <= self._policy.rounds:
             self._close(CannotConnect(f"cannot connect to {address}: {reason}"))
         elif self.welcome is not None and 0 < options.reconnect_timeout_s <= now + delay - self._lost_at:
             self._close(
@@ -415,6 +443,16 @@ class ClientConnection:
             if delay <= 0:
                 self._open(now)
 
+    def _plan_reconnect(self, goodbye: handshake.Goodbye | None, now: float) -> float:
+        """Report the failure to the reconnect policy, and return the delay in seconds before the next attempt."""
+        wait_s = goodbye.reconnect_after_ms / 1000 if goodbye else 0.0
+        redirect_url = goodbye.reconnect_to if goodbye else ""
+        if self.state == "ready":
+            return self._policy.dropped(now - self._welcomed_at, wait_s, redirect_url)
+        if wait_s or redirect_url:
+            return self._policy.redirected(wait_s, redirect_url)
+        return self._policy.failed()
+
     def _close(self, error: RelayError | None) -> None:
         self._race.give_up("closed")
         self.state = "closed"
@@ -423,9 +461,10 @@ class ClientConnection:
         self._delegate.ended(error)
         self._effects.append(Closed(error))
 
-
-def _heartbeat_frame(link: ClientConnection, kind: int, seq: int = 0) -> Send:
-    """Build a ping or pong that acknowledges the frames received so far."""
-    resume_buffer = link._outbound.ledger
-    fields: Fields | None = resume_buffer.report() if resume_buffer is not None and link.state == "ready" else None
-    return Send(Message(kind, seq=seq, fields=fields))
+    def _send_heartbeat(self, kind: int, seq: int = 0) -> None:
+        """Send a ping or pong that acknowledges the frames received so far."""
+        resume_buffer = self._outbound.ledger
+        fields: Fields | None = None
+        if resume_buffer is not None and self.state == "ready":
+            fields = resume_buffer.report()
+        self._effects.append(Send(Message(kind, seq=seq, fields=fields)))

@@ -70,6 +70,7 @@ class Consumers:
             raise self._requests.closed
         if queue in self._entries:
             raise ConfigError(f"this client is already consuming queue {queue}")
+
         entry = self._entries[queue] = ConsumerState(queue, listener, fields)
         entry.pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(entry, now))
         self._send_consume(entry, now)
@@ -82,7 +83,7 @@ class Consumers:
                 self._effects.append(Resolve(waiter, None))
             return
 
-        def answered(result: Message | RelayError, now: float) -> None:
+        def on_response(result: Message | RelayError, now: float) -> None:
             if waiter is None:
                 return
             if isinstance(result, RelayError) and not isinstance(result, NotFound):
@@ -91,7 +92,7 @@ class Consumers:
                 self._effects.append(Resolve(waiter, None))
 
         message = Message(kinds.UNCONSUME, entry.queue)
-        self._requests.ask(message, waiter, now, fate="done", answer=answered, forced=True)
+        self._requests.ask(message, waiter, now, fate="done", answer=on_response, forced=True)
 
     def over(self, queue: str, error: RelayError) -> None:
         """End a consumer because the server has ended it.
@@ -109,9 +110,8 @@ class Consumers:
         if entry is not None:
             self._effects.append(Deliver((entry.listener,), message))
         else:
-            fields = {kinds.OFFSET: message.get(kinds.OFFSET, 0)}
-            nack = handshake.write(kinds.NACK, {"released": True}, 0, message.get(kinds.QUEUE))
-            nack.fields = fields
+            nack = handshake.write(kinds.NACK, {"released": True}, name=message.get(kinds.QUEUE))
+            nack.fields = {kinds.OFFSET: message.get(kinds.OFFSET, 0)}
             self._requests.tell(nack, now, bound=True, forced=True)
 
     def settle(self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float) -> None:
@@ -154,9 +154,9 @@ class Consumers:
     def close(self, error: RelayError | None) -> None:
         """End all consumers because the client has closed."""
         for entry in list(self._entries.values()):
-            first = entry.pending is not None
+            is_unconfirmed = entry.pending is not None
             self._remove(entry)
-            if first:
+            if is_unconfirmed:
                 text = "the client is closed" + (f": {error}" if error is not None else "")
                 self._effects.append(Reject(entry.listener, ConnectionClosed(text)))
             else:
@@ -173,24 +173,25 @@ class Consumers:
             timeout_s=float("inf"),
             fate="drop",
             forced=True,
-            answer=lambda result, now: self._answered(entry, result, now),
+            answer=lambda result, now: self._handle_response(entry, result, now),
         )
 
-    def _answered(self, entry: ConsumerState, result: Message | RelayError, now: float) -> None:
+    def _handle_response(self, entry: ConsumerState, result: Message | RelayError, now: float) -> None:
         entry.request = None
         if self._entries.get(entry.queue) is not entry:
             return
-        first = entry.pending is not None
+
+        is_unconfirmed = entry.pending is not None
         if isinstance(result, Message):
             if entry.pending is not None:
                 entry.pending.cancel()
                 entry.pending = None
                 self._effects.append(Resolve(entry.listener, result))
-        elif result.temporary and not first:
+        elif result.temporary and not is_unconfirmed:
             entry.retry = self._deadlines.add(now + CONSUME_AGAIN_S, lambda now: self._retry(entry, now))
         else:
             self._remove(entry)
-            self._effects.append(Reject(entry.listener, result) if first else Ended(entry.listener, result))
+            self._effects.append(Reject(entry.listener, result) if is_unconfirmed else Ended(entry.listener, result))
 
     def _retry(self, entry: ConsumerState, now: float) -> None:
         entry.retry = None
@@ -208,9 +209,9 @@ class Consumers:
         return True
 
     def _expire(self, entry: ConsumerState, now: float) -> None:
-        sent = entry.request is not None and entry.request.outgoing.sent
+        was_sent = entry.request is not None and entry.request.outgoing.sent
         self.leave(entry, None, now)
-        error = DeadlineExceeded("no answer in time", outcome="unknown" if sent else "not_done")
+        error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")
         self._effects.append(Reject(entry.listener, error))
 
 

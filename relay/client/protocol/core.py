@@ -66,28 +66,30 @@ class ClientCore:
         self.calls = IncomingCalls(self.requests, self.registrations, self.deadlines, options, self._effects)
         self.consumers = Consumers(self.requests, self.deadlines, options, self._effects)
         self.positions = Positions(self.requests, self.subscriptions, self.deadlines, options, self._effects)
+
         self.closing = False
         self._close_deadline: Deadline | None = None
         self._refresh_due = False
         self._restorer = SessionRestorer(self.requests, self._effects)
         self.bind = self._restorer.bind
         self.will = self._restorer.will
-        self._room: dict[Any, Deadline] = {}
-        self._kinds: dict[int, Callable[[Message, float], None]] = {
+        self._space_waiters: dict[Any, Deadline] = {}
+
+        self._frame_handlers: dict[int, Callable[[Message, float], None]] = {
             kinds.EVENT: self.positions.event,
-            kinds.JOINED: self._presence,
-            kinds.LEFT: self._presence,
-            kinds.OCCUPIED: self._presence,
-            kinds.VACATED: self._presence,
-            kinds.REPLY: self._replied,
-            kinds.ERROR: self._error,
+            kinds.JOINED: self._handle_presence,
+            kinds.LEFT: self._handle_presence,
+            kinds.OCCUPIED: self._handle_presence,
+            kinds.VACATED: self._handle_presence,
+            kinds.REPLY: self._handle_reply,
+            kinds.ERROR: self._handle_error,
             kinds.PULL: self.calls.pull,
-            kinds.PUSH: self._push,
+            kinds.PUSH: self._handle_push,
             kinds.CANCEL: self.calls.cancel,
             kinds.UNSUBSCRIBE: lambda message, now: self.subscriptions.over(message.name, error_of(message)),
             kinds.UNREGISTER: lambda message, now: self.registrations.over(message.name, error_of(message)),
             kinds.UNCONSUME: lambda message, now: self.consumers.over(message.name, error_of(message)),
-            kinds.REFRESH: self._refresh_wanted,
+            kinds.REFRESH: self._handle_refresh_request,
         }
 
     # --- called by the driver ---------------------------------------------------------------------------------------
@@ -96,16 +98,19 @@ class ClientCore:
         """Return and clear the pending effects. Call this after every call into the core or its components."""
         if self.outbound.blocked:
             self.link.probe()
-        if self._room and (self.outbound.roomy or self.requests.closed is not None):
-            for waiter, deadline in self._room.items():
+
+        if self._space_waiters and (self.outbound.roomy or self.requests.closed is not None):
+            for waiter, deadline in self._space_waiters.items():
                 deadline.cancel()
                 self._effects.append(Resolve(waiter, None))
-            self._room = {}
+            self._space_waiters = {}
+
         if self.closing and self.link.state != "closed":
             if not self.outbound.idle:
                 self.link.probe()
             elif not len(self.requests) and not len(self.calls) and not self.consumers.busy:
                 self.link.finish()
+
         pending_effects = self._effects.copy()
         self._effects.clear()
         return pending_effects
@@ -124,16 +129,18 @@ class ClientCore:
     def refresh(self, token: str, waiter: Any, now: float) -> None:
         """Send the server a new token."""
 
-        def answered(result: Message | RelayError, now: float) -> None:
+        def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
-                self.link.credentials.accepted(_expiry(result, now), token)
+                self.link.credentials.accepted(_token_expiry(result, now), token)
                 if waiter is not None:
                     self._effects.append(Resolve(waiter, result))
+            elif waiter is None:
+                self._effects.append(Notice("refresh", result))
             else:
-                self._effects.append(Notice("refresh", result) if waiter is None else Reject(waiter, result))
+                self._effects.append(Reject(waiter, result))
 
         message = handshake.write(kinds.REFRESH, handshake.RefreshOptions(token))
-        self.requests.ask(message, waiter, now, fate="again", answer=answered, forced=waiter is None)
+        self.requests.ask(message, waiter, now, fate="again", answer=on_response, forced=waiter is None)
 
     def token(self, token: str, now: float) -> None:
         """Accept the token that a ``WantToken`` effect requested."""
@@ -152,13 +159,13 @@ class ClientCore:
         """Resolve ``waiter`` when the send queue is less than half full, or reject it with ``Full`` on a timeout."""
 
         def expire(now: float) -> None:
-            del self._room[waiter]
+            del self._space_waiters[waiter]
             self._effects.append(Reject(waiter, Full(QUEUE_FULL)))
 
         if self.outbound.roomy:
             self._effects.append(Resolve(waiter, None))
         else:
-            self._room[waiter] = self.deadlines.add(now + self.options.request_timeout_s, expire)
+            self._space_waiters[waiter] = self.deadlines.add(now + self.options.request_timeout_s, expire)
 
     def close(self, now: float) -> None:
         """Close gracefully, or immediately if already closing.
@@ -171,6 +178,7 @@ class ClientCore:
         if self.closing or self.link.state == "idle":
             self.link.finish()
             return
+
         self.closing = True
         self.requests.end()
         self.registrations.release_all(now)
@@ -202,7 +210,7 @@ class ClientCore:
     def frame(self, message: Message, now: float) -> None:
         """Dispatch a session frame from the server."""
         refusal = None if message.fields is None else message.fields.get(kinds.REFUSE)
-        handler = self._kinds.get(message.kind)
+        handler = self._frame_handlers.get(message.kind)
         if handler is None or refusal is not None:
             error = Unsupported(refusal or f"{message.describe()} is not known here")
             self.calls.unsupported(message, error, now)
@@ -225,42 +233,42 @@ class ClientCore:
 
     # --- frames ---------------------------------------------------------------------------------------------------
 
-    def _push(self, message: Message, now: float) -> None:
+    def _handle_push(self, message: Message, now: float) -> None:
         if message.fields is not None and kinds.QUEUE in message.fields:
             self.consumers.push(message, now)
         else:
             self.calls.push(message, now)
 
-    def _presence(self, message: Message, now: float) -> None:
+    def _handle_presence(self, message: Message, now: float) -> None:
         listeners = self.subscriptions.chosen(message.name, lambda options: options.presence)
         self._effects.append(Deliver(tuple(listeners), message))
 
-    def _replied(self, message: Message, now: float) -> None:
+    def _handle_reply(self, message: Message, now: float) -> None:
         if message.fields is not None and kinds.OFFSET in message.fields:
             self.positions.published(self.requests.asked(message.seq), message)
         self.requests.replied(message, now)
 
-    def _error(self, message: Message, now: float) -> None:
+    def _handle_error(self, message: Message, now: float) -> None:
         if message.seq:
             self.requests.replied(message, now)
         else:
             self.requests.noticed(message)
 
-    def _refresh_wanted(self, message: Message, now: float) -> None:
+    def _handle_refresh_request(self, message: Message, now: float) -> None:
         if message.seq:
             self.requests.tell(Message(kinds.REPLY, seq=message.seq), now, bound=True, forced=True)
         self._refresh_due = True
         self.link.credentials.want()
 
 
-class _Expiry(msgspec.Struct, frozen=True):
+class _RefreshReply(msgspec.Struct, frozen=True):
     expires_in_ms: int | None = None
 
 
-def _expiry(reply: Message, now: float) -> float | None:
+def _token_expiry(reply: Message, now: float) -> float | None:
     """Return the token's expiry time from a refresh reply, on the same clock as ``now``."""
     try:
-        found = handshake.read(reply, _Expiry).expires_in_ms
+        expires_in_ms = handshake.read(reply, _RefreshReply).expires_in_ms
     except BadBody as error:
         raise RemoteProtocolError(str(error)) from None
-    return None if found is None else now + found / 1000
+    return None if expires_in_ms is None else now + expires_in_ms / 1000

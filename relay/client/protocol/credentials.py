@@ -20,31 +20,31 @@ class Credentials:
     def __init__(self, identity: Identity, effects: list[Effect]) -> None:
         self.token = identity.token
         self.fresh = False
-        self._on_demand = identity.token_wanted
-        self._requested = False
-        self._until = _INF
+        self._has_callback = identity.token_wanted
+        self._is_requested = False
+        self._expires_at = _INF
         self._effects = effects
 
     def missing(self, now: float) -> bool:
         """Return whether a new token must be obtained before connecting."""
-        return self._on_demand and (not self.token or now >= self._until)
+        return self._has_callback and (not self.token or now >= self._expires_at)
 
     def want(self) -> None:
         """Request a token, unless there is no token callback or a request is already pending."""
-        if self._on_demand and not self._requested:
-            self._requested = True
+        if self._has_callback and not self._is_requested:
+            self._is_requested = True
             self._effects.append(WantToken())
 
     def made(self, token: str) -> None:
         """Store a new token from the application."""
         self.token = token
         self.fresh = True
-        self._requested = False
-        self._until = _INF
+        self._is_requested = False
+        self._expires_at = _INF
 
     def not_made(self) -> None:
         """Record that the token callback failed."""
-        self._requested = False
+        self._is_requested = False
 
     def accepted(self, until: float | None, token: str | None = None) -> None:
         """Record that the server accepted a token.
@@ -56,14 +56,14 @@ class Credentials:
         """
         if token is not None:
             self.token = token
-            self._until = _INF
+            self._expires_at = _INF
         self.fresh = False
         if until is not None:
-            self._until = until
+            self._expires_at = until
 
     def refused(self) -> bool:
         """Handle a rejected token, and return whether it is worth retrying with a new one."""
-        if self.fresh or not self._on_demand:
+        if self.fresh or not self._has_callback:
             return False
         self.token = ""
         return True

@@ -36,22 +36,22 @@ class Deadlines:
     def __init__(self) -> None:
         self._heap: list[Deadline] = []
         self._order = 0
-        self._live = 0
+        self._pending_count = 0
 
     def add(self, at: float, expire: Callable[[float], None]) -> Deadline:
         """Schedule ``expire(now)`` for the first ``run`` at or after ``at``."""
         self._order += 1
         deadline = Deadline(at, self._order, expire, self)
-        self._live += 1
+        self._pending_count += 1
         if at != inf:
             heapq.heappush(self._heap, deadline)
         return deadline
 
     def cancelled(self) -> None:
         """Count a cancellation, and compact the heap if more than about half of its entries are cancelled."""
-        self._live -= 1
-        if len(self._heap) > 2 * self._live + _COMPACT_FROM:
-            self._heap = [each for each in self._heap if each.expire is not None]
+        self._pending_count -= 1
+        if len(self._heap) > 2 * self._pending_count + _COMPACT_FROM:
+            self._heap = [deadline for deadline in self._heap if deadline.expire is not None]
             heapq.heapify(self._heap)
 
     def next(self) -> float:
@@ -64,7 +64,8 @@ class Deadlines:
         """Run the callbacks of all expired deadlines, earliest first."""
         while self.next() <= now:
             deadline = heapq.heappop(self._heap)
-            expire, deadline.expire = deadline.expire, None
-            self._live -= 1
+            expire = deadline.expire
+            deadline.expire = None
+            self._pending_count -= 1
             assert expire is not None
             expire(now)

@@ -39,7 +39,15 @@ class HeartbeatMonitor:
         heard_at: When data last arrived.
     """
 
-    __slots__ = ("_answer_s", "_busy_since", "_first_s", "_heartbeat_s", "_quiet_s", "_until", "heard_at")
+    __slots__ = (
+        "_busy_since",
+        "_heartbeat_s",
+        "_initial_interval_s",
+        "_ping_deadline",
+        "_ping_interval_s",
+        "_ping_timeout_s",
+        "heard_at",
+    )
 
     def __init__(
         self, now: float = 0.0, heartbeat_s: float = 0.0, factor: float = 1.0, datagrams: bool = False
@@ -47,28 +55,30 @@ class HeartbeatMonitor:
         self.heard_at = now
         self._busy_since = now  # The start of the current busy period.
         self._heartbeat_s = heartbeat_s
-        self._quiet_s = self._first_s = min(heartbeat_s, QUIET_S if datagrams else _INF)
-        self._answer_s = min(heartbeat_s * (factor - 1.0), ANSWER_S if datagrams else _INF)
-        self._until: float | None = None  # The deadline for a pending ping.
+        self._ping_interval_s = self._initial_interval_s = min(heartbeat_s, QUIET_S if datagrams else _INF)
+        self._ping_timeout_s = min(heartbeat_s * (factor - 1.0), ANSWER_S if datagrams else _INF)
+        self._ping_deadline: float | None = None  # The deadline for a pending ping.
 
     def heard(self, now: float) -> None:
         """Record that data arrived."""
         if now - self.heard_at > EVERY_S:
             self._busy_since = now
         self.heard_at = now
-        self._until = None
+        self._ping_deadline = None
 
     def happened(self) -> None:
         """Reset the ping interval, because a session frame arrived rather than just a heartbeat."""
-        self._quiet_s = self._first_s
+        self._ping_interval_s = self._initial_interval_s
 
     def next(self) -> float:
         """Return when ``ask`` should next be called."""
-        if self._until is not None:
-            return self._until
-        return self.heard_at + (min(self._quiet_s, QUIET_S) if self._busy() else self._quiet_s)
+        if self._ping_deadline is not None:
+            return self._ping_deadline
+        if self._is_busy():
+            return self.heard_at + min(self._ping_interval_s, QUIET_S)
+        return self.heard_at + self._ping_interval_s
 
-    def _busy(self) -> bool:
+    def _is_busy(self) -> bool:
         return self.heard_at - self._busy_since >= BUSY_S
 
     def ask(self, now: float) -> bool:
@@ -76,16 +86,16 @@ class HeartbeatMonitor:
 
         Return True if a ping should be sent. Return False if the previous ping has timed out.
         """
-        if self._until is not None:
+        if self._ping_deadline is not None:
             return False
-        answer_s = min(self._answer_s, BUSY_ANSWER_S) if self._busy() else self._answer_s
-        self._until = now + answer_s  # Measured from now, so that it also works after a system suspend.
-        self._quiet_s = min(2 * self._quiet_s, self._heartbeat_s)
+        timeout_s = min(self._ping_timeout_s, BUSY_ANSWER_S) if self._is_busy() else self._ping_timeout_s
+        self._ping_deadline = now + timeout_s  # Measured from now, so that it also works after a system suspend.
+        self._ping_interval_s = min(2 * self._ping_interval_s, self._heartbeat_s)
         return True
 
     def doubt(self, now: float) -> bool:
         """Shorten the timeout after a "port unreachable" error, and return whether to send a ping."""
-        if self._until is not None and self._until <= now + DOUBT_S:
+        if self._ping_deadline is not None and self._ping_deadline <= now + DOUBT_S:
             return False
-        self._until = now + DOUBT_S
+        self._ping_deadline = now + DOUBT_S
         return True

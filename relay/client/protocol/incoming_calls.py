@@ -58,10 +58,10 @@ class IncomingCalls:
         self._deadlines = deadlines
         self._calls_max = options.calls_max
         self._effects = effects
-        self._open: dict[int, tuple[Call, Deadline]] = {}
+        self._running_calls: dict[int, tuple[Call, Deadline]] = {}
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._running_calls)
 
     def listen(self, route: LocalRoute) -> None:
         """Add a route for pushes. Raises ``ConnectionClosed`` if the client is closed."""
@@ -92,29 +92,31 @@ class IncomingCalls:
 
     def pull(self, message: Message, now: float) -> None:
         """Handle an incoming call. Raises ``RemoteProtocolError`` if its ``seq`` is missing or in use."""
-        if not message.seq or message.seq in self._open:
+        if not message.seq or message.seq in self._running_calls:
             raise RemoteProtocolError(f"{message.describe()}: its seq is 0 or in use")
+
         provider = self.provider(message.name)
         if provider is None:
-            self._refuse(message.seq, NoProvider(f"this client does not provide {message.name}"), now)
-        elif len(self._open) >= self._calls_max:
+            self._send_error(message.seq, NoProvider(f"this client does not provide {message.name}"), now)
+        elif len(self._running_calls) >= self._calls_max:
             error = LimitExceeded(
-                f"this client is answering {len(self._open)} calls, its limit (calls_max)", temporary=True
+                f"this client is answering {len(self._running_calls)} calls, its limit (calls_max)", temporary=True
             )
-            self._refuse(message.seq, error, now)
+            self._send_error(message.seq, error, now)
         else:
             deadline_ms = message.get(kinds.DEADLINE_MS)
-            at = now + deadline_ms / 1000 if deadline_ms is not None else float("inf")
-            call = Call(message, provider, at)
-            self._open[message.seq] = (call, self._deadlines.add(at, lambda now: self._expire(call, now)))
+            deadline = now + deadline_ms / 1000 if deadline_ms is not None else float("inf")
+            call = Call(message, provider, deadline)
+            timeout = self._deadlines.add(deadline, lambda now: self._expire(call, now))
+            self._running_calls[message.seq] = (call, timeout)
             self._effects.append(Invoke(call))
 
     def cancel(self, message: Message, now: float) -> None:
         """Cancel a call at the server's request, and respond with a ``cancelled`` error."""
-        found = self._open.get(message.seq)
-        if found is not None:
-            self._effects.append(Revoke(found[0]))
-            self.fail(found[0], Cancelled("the caller cancelled the call"), now)
+        if message.seq in self._running_calls:
+            call, _ = self._running_calls[message.seq]
+            self._effects.append(Revoke(call))
+            self.fail(call, Cancelled("the caller cancelled the call"), now)
 
     def push(self, message: Message, now: float) -> None:
         """Deliver a push to all matching routes. If there are none, deliver it to the procedure of the same name."""
@@ -139,7 +141,7 @@ class IncomingCalls:
         if call.done:
             return
         flags = kinds.MORE if more else 0
-        message = Message(kinds.REPLY, "", body, codec, flags, call.message.seq, fields)
+        message = Message(kinds.REPLY, body=body, codec=codec, flags=flags, seq=call.message.seq, fields=fields)
         self._requests.tell(message, now, bound=True, forced=not more)
         if not more:
             self._finish(call)
@@ -147,17 +149,17 @@ class IncomingCalls:
     def fail(self, call: Call, error: RelayError, now: float) -> None:
         """Respond with an error, unless the call has finished."""
         if not call.done:
-            self._refuse(call.message.seq, error, now)
+            self._send_error(call.message.seq, error, now)
             self._finish(call)
 
     def unsupported(self, message: Message, error: RelayError, now: float) -> None:
         """Reject an unsupported frame, if it expects a response."""
         if message.seq:
-            self._refuse(message.seq, error, now)
+            self._send_error(message.seq, error, now)
 
     def revoke_all(self) -> None:
         """Cancel all calls, because their session has ended."""
-        for call, _ in list(self._open.values()):
+        for call, _ in list(self._running_calls.values()):
             self._finish(call)
             self._effects.append(Revoke(call))
 
@@ -165,10 +167,10 @@ class IncomingCalls:
         self._effects.append(Revoke(call))
         self.fail(call, DeadlineExceeded("the provider did not answer in time"), now)
 
-    def _refuse(self, seq: int, error: RelayError, now: float) -> None:
+    def _send_error(self, seq: int, error: RelayError, now: float) -> None:
         self._requests.tell(error_message(seq, error), now, bound=True, forced=True)
 
     def _finish(self, call: Call) -> None:
         call.done = True
-        _, deadline = self._open.pop(call.message.seq)
+        _, deadline = self._running_calls.pop(call.message.seq)
         deadline.cancel()

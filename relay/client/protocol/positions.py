@@ -45,7 +45,7 @@ def is_part(options: SubscribeOptions) -> bool:
     return bool(options.tags or options.max_rate or options.skip_own)
 
 
-def _is_whole(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> bool:
+def _receives_all_events(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> bool:
     """Return whether any subscription receives every event of the channel."""
     return bool(subscriptions.chosen(name, lambda options: not is_part(options)))
 
@@ -70,11 +70,14 @@ class Positions:
         self._options = options
         self._effects = effects
         self._cursors: dict[str, BackfillCursor] = {}
-        self._fills = HistoryBackfill(
-            requests, deadlines, self._page, lambda cursor, now: self._lost(cursor, cursor.epoch, cursor.offset, now)
+        self._backfill = HistoryBackfill(
+            requests,
+            deadlines,
+            self._handle_page,
+            lambda cursor, now: self._skip_gap(cursor, cursor.epoch, cursor.offset, now),
         )
-        self._sessions: deque[str] = deque(maxlen=SESSIONS_MAX)
-        self._checking = False
+        self._own_session_ids: deque[str] = deque(maxlen=SESSIONS_MAX)
+        self._is_check_scheduled = False
 
     def position(self, name: str) -> Position | None:
         """Return the position up to which the channel's events have been received."""
@@ -89,10 +92,12 @@ class Positions:
             # A shared subscription receives only some of the channel's events, so it has no position.
             self._effects.append(Deliver(tuple(self._subscriptions.listeners(message.fields[kinds.GROUP])), message))
             return
+
         # Fast path: a channel without history.
         if message.fields is None or kinds.OFFSET not in message.fields or message.flags & kinds.RETAINED:
             self._deliver(message)
             return
+
         cursor = self._cursors.get(message.name)
         if cursor is None:
             if self._subscriptions.listeners(message.name):
@@ -117,12 +122,12 @@ class Positions:
     def left_out(self, now: float) -> None:
         """Check every channel for missed events, because the server has dropped frames."""
         for cursor in self._cursors.values():
-            self._check(cursor, now)
+            self._fetch_missed_events(cursor, now)
 
     def fresh(self, session: str, now: float) -> None:
         """Handle a new session: stop fetching missed events, and mark every channel as possibly having a gap."""
-        self._sessions.append(session)
-        self._fills.fresh()
+        self._own_session_ids.append(session)
+        self._backfill.fresh()
         for cursor in list(self._cursors.values()):
             cursor.stop_filling()
             cursor.away = True
@@ -131,14 +136,15 @@ class Positions:
 
     def _add_cursor(self, name: str, epoch: str, offset: int, now: float) -> BackfillCursor:
         if len(self._cursors) >= self._options.positions_max:
-            self._drop(self._cursors[next(iter(self._cursors))])
+            oldest = next(iter(self._cursors.values()))
+            self._remove_cursor(oldest)
         cursor = self._cursors[name] = BackfillCursor(name, epoch, offset, now)
-        if not self._checking and self._options.position_check_s > 0:
-            self._checking = True
-            self._deadlines.add(now + self._options.position_check_s, self._check_quiet)
+        if not self._is_check_scheduled and self._options.position_check_s > 0:
+            self._is_check_scheduled = True
+            self._deadlines.add(now + self._options.position_check_s, self._check_idle_channels)
         return cursor
 
-    def _drop(self, cursor: BackfillCursor) -> None:
+    def _remove_cursor(self, cursor: BackfillCursor) -> None:
         self._cursors.pop(cursor.name, None)
         for message in cursor.held:
             self._deliver(message)
@@ -153,18 +159,20 @@ class Positions:
                 cursor.again = True  # The discarded events will be fetched later.
             cursor.held.append(message)
         elif epoch != cursor.epoch and not _was_empty(cursor):
-            self._report_recovery(cursor, False)  # The epoch changed, so the old history is lost.
-            cursor.epoch, cursor.offset = epoch, offset
+            self._report_recovery(cursor, recovered=False)  # The epoch changed, so the old history is lost.
+            cursor.epoch = epoch
+            cursor.offset = offset
             self._deliver(message)
         elif offset == cursor.offset + 1 or (
-            offset > cursor.offset and not _is_whole(self._subscriptions, cursor.name)
+            offset > cursor.offset and not _receives_all_events(self._subscriptions, cursor.name)
         ):
             # A channel gets its real epoch with its first publication.
-            cursor.epoch, cursor.offset = epoch, offset
+            cursor.epoch = epoch
+            cursor.offset = offset
             self._deliver(message)
         elif offset > cursor.offset:
             cursor.held = [message]
-            self._fills.begin(cursor, now)
+            self._backfill.begin(cursor, now)
 
     def _report_recovery(self, cursor: BackfillCursor, recovered: bool) -> None:
         cursor.away = False
@@ -190,20 +198,24 @@ class Positions:
             subscribed = handshake.read(reply, Subscribed)
         except BadBody as error:
             raise RemoteProtocolError(str(error)) from None
+
         cursor = self._cursors.get(name)
         if subscribed.offset is None:
             if cursor is not None and cursor.away:
-                self._report_recovery(cursor, False)
-                self._drop(cursor)
-            self._seen_through(name, now)
+                self._report_recovery(cursor, recovered=False)
+                self._remove_cursor(cursor)
+            self._recover_pattern(name, now)
             return
+
         if cursor is None:
             cursor = self._add_cursor(name, subscribed.epoch, subscribed.offset, now)
         elif sent.since is not None or sent.last or sent.since_time:
             cursor.stop_filling()
             if cursor.away:
                 self._report_recovery(cursor, bool(subscribed.recovered))
-            cursor.epoch, cursor.offset, cursor.heard_at = subscribed.epoch, subscribed.offset, now
+            cursor.epoch = subscribed.epoch
+            cursor.offset = subscribed.offset
+            cursor.heard_at = now
         elif cursor.partial and not cursor.filling and (cursor.epoch == subscribed.epoch or _was_empty(cursor)):
             cursor.epoch = subscribed.epoch
             cursor.offset = max(cursor.offset, subscribed.offset)  # Earlier events were filtered out deliberately.
@@ -211,92 +223,101 @@ class Positions:
 
     def released(self, pattern: str) -> None:
         """Stop tracking the channels that match ``pattern`` and have no listeners left."""
-        for cursor in [each for each in self._cursors.values() if matches(pattern, each.name)]:
-            if not self._subscriptions.listeners(cursor.name):
-                self._drop(cursor)
+        for cursor in list(self._cursors.values()):
+            if matches(pattern, cursor.name) and not self._subscriptions.listeners(cursor.name):
+                self._remove_cursor(cursor)
 
-    def _seen_through(self, pattern: str, now: float) -> None:
+    def _recover_pattern(self, pattern: str, now: float) -> None:
         """Fetch the missed events of the channels that match a restored pattern subscription."""
         for cursor in self._cursors.values():
             if cursor.away and cursor.name not in self._subscriptions and matches(pattern, cursor.name):
-                self._check(cursor, now)
+                self._fetch_missed_events(cursor, now)
 
     # --- backfill ---------------------------------------------------------------------------------------------------
 
-    def _check_quiet(self, now: float) -> None:
+    def _check_idle_channels(self, now: float) -> None:
         """Check idle channels for missed events, and schedule the next check."""
         period_s = self._options.position_check_s
-        self._checking = bool(self._cursors) and self._requests.closed is None
-        if self._checking:
-            self._deadlines.add(now + period_s, self._check_quiet)
+        self._is_check_scheduled = bool(self._cursors) and self._requests.closed is None
+        if self._is_check_scheduled:
+            self._deadlines.add(now + period_s, self._check_idle_channels)
             for cursor in self._cursors.values():
                 if now - cursor.heard_at >= period_s:
                     cursor.heard_at = now
-                    self._check(cursor, now)
+                    self._fetch_missed_events(cursor, now)
 
-    def _check(self, cursor: BackfillCursor, now: float) -> None:
-        if not cursor.filling and _is_whole(self._subscriptions, cursor.name):
-            self._fills.begin(cursor, now)
+    def _fetch_missed_events(self, cursor: BackfillCursor, now: float) -> None:
+        if not cursor.filling and _receives_all_events(self._subscriptions, cursor.name):
+            self._backfill.begin(cursor, now)
 
-    def _page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
+    def _handle_page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
         """Deliver a page of history, and return whether to fetch the next one."""
-        found = [page[offset] for offset in sorted(page) if offset > cursor.offset]
+        missed = [page[offset] for offset in sorted(page) if offset > cursor.offset]
         # A previously empty channel got its real epoch with its first publication.
-        from_start = _was_empty(cursor) and bool(found) and found[0].get(kinds.OFFSET) == 1
-        trimmed = end.last > cursor.offset and end.first > cursor.offset + 1
-        if (end.epoch != cursor.epoch and not from_start) or trimmed or end.last < cursor.offset:
-            self._lost(cursor, end.epoch, end.last, now)
+        is_first_epoch = _was_empty(cursor) and bool(missed) and missed[0].get(kinds.OFFSET) == 1
+        is_trimmed = end.last > cursor.offset and end.first > cursor.offset + 1
+        has_epoch_changed = end.epoch != cursor.epoch and not is_first_epoch
+        if has_epoch_changed or is_trimmed or end.last < cursor.offset:
+            self._skip_gap(cursor, end.epoch, end.last, now)
             return False
+
         cursor.epoch = end.epoch
-        for message in found:
-            message.kind, message.seq = kinds.EVENT, 0
+        for message in missed:
+            message.kind = kinds.EVENT
+            message.seq = 0
             message.flags &= ~kinds.MORE
             self._deliver(message)
+
         cursor.offset = end.next or end.last
         if end.next:
             return True
         if cursor.away:
-            self._report_recovery(cursor, True)
-        self._resume(cursor, now)
+            self._report_recovery(cursor, recovered=True)
+        self._finish_backfill(cursor, now)
         return False
 
-    def _lost(self, cursor: BackfillCursor, epoch: str, offset: int, now: float) -> None:
+    def _skip_gap(self, cursor: BackfillCursor, epoch: str, offset: int, now: float) -> None:
         """Report an unrecoverable gap and continue after it."""
-        self._report_recovery(cursor, False)
-        known = {cursor.epoch: cursor.offset}
-        known[epoch] = max(offset, known.get(epoch, 0))
-        cursor.epoch, cursor.offset = epoch, known[epoch]
-        if cursor.held:
-            cursor.epoch = cursor.held[0].get(kinds.EPOCH, "")
-            cursor.offset = max(known.get(cursor.epoch, 0), cursor.held[0].get(kinds.OFFSET) - 1)
-        self._resume(cursor, now)
+        self._report_recovery(cursor, recovered=False)
+        offset_by_epoch = {cursor.epoch: cursor.offset}
+        offset_by_epoch[epoch] = max(offset, offset_by_epoch.get(epoch, 0))
+        cursor.epoch = epoch
+        cursor.offset = offset_by_epoch[epoch]
 
-    def _resume(self, cursor: BackfillCursor, now: float) -> None:
+        if cursor.held:
+            first_buffered = cursor.held[0]
+            cursor.epoch = first_buffered.get(kinds.EPOCH, "")
+            cursor.offset = max(offset_by_epoch.get(cursor.epoch, 0), first_buffered.get(kinds.OFFSET) - 1)
+        self._finish_backfill(cursor, now)
+
+    def _finish_backfill(self, cursor: BackfillCursor, now: float) -> None:
         """Stop fetching a channel's missed events, and process the events that were buffered meanwhile."""
-        buffered, needs_refetch = cursor.held, cursor.again
+        buffered = cursor.held
+        needs_refetch = cursor.again
         cursor.stop_filling()
         for message in buffered:
             self._handle_event(cursor, message, now)
         if needs_refetch:
-            self._check(cursor, now)
+            self._fetch_missed_events(cursor, now)
 
     def _deliver(self, message: Message) -> None:
         if message.flags & kinds.NO_ECHO and self._is_own(message):
             return
+
         # Listeners share one subscription on the server, so their individual filters are applied here.
         listeners = []
         for entry in self._subscriptions.matching(message.name):
-            for each in entry.wanted.values():
-                options = each.options
+            for interest in entry.wanted.values():
+                options = interest.options
                 if options.tags and not options.tags.items() <= message.get(kinds.TAGS, {}).items():
                     continue
                 if not (options.skip_own and self._is_own(message)):
-                    listeners.append(each.listener)
+                    listeners.append(interest.listener)
         self._effects.append(Deliver(tuple(listeners), message))
 
     def _is_own(self, message: Message) -> bool:
         """Return whether this client published ``message``, possibly in an earlier session."""
-        return message.get(kinds.FROM_SESSION) in self._sessions
+        return message.get(kinds.FROM_SESSION) in self._own_session_ids
 
 
 def _was_empty(cursor: BackfillCursor) -> bool:

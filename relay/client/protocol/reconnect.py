@@ -22,7 +22,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from urllib.parse import parse_qs, parse_qsl, urlsplit
+from typing import NamedTuple
+from urllib.parse import SplitResult, parse_qs, parse_qsl, urlsplit
 
 import msgspec
 
@@ -91,12 +92,12 @@ class Address(msgspec.Struct, frozen=True):
     @property
     def protection(self) -> int:
         """The lowest security level among this address and its fallbacks: ``OPEN``, ``FENCED`` or ``PROVED``."""
-        own = OPEN
+        level = OPEN
         if self.scheme in SECURE or self.key not in ("", FIRST_USE):
-            own = PROVED
+            level = PROVED
         elif self.key or self.scheme == "kcp":
-            own = FENCED
-        return min([own, *(other.protection for other in self.others)])
+            level = FENCED
+        return min([level, *(other.protection for other in self.others)])
 
     @property
     def websocket(self) -> bool:
@@ -130,7 +131,9 @@ class Address(msgspec.Struct, frozen=True):
         if self.scheme == "udp":
             return kinds.UNRELIABLE
         # The JSON encoding sends everything on one stream.
-        return kinds.UNRELIABLE | kinds.INDEPENDENT if self.scheme == "quic" and self.form == "binary" else 0
+        if self.scheme == "quic" and self.form == "binary":
+            return kinds.UNRELIABLE | kinds.INDEPENDENT
+        return 0
 
     def __str__(self) -> str:
         if self.scheme == "unix":
@@ -146,9 +149,9 @@ def parse(url: str) -> Address:
     """Parse a server URL. Raises ``ConfigError`` if it is not valid."""
     scheme, _, rest = url.partition("://")
     if scheme == "auto":
-        return preferred([parse(f"{each}://{rest}") for each in AUTO])
+        return preferred([parse(f"{transport}://{rest}") for transport in AUTO])
     if scheme == "kcp":
-        return _kcp(url)
+        return _parse_kcp(url)
     return _parse(url)
 
 
@@ -161,17 +164,17 @@ def preferred(addresses: Sequence[Address]) -> Address:
     return msgspec.structs.replace(first, others=tuple(others))
 
 
-def _kcp(url: str) -> Address:
+def _parse_kcp(url: str) -> Address:
     """Parse a kcp URL. Error messages omit the query, because it contains secrets."""
-    plain, _, query = url.partition("?")
-    pairs = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))  # A passphrase may contain "+".
-    encoding = pairs.pop("form", "binary")
-    for name in pairs:
+    base_url, _, query = url.partition("?")
+    settings = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))  # A passphrase may contain "+".
+    encoding = settings.pop("form", "binary")
+    for name in settings:
         if name not in KCP_KEYS:
-            raise ConfigError(f"{plain}: unknown kcp option {name}; expected {', '.join(sorted(KCP_KEYS))} or form")
-    if not pairs.get("mtu", "1400").isdecimal():
-        raise ConfigError(f"{plain}: mtu must be a number of bytes")
-    return msgspec.structs.replace(_parse(f"{plain}?form={encoding}"), kcp=tuple(sorted(pairs.items())))
+            raise ConfigError(f"{base_url}: unknown kcp option {name}; expected {', '.join(sorted(KCP_KEYS))} or form")
+    if not settings.get("mtu", "1400").isdecimal():
+        raise ConfigError(f"{base_url}: mtu must be a number of bytes")
+    return msgspec.structs.replace(_parse(f"{base_url}?form={encoding}"), kcp=tuple(sorted(settings.items())))
 
 
 def _parse(url: str) -> Address:
@@ -186,11 +189,16 @@ def _parse(url: str) -> Address:
         raise ConfigError(f"{url}: udp supports only form=binary")
     if encoding not in FORMS:
         raise ConfigError(f"{url}: form must be binary or json, not {encoding!r}")
+
     if parts.scheme == "unix":
         path = parts.netloc + parts.path
         if not path:
             raise ConfigError(f"{url}: the path of the socket is missing")
-        return Address("unix", "", 0, path, encoding, key)
+        return Address("unix", host="", port=0, path=path, form=encoding, key=key)
+    return _parse_network_address(url, parts, encoding, key)
+
+
+def _parse_network_address(url: str, parts: SplitResult, encoding: str, key: str) -> Address:
     if parts.scheme not in DEFAULT_PORTS:
         raise ConfigError(
             f"{url}: the address must begin with tcp://, tls://, unix:, udp://, kcp://, quic://, ws://, wss:// or auto://"
@@ -203,13 +211,24 @@ def _parse(url: str) -> Address:
         raise ConfigError(f"{url}: the host is missing")
     if parts.username is not None or parts.password is not None:
         raise ConfigError(f"{parts.scheme}://{parts.hostname}: the address must not contain a user or password")
+
     path = ""
     if parts.scheme in ("ws", "wss"):
-        rest = "&".join(each for each in parts.query.split("&") if each and not each.startswith("form="))
-        path = (parts.path or "/ws") + (f"?{rest}" if rest else "")
+        path = parts.path or "/ws"
+        parameters = [pair for pair in parts.query.split("&") if pair and not pair.startswith("form=")]
+        if parameters:
+            path += "?" + "&".join(parameters)
     elif parts.path not in ("", "/"):
         raise ConfigError(f"{url}: a {parts.scheme} address has no path")
     return Address(parts.scheme, parts.hostname, port or DEFAULT_PORTS[parts.scheme], path, encoding, key)
+
+
+class _Fallback(NamedTuple):
+    """A fallback ``address`` at which ``server`` was reached. It is tried first until ``expires_at``."""
+
+    server: Address
+    address: Address
+    expires_at: float
 
 
 class ReconnectPolicy:
@@ -221,51 +240,54 @@ class ReconnectPolicy:
             raise ConfigError("no address to connect to")
         self.rounds = 0
         self._options = options
-        self._draw = draw
+        self._random = draw
         self._index = int(draw() * len(self.addresses)) % len(self.addresses)
-        self._tried = 0
+        self._failures_in_round = 0
         self._redirects = 0
-        self._preferred: Address | None = None
-        self._protection = min(each.protection for each in self.addresses)
-        self._worked: tuple[Address, Address, float] | None = None  # The address, its working fallback, and the expiry.
+        self._redirect_address: Address | None = None
+        self._protection_min = min(address.protection for address in self.addresses)
+        self._working_fallback: _Fallback | None = None
 
     @property
     def address(self) -> Address:
         """The address for the next attempt."""
-        return self._preferred or self.addresses[self._index]
+        return self._redirect_address or self.addresses[self._index]
 
     def ways(self, now: float) -> list[Address]:
         """Return the next address and its fallbacks, in the order in which to try them."""
         address = self.address
         candidates = list(address.ways)
-        if self._worked is not None and self._worked[0] == address and now < self._worked[2]:
-            candidates.remove(self._worked[1])
-            candidates.insert(0, self._worked[1])
+        fallback = self._working_fallback
+        if fallback is not None and fallback.server == address and now < fallback.expires_at:
+            candidates.remove(fallback.address)
+            candidates.insert(0, fallback.address)
         return candidates
 
     def answered(self, way: Address, now: float) -> None:
         """Record the transport on which the handshake succeeded."""
         way = msgspec.structs.replace(way, at="")
         address = self.address
-        known = self._worked
+        fallback = self._working_fallback
         if way == address.ways[0]:
-            self._worked = None
-        elif known is None or known[:2] != (address, way) or known[2] <= now:
-            self._worked = address, way, now + REMEMBER_S
+            self._working_fallback = None
+        elif fallback is None or fallback.server != address or fallback.address != way or fallback.expires_at <= now:
+            self._working_fallback = _Fallback(address, way, now + REMEMBER_S)
 
     def _backoff_s(self) -> float:
-        return self._draw() * backoff_s(self._options.backoff_s_min, self._options.backoff_s_max, self.rounds)
+        return self._random() * backoff_s(self._options.backoff_s_min, self._options.backoff_s_max, self.rounds)
 
     def failed(self) -> float:
         """Record a failed attempt, and return the delay in seconds before the next one."""
-        if self._preferred is not None:
-            self._preferred = None
+        if self._redirect_address is not None:
+            self._redirect_address = None
             return 0.0
+
         self._index = (self._index + 1) % len(self.addresses)
-        self._tried += 1
-        if self._tried < len(self.addresses):
+        self._failures_in_round += 1
+        if self._failures_in_round < len(self.addresses):
             return 0.0
-        self._tried = 0
+
+        self._failures_in_round = 0
         self.rounds += 1
         return self._backoff_s()
 
@@ -274,9 +296,9 @@ class ReconnectPolicy:
 
         ``wait_s`` and ``prefer`` are the delay and address from the server's goodbye, if any.
         """
-        self._tried = self._redirects = 0
+        self._failures_in_round = self._redirects = 0
         self.rounds = 0 if lived_s >= self._options.stable_s else self.rounds + 1
-        self._preferred = self._acceptable(prefer)
+        self._redirect_address = self._parse_if_acceptable(prefer)
         return wait_s + self._backoff_s()
 
     def redirected(self, wait_s: float, prefer: str) -> float:
@@ -285,22 +307,22 @@ class ReconnectPolicy:
         Return the delay in seconds before the next attempt.
         """
         self._redirects += 1
-        address = self._acceptable(prefer)
+        address = self._parse_if_acceptable(prefer)
         if address is None or self._redirects > REDIRECTS_MAX:
             return max(wait_s, self.failed())
-        self._preferred = address
+        self._redirect_address = address
         return wait_s
 
     def learn(self, urls: Iterable[str]) -> None:
         """Add the addresses that the server advertised, after those that the application supplied."""
         for url in urls:
-            address = self._acceptable(url)
+            address = self._parse_if_acceptable(url)
             if address is not None and address not in self.addresses:
                 if len(self.addresses) >= self._options.addresses_max:
                     return
                 self.addresses.append(address)
 
-    def _acceptable(self, url: str) -> Address | None:
+    def _parse_if_acceptable(self, url: str) -> Address | None:
         """Parse a URL from the server. Return None if it is invalid or less secure than the application's addresses."""
         if not url:
             return None
@@ -308,8 +330,9 @@ class ReconnectPolicy:
             address = parse(url)
         except ConfigError:
             return None  # A newer server may advertise schemes that this client does not know.
-        if address.protection < self._protection:
+        if address.protection < self._protection_min:
             return None
+
         encoding = self.addresses[0].form
         if "form=" in url or any(candidate.scheme == "udp" for candidate in address.ways):
             return address

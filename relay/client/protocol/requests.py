@@ -36,7 +36,7 @@ Answer = Callable[[Message | RelayError, float], None]
 SEQ_MAX: Final = 0xFFFF_FFFF
 ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
 """The kinds of frame that get no trace context of their own, because they are part of their request's trace."""
-_ADDED_BYTES: Final = 4 + 3 + 8  # The length prefix on streams, and a deadline field.
+_OVERHEAD_BYTES: Final = 4 + 3 + 8  # The length prefix on streams, and a deadline field.
 
 
 class Request(msgspec.Struct, eq=False):
@@ -101,12 +101,12 @@ class Requests:
         self._deadlines = deadlines
         self._options = options
         self._effects = effects
-        self._table: dict[int, Request] = {}
+        self._pending: dict[int, Request] = {}
         self._by_waiter: dict[Any, Request] = {}
         self._seq = 0
 
     def __len__(self) -> int:
-        return len(self._table)
+        return len(self._pending)
 
     def ask(
         self,
@@ -133,19 +133,21 @@ class Requests:
         if not forced:
             if self.closed is not None:
                 raise self.closed
-            if len(self._table) >= self._options.pending_max:
-                raise Full(f"{len(self._table)} requests are already waiting for responses (pending_max)")
-        at = now + (self._options.request_timeout_s if timeout_s is None else timeout_s)
-        if at != at:  # NaN would never expire, and would block later deadlines in the heap.
+            if len(self._pending) >= self._options.pending_max:
+                raise Full(f"{len(self._pending)} requests are already waiting for responses (pending_max)")
+        expires_at = now + (self._options.request_timeout_s if timeout_s is None else timeout_s)
+        if expires_at != expires_at:  # NaN would never expire, and would block later deadlines in the heap.
             raise BadBody("timeout_s: expected a number of seconds, got nan")
+
         message.seq = self._next_seq()
-        outgoing = self._outgoing(message, fate != "fail" and fate != "again")
-        outgoing.deadline = at
-        deadline = self._deadlines.add(at, lambda now: self._expire(message.seq, now))
-        request = Request(outgoing, waiter, fate, deadline, answer, stream, None, more)
-        self._table[message.seq] = request
+        outgoing = self._build_frame(message, bound=fate != "fail" and fate != "again")
+        outgoing.deadline = expires_at
+        deadline = self._deadlines.add(expires_at, lambda now: self._expire(message.seq, now))
+        request = Request(outgoing, waiter, fate, deadline, answer, stream, more=more)
+        self._pending[message.seq] = request
         if waiter is not None:
             self._by_waiter[waiter] = request
+
         try:
             self._outbound.offer(outgoing, now, forced=forced)
         except Full:
@@ -161,7 +163,7 @@ class Requests:
         """
         if self.closed is not None and not bound:
             raise self.closed
-        outgoing = self._outgoing(message, bound)
+        outgoing = self._build_frame(message, bound)
         if message.fields is not None:
             outgoing.until = worth_until(message, now)
         self._outbound.offer(outgoing, now, forced=forced)
@@ -175,21 +177,22 @@ class Requests:
 
     def forget(self, request: Request) -> bool:
         """Withdraw an internal request, and return True if it had not been sent."""
-        sent = request.outgoing.sent
+        was_sent = request.outgoing.sent
         self._outbound.withdraw(request.outgoing)
         self._remove(request)
-        return not sent
+        return not was_sent
 
     def asked(self, seq: int) -> Message | None:
         """Return the message of the pending request ``seq``, or None."""
-        request = self._table.get(seq)
+        request = self._pending.get(seq)
         return None if request is None else request.outgoing.message
 
     def replied(self, message: Message, now: float) -> None:
         """Handle a reply or error frame that has a ``seq``."""
-        request = self._table.get(message.seq)
+        request = self._pending.get(message.seq)
         if request is None:
             return  # The request was abandoned or timed out.
+
         if message.kind == kinds.REPLY and message.flags & kinds.MORE:
             if request.more is not None:
                 request.more(message)
@@ -198,13 +201,15 @@ class Requests:
                 self._effects.append(Progress(request.waiter, message))
             request.partial = message
             return
+
         self._remove(request)
         if message.kind == kinds.ERROR:
-            self._settle(request, error_of(message), now)
+            self._complete(request, error_of(message), now)
         else:
-            bare = not message.body and not message.codec
-            final = request.partial if bare and request.partial is not None and not request.stream else message
-            self._settle(request, final, now)
+            is_end_marker = not message.body and not message.codec
+            if is_end_marker and request.partial is not None and not request.stream:
+                message = request.partial
+            self._complete(request, message, now)
 
     def noticed(self, message: Message) -> None:
         """Report an error frame that has no ``seq``.
@@ -216,10 +221,10 @@ class Requests:
     def refuse(self, outgoing: UnackedFrame, error: RelayError, now: float) -> None:
         """Fail a frame that cannot be sent."""
         message = outgoing.message
-        request = self._table.get(message.seq)
+        request = self._pending.get(message.seq)
         if request is not None and request.outgoing is outgoing:
             self._remove(request)
-            self._settle(request, error, now)
+            self._complete(request, error, now)
         elif message.kind == kinds.REPLY:
             self.tell(error_message(message.seq, error), now, bound=True, forced=True)
         else:
@@ -232,23 +237,23 @@ class Requests:
         ``SendQueue.renew`` before this method.
         """
         to_resend = []
-        for request in list(self._table.values()):
+        for request in list(self._pending.values()):
             if request.fate == "drop":
                 self._remove(request)
             elif request.fate == "done":
                 self._remove(request)
-                self._settle(request, Message(kinds.REPLY), now)
+                self._complete(request, Message(kinds.REPLY), now)
             elif request.outgoing.sent and request.fate == "again":
                 to_resend.append(request)
             elif request.outgoing.sent:
                 self._remove(request)
-                self._settle(request, ConnectionClosed("the session ended before the answer came"), now)
+                self._complete(request, ConnectionClosed("the session ended before the answer came"), now)
         return to_resend
 
     def again(self, requests: list[Request], now: float) -> None:
         """Resend ``requests`` in the new session."""
         for request in requests:
-            request.outgoing = self._outgoing(request.outgoing.message, False)
+            request.outgoing = self._build_frame(request.outgoing.message, bound=False)
             self._outbound.offer(request.outgoing, now, forced=True)
 
     def end(self) -> None:
@@ -259,10 +264,10 @@ class Requests:
         """Settle all pending requests because the client has closed."""
         text = "the client is closed" + (f": {error}" if error is not None else "")
         self.closed = ConnectionClosed(text, temporary=False, outcome="not_done")
-        for request in list(self._table.values()):
+        for request in list(self._pending.values()):
             self._remove(request)
             if request.fate == "done":
-                self._settle(request, Message(kinds.REPLY), 0.0)
+                self._complete(request, Message(kinds.REPLY), 0.0)
             elif request.waiter is not None:
                 outcome: Literal["unknown", "not_done"] = "unknown" if request.outgoing.sent else "not_done"
                 self._effects.append(Reject(request.waiter, ConnectionClosed(text, outcome=outcome)))
@@ -270,27 +275,29 @@ class Requests:
     def _next_seq(self) -> int:
         while True:
             self._seq = self._seq % SEQ_MAX + 1
-            if self._seq not in self._table:
+            if self._seq not in self._pending:
                 return self._seq
 
-    def _outgoing(self, message: Message, bound: bool) -> UnackedFrame:
+    def _build_frame(self, message: Message, bound: bool) -> UnackedFrame:
         if self._options.tracing is not None and message.kind not in ANSWERS:
             self._options.tracing.send(message)
+
         name = message.name
         # Fast path: a header that is certainly valid.
         if message.fields is None and name.isascii() and len(name) <= NAME_BYTES_MAX:
-            return UnackedFrame(message, _ADDED_BYTES + HEADER_BYTES + len(name) + len(message.body), bound=bound)
+            return UnackedFrame(message, _OVERHEAD_BYTES + HEADER_BYTES + len(name) + len(message.body), bound=bound)
+
         # Encode the header now, so that an invalid name or field raises an error in the caller.
-        bare = Message(message.kind, message.name, b"", message.codec, message.flags, message.seq, message.fields)
-        return UnackedFrame(message, _ADDED_BYTES + len(encode_frame(bare)) + len(message.body), bound=bound)
+        header = Message(message.kind, message.name, b"", message.codec, message.flags, message.seq, message.fields)
+        return UnackedFrame(message, _OVERHEAD_BYTES + len(encode_frame(header)) + len(message.body), bound=bound)
 
     def _remove(self, request: Request) -> None:
         request.deadline.cancel()
-        del self._table[request.outgoing.message.seq]
+        del self._pending[request.outgoing.message.seq]
         if request.waiter is not None:
             self._by_waiter.pop(request.waiter, None)
 
-    def _settle(self, request: Request, result: Message | RelayError, now: float) -> None:
+    def _complete(self, request: Request, result: Message | RelayError, now: float) -> None:
         if request.answer is not None:
             request.answer(result, now)
         elif isinstance(result, Message):
@@ -308,8 +315,8 @@ class Requests:
             self._outbound.withdraw(request.outgoing)
 
     def _expire(self, seq: int, now: float) -> None:
-        request = self._table[seq]
-        sent = request.outgoing.sent
+        request = self._pending[seq]
+        was_sent = request.outgoing.sent
         self._withdraw(request, now)
-        text = "no answer in time" if sent else "not connected in time"
-        self._settle(request, DeadlineExceeded(text, outcome="unknown" if sent else "not_done"), now)
+        text = "no answer in time" if was_sent else "not connected in time"
+        self._complete(request, DeadlineExceeded(text, outcome="unknown" if was_sent else "not_done"), now)

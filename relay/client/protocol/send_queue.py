@@ -48,11 +48,11 @@ class SendQueue:
         self.queued_bytes = 0
         self._options = options
         self._effects = effects
-        self._too_large = too_large
+        self._on_too_large = too_large
         self._queue: deque[UnackedFrame] = deque()
         self._suspended: deque[UnackedFrame] = deque()
-        self._ready = False
-        self._writable = True
+        self._is_ready = False
+        self._is_writable = True
 
     @property
     def idle(self) -> bool:
@@ -71,14 +71,13 @@ class SendQueue:
         Raises ``Full`` if the queue is at its limit, unless ``forced`` is true. Forced frames are internal, and their
         number is bounded elsewhere.
         """
-        if self._ready and self._writable and not self._queue and self._window(outgoing):
+        if self._is_ready and self._is_writable and not self._queue and self._fits_window(outgoing):
             self._transmit(outgoing, now)
             return
-        options = self._options
-        if not forced and (
-            self.queued_frames >= options.queue_frames_max
-            or (self.queued_frames and self.queued_bytes + outgoing.size > options.queue_bytes_max)
-        ):
+
+        is_at_frame_limit = self.queued_frames >= self._options.queue_frames_max
+        exceeds_byte_limit = self.queued_frames and self.queued_bytes + outgoing.size > self._options.queue_bytes_max
+        if not forced and (is_at_frame_limit or exceeds_byte_limit):
             raise Full(QUEUE_FULL)
         self._append(outgoing)
 
@@ -95,12 +94,12 @@ class SendQueue:
         self.queued_frames -= 1
         self.queued_bytes -= outgoing.size
         if len(self._queue) > 2 * self.queued_frames + _COMPACT_FROM:
-            self._queue = deque(each for each in self._queue if not each.dropped)
+            self._queue = deque(frame for frame in self._queue if not frame.dropped)
 
     def flush(self, now: float) -> None:
         """Send as many queued frames as the transport and the window allow."""
         self.blocked = False
-        while self._ready and self._writable and self._queue:
+        while self._is_ready and self._is_writable and self._queue:
             outgoing = self._queue[0]
             if outgoing.dropped:
                 self._queue.popleft()
@@ -108,9 +107,10 @@ class SendQueue:
             if outgoing.until <= now:
                 self.withdraw(outgoing)
                 continue
-            if not self._window(outgoing):
+            if not self._fits_window(outgoing):
                 self.blocked = True
                 return
+
             self._queue.popleft()
             self.queued_frames -= 1
             self.queued_bytes -= outgoing.size
@@ -118,14 +118,14 @@ class SendQueue:
 
     def writable(self, yes: bool, now: float) -> None:
         """Pause or resume sending for the transport's flow control."""
-        self._writable = yes
+        self._is_writable = yes
         if yes:
             self.flush(now)
 
     def detach(self) -> None:
         """Stop sending because the transport is gone."""
-        self._ready = False
-        self._writable = True
+        self._is_ready = False
+        self._is_writable = True
         self.blocked = False
 
     def resume(self, received: int, now: float) -> None:
@@ -138,19 +138,21 @@ class SendQueue:
         assert self.ledger is not None
         self.ledger.acknowledge(received)
         expired = stale((*self.ledger.kept, *self._queue), now)
+
         skipped = 0
         for outgoing in self.ledger.kept:
             if outgoing in expired:
                 skipped += 1
                 continue
-            self._skip(skipped)
+            self._report_skipped(skipped)
             skipped = 0
             # These frames are already counted, so they must not go out of band on the new transport.
             self._effects.append(Send(counted(outgoing.message, self.apart)))
-        self._skip(skipped)
-        self._begin(expired, now)
+        self._report_skipped(skipped)
 
-    def _skip(self, frames: int) -> None:
+        self._start_sending(expired, now)
+
+    def _report_skipped(self, frames: int) -> None:
         """Tell the server that a number of stale frames (``frames``) will not be resent.
 
         The server adds that number to its count of received frames, so that the counts of both sides still match.
@@ -158,11 +160,11 @@ class SendQueue:
         if frames:
             self._effects.append(Send(Message(kinds.PONG, fields={kinds.SKIPPED: frames})))
 
-    def _begin(self, expired: set[UnackedFrame], now: float) -> None:
+    def _start_sending(self, expired: set[UnackedFrame], now: float) -> None:
         """Withdraw the frames in ``expired`` and start sending."""
         for outgoing in expired:
             self.withdraw(outgoing)
-        self._ready = True
+        self._is_ready = True
         self.flush(now)
 
     def renew(self, ledger: ResumeBuffer | None) -> int:
@@ -177,10 +179,11 @@ class SendQueue:
         if self.ledger is not None:
             lost = sum(1 for outgoing in self.ledger.kept if not outgoing.bound and not outgoing.message.seq)
         self.ledger = ledger
+
         for outgoing in self._queue:
             if outgoing.bound:
                 outgoing.dropped = True
-        self._suspended = deque(each for each in self._queue if not each.dropped)
+        self._suspended = deque(frame for frame in self._queue if not frame.dropped)
         self._queue = deque()
         self.queued_frames = self.queued_bytes = 0
         return lost
@@ -194,9 +197,9 @@ class SendQueue:
             if not outgoing.dropped:
                 self._append(outgoing)
         self._suspended = deque()
-        self._begin(stale(self._queue, now), now)
+        self._start_sending(stale(self._queue, now), now)
 
-    def _window(self, outgoing: UnackedFrame) -> bool:
+    def _fits_window(self, outgoing: UnackedFrame) -> bool:
         resume_buffer = self.ledger
         if (
             resume_buffer is None
@@ -212,14 +215,16 @@ class SendQueue:
         if message.kind == kinds.PULL and outgoing.deadline != _INF:
             message.fields = message.fields or {}
             message.fields[kinds.DEADLINE_MS] = max(1, int((outgoing.deadline - now) * 1000))
+
         if self.frame_bytes_max and 8 * outgoing.size > self.frame_bytes_max:  # JSON expands a body at most 8 times.
             size = self._exact_size(message)
             if size > self.frame_bytes_max:
                 outgoing.dropped = True
                 limit = self.frame_bytes_max
                 error = f"the message has {size} bytes; the server's limit is {limit} (limits.frame_bytes_max)"
-                self._too_large(outgoing, FrameTooLarge(error), now)
+                self._on_too_large(outgoing, FrameTooLarge(error), now)
                 return
+
         outgoing.sent = True
         if self.ledger is not None and not (self.apart and is_loose(message, self.apart)):
             self.ledger.keep(outgoing)

@@ -23,43 +23,43 @@ class SessionRestorer:
     def __init__(self, requests: Requests, effects: list[Effect]) -> None:
         self._requests = requests
         self._effects = effects
-        self._bound: handshake.BindOptions | None = None
+        self._bind_options: handshake.BindOptions | None = None
         self._will: Message | None = None
 
     def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
         """Bind the session to another user, or unbind it."""
 
-        def answered(result: Message | RelayError, now: float) -> None:
+        def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
-                self._bound = options
+                self._bind_options = options
                 self._effects.append(Resolve(waiter, result))
             else:
                 self._effects.append(Reject(waiter, result))
 
-        self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=answered)
+        self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=on_response)
 
     def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:
         """Set the last will, or remove it if ``message`` has no name."""
 
-        def answered(result: Message | RelayError, now: float) -> None:
+        def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
                 self._will = message if message.name else None
                 self._effects.append(Resolve(waiter, result))
             else:
                 self._effects.append(Reject(waiter, result))
 
-        self._requests.ask(message, waiter, now, timeout_s=timeout_s, fate="again", answer=answered)
+        self._requests.ask(message, waiter, now, timeout_s=timeout_s, fate="again", answer=on_response)
 
     def again(self, now: float) -> None:
         """Repeat the remembered ``bind`` and ``will`` requests in a new session."""
-        if self._bound is not None:
-            self._request(handshake.write(kinds.BIND, self._bound), "bind", now)
+        if self._bind_options is not None:
+            self._request(handshake.write(kinds.BIND, self._bind_options), "bind", now)
         if self._will is not None:
             self._request(msgspec.structs.replace(self._will, seq=0), "will", now)
 
     def _request(self, message: Message, description: str, now: float) -> None:
-        def answered(result: Message | RelayError, now: float) -> None:
+        def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, RelayError):
                 self._effects.append(Notice(description, result))
 
-        self._requests.ask(message, None, now, fate="drop", forced=True, answer=answered)
+        self._requests.ask(message, None, now, fate="drop", forced=True, answer=on_response)

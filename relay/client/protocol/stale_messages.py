@@ -28,15 +28,15 @@ def worth_until(message: Message, now: float) -> float:
 
 def stale(frames: Reversible[UnackedFrame], now: float) -> set[UnackedFrame]:
     """Return the stale frames among ``frames``, which must be ordered oldest first."""
-    found: set[UnackedFrame] = set()
-    newer: set[str] = set()
+    stale_frames: set[UnackedFrame] = set()
+    newer_keys: set[str] = set()
     for outgoing in reversed(frames):
         message = outgoing.message
         if message.seq or message.kind not in _ONEWAY_KINDS or outgoing.dropped:
             continue
         key = latest_key(message)
-        if outgoing.until <= now or key in newer:
-            found.add(outgoing)
+        if outgoing.until <= now or key in newer_keys:
+            stale_frames.add(outgoing)
         if key is not None:
-            newer.add(key)
-    return found
+            newer_keys.add(key)
+    return stale_frames

@@ -3,12 +3,12 @@
 A *listener* is a local object that receives the messages for a name or pattern. All listeners for the same name share
 one *entry*, which corresponds to one subscription on the server. An entry has these fields:
 
-    wanted   the listeners and their options, which are merged into the desired state
-    asked    the options of the pending request, if any
-    known    the options that the server has confirmed in this session, or None
+    wanted     the listeners and their options, which are merged into the desired state
+    requested  the options of the pending request, if any
+    confirmed  the options that the server has confirmed in this session, or None
 
-Whenever ``known`` differs from ``wanted``, the entry sends a request to the server. It has at most one request pending.
-In a new session, ``known`` is reset, so the entry subscribes again. That request is retried for as long as the node is
+Whenever ``confirmed`` differs from ``wanted``, the entry sends a request. It has at most one request pending. In a new
+session, ``confirmed`` is reset, so the entry subscribes again. That request is retried for as long as the node is
 temporarily unavailable. The subscription ends only if the server rejects the request.
 """
 
@@ -36,7 +36,9 @@ It is long enough for a cluster to elect a new leader.
 """
 
 
-class _ListenerRequest(msgspec.Struct, Generic[Options], eq=False):
+class _Interest(msgspec.Struct, Generic[Options], eq=False):
+    """One listener's interest in a name or pattern."""
+
     listener: Any
     options: Options
     pending: Deadline | None = None  # Set until the first confirmation or rejection.
@@ -46,11 +48,11 @@ class _ListenerRequest(msgspec.Struct, Generic[Options], eq=False):
 
 class _Entry(msgspec.Struct, Generic[Options], eq=False):
     name: str
-    wanted: dict[Any, _ListenerRequest[Options]] = {}
-    known: Options | None = None
+    wanted: dict[Any, _Interest[Options]] = {}
+    confirmed: Options | None = None
     request: Request | None = None
-    asked: Options | None = None
-    covers: tuple[_ListenerRequest[Options], ...] = ()
+    requested: Options | None = None
+    awaiting_response: tuple[_Interest[Options], ...] = ()
     expired: bool = False  # Whether it is waiting for a listener's new token.
 
 
@@ -60,8 +62,8 @@ def rank(pattern: str) -> tuple[bool, int, bool]:
     Plain names rank highest, then patterns with more literal segments, and ``*`` ranks above ``**``.
     """
     segments = pattern.split(".")
-    literal = sum(segment not in ("*", "**") for segment in segments)
-    return literal == len(segments), literal, segments[-1] != "**"
+    literal_count = sum(segment not in ("*", "**") for segment in segments)
+    return literal_count == len(segments), literal_count, segments[-1] != "**"
 
 
 def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.SubscribeOptions:
@@ -71,20 +73,23 @@ def merge_subscriptions(options: list[handshake.SubscribeOptions]) -> handshake.
     It uses the highest rate, the most recent role, info and token, and the first listener's replay options.
     """
     first = options[0]
-    rates = [each.max_rate for each in options]
+    newest_first = options[::-1]
+    rates = [listener.max_rate for listener in options]
+    is_rate_limited = all(rates)
+    has_same_tags = all(listener.tags == first.tags for listener in options)
     return handshake.SubscribeOptions(
-        any(each.presence for each in options),
-        next((each.role for each in reversed(options) if each.role), ""),
-        next((each.info for each in reversed(options) if each.info is not None), None),
-        first.since,
-        first.last,
-        first.since_time,
-        first.retained,
-        first.tags if all(each.tags == first.tags for each in options) else None,
-        max(rates) if all(rates) else 0,
-        all(rates) and all(each.latest for each in options),
-        all(each.skip_own for each in options),
-        next((each.token for each in reversed(options) if each.token), ""),
+        presence=any(listener.presence for listener in options),
+        role=next((listener.role for listener in newest_first if listener.role), ""),
+        info=next((listener.info for listener in newest_first if listener.info is not None), None),
+        since=first.since,
+        last=first.last,
+        since_time=first.since_time,
+        retained=first.retained,
+        tags=first.tags if has_same_tags else None,
+        max_rate=max(rates) if is_rate_limited else 0,
+        latest=is_rate_limited and all(listener.latest for listener in options),
+        skip_own=all(listener.skip_own for listener in options),
+        token=next((listener.token for listener in newest_first if listener.token), ""),
     )
 
 
@@ -138,7 +143,7 @@ class InterestRegistry(Generic[Options]):
         self._timeout_s = options.request_timeout_s
         self._effects = effects
         self._entries: dict[str, _Entry[Options]] = {}
-        self._table: PatternTable[_Entry[Options]] = PatternTable()
+        self._patterns: PatternTable[_Entry[Options]] = PatternTable()
         self._get_observer: Callable[[], InterestObserver[Options] | None] = get_observer
 
     def __len__(self) -> int:
@@ -155,23 +160,24 @@ class InterestRegistry(Generic[Options]):
         if name.startswith(GROUP_PREFIX):
             entry = self._entries.get(name)
             return [] if entry is None else list(entry.wanted)
-        return [listener for entry in self._table.match(name) for listener in entry.wanted]
+        return [listener for entry in self._patterns.match(name) for listener in entry.wanted]
 
     def matching(self, name: str) -> list[_Entry[Options]]:
         """Return the entries whose patterns match ``name``. Do not modify the list."""
-        return self._table.match(name)
+        return self._patterns.match(name)
 
     def chosen(self, name: str, wants: Callable[[Options], bool]) -> list[Any]:
         """Return the matching listeners whose options satisfy ``wants``."""
-        found = (each for entry in self._table.match(name) for each in entry.wanted.values())
-        return [each.listener for each in found if wants(each.options)]
+        interests = (interest for entry in self._patterns.match(name) for interest in entry.wanted.values())
+        return [interest.listener for interest in interests if wants(interest.options)]
 
     def best(self, name: str) -> Any:
         """Return the listener of the most specific pattern that matches ``name``, or None."""
-        found = self._table.match(name)
-        if len(found) == 1:
-            return next(iter(found[0].wanted))
-        return next(iter(max(found, key=lambda entry: rank(entry.name)).wanted)) if found else None
+        entries = self._patterns.match(name)
+        if not entries:
+            return None
+        most_specific = entries[0] if len(entries) == 1 else max(entries, key=lambda entry: rank(entry.name))
+        return next(iter(most_specific.wanted))
 
     @property
     def pending(self) -> bool:
@@ -185,12 +191,14 @@ class InterestRegistry(Generic[Options]):
         """
         if self._requests.closed is not None:
             raise self._requests.closed
+
         entry = self._entries.get(name)
         if entry is None:
             entry = self._entries[name] = _Entry(name)
-            self._table.add(name, entry)
+            self._patterns.add(name, entry)
+
         pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(name, listener, now))
-        entry.wanted[listener] = _ListenerRequest(listener, options, pending, renews)
+        entry.wanted[listener] = _Interest(listener, options, pending, renews)
         entry.expired = False
         self._sync(entry, now)
 
@@ -202,8 +210,10 @@ class InterestRegistry(Generic[Options]):
         entry = self._entries.get(name)
         if entry is not None and listener in entry.wanted:
             # Move it to the end, because the most recent token is the one that is sent.
-            listener_request = entry.wanted[listener] = entry.wanted.pop(listener)
-            listener_request.options, listener_request.updated, entry.expired = options, True, False
+            interest = entry.wanted[listener] = entry.wanted.pop(listener)
+            interest.options = options
+            interest.updated = True
+            entry.expired = False
             self._sync(entry, now)
 
     def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:
@@ -213,7 +223,8 @@ class InterestRegistry(Generic[Options]):
             if waiter is not None:
                 self._effects.append(Resolve(waiter, None))
             return
-        _remove(entry, listener)
+
+        _remove_listener(entry, listener)
         if not entry.wanted:
             self._release(entry, waiter, now)
             return
@@ -231,44 +242,44 @@ class InterestRegistry(Generic[Options]):
         entry = self._entries.get(name)
         if entry is None:
             return
-        entry.known = None
-        if entry.request is None and not self._await_token(entry, error):
-            for listener_request in list(entry.wanted.values()):
-                self._refuse(entry, listener_request, error)
+        entry.confirmed = None
+        if entry.request is None and not self._request_new_token(entry, error):
+            for interest in list(entry.wanted.values()):
+                self._refuse(entry, interest, error)
             self._release(entry, None, 0.0)
 
     def renewed(self, now: float) -> None:
         """Restore all entries in a new session."""
         for entry in list(self._entries.values()):
-            entry.known = entry.request = None
-            entry.covers = ()
+            entry.confirmed = entry.request = None
+            entry.awaiting_response = ()
             self._sync(entry, now)
 
     def release_all(self, now: float) -> None:
         """Ask the server to remove all entries, without waiting for it. The listeners remain until :meth:`close`."""
         for entry in self._entries.values():
-            if entry.known is not None:
-                entry.known = None
+            if entry.confirmed is not None:
+                entry.confirmed = None
                 self._send_release(entry.name, None, now)
 
     def close(self, error: RelayError | None) -> None:
         """End every listener because the client has closed."""
         for entry in self._entries.values():
-            for listener_request in entry.wanted.values():
-                if listener_request.pending is not None:
-                    listener_request.pending.cancel()
+            for interest in entry.wanted.values():
+                if interest.pending is not None:
+                    interest.pending.cancel()
                     refusal = ConnectionClosed("the client is closed" + (f": {error}" if error is not None else ""))
-                    self._effects.append(Reject(listener_request.listener, refusal))
+                    self._effects.append(Reject(interest.listener, refusal))
                 else:
-                    self._effects.append(Ended(listener_request.listener, error))
+                    self._effects.append(Ended(interest.listener, error))
         self._entries = {}
-        self._table = PatternTable()
+        self._patterns = PatternTable()
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _await_token(self, entry: _Entry[Options], error: RelayError) -> bool:
+    def _request_new_token(self, entry: _Entry[Options], error: RelayError) -> bool:
         """Ask a listener for a new token if ``error`` reports an expired one. Return whether a listener was asked."""
-        renewers = [each for each in entry.wanted.values() if each.renews and each.pending is None]
+        renewers = [interest for interest in entry.wanted.values() if interest.renews and interest.pending is None]
         if not renewers or not isinstance(error, Expired):
             return False
         entry.expired = True
@@ -278,20 +289,28 @@ class InterestRegistry(Generic[Options]):
     def _sync(self, entry: _Entry[Options], now: float) -> None:
         if entry.request is not None or not entry.wanted or entry.expired:
             return
-        merged = self._merge([each.options for each in entry.wanted.values()])
-        new = tuple(each for each in entry.wanted.values() if each.pending is not None)
-        if merged == entry.known and not (new and getattr(merged, "presence", False)):
-            for each in new:
-                self._confirm(each, None)
+
+        merged = self._merge([interest.options for interest in entry.wanted.values()])
+        unconfirmed = tuple(interest for interest in entry.wanted.values() if interest.pending is not None)
+        needs_member_list = unconfirmed and getattr(merged, "presence", False)
+        if merged == entry.confirmed and not needs_member_list:
+            for interest in unconfirmed:
+                self._confirm(interest, None)
             return
-        entry.asked = merged
-        entry.covers = tuple(
-            each for each in entry.wanted.values() if entry.known is None or each.pending is not None or each.updated
+        self._send_request(entry, merged, now)
+
+    def _send_request(self, entry: _Entry[Options], merged: Options, now: float) -> None:
+        entry.requested = merged
+        entry.awaiting_response = tuple(
+            interest
+            for interest in entry.wanted.values()
+            if entry.confirmed is None or interest.pending is not None or interest.updated
         )
-        for each in entry.covers:
-            each.updated = False
+        for interest in entry.awaiting_response:
+            interest.updated = False
+
         observer = self._get_observer()
-        sent = merged if observer is None else observer.asking(entry.name, merged, entry.known is None)
+        sent = merged if observer is None else observer.asking(entry.name, merged, first=entry.confirmed is None)
         message = handshake.write(self._join_kind, sent, name=entry.name)
         entry.request = self._requests.ask(
             message,
@@ -300,61 +319,66 @@ class InterestRegistry(Generic[Options]):
             timeout_s=float("inf"),
             fate="drop",
             forced=True,
-            answer=lambda result, now: self._answered(entry, sent, result, now),
+            answer=lambda result, now: self._handle_response(entry, sent, result, now),
         )
 
-    def _answered(self, entry: _Entry[Options], sent: Options, result: Message | RelayError, now: float) -> None:
-        covers, entry.covers = entry.covers, ()
+    def _handle_response(self, entry: _Entry[Options], sent: Options, result: Message | RelayError, now: float) -> None:
+        interests = [
+            interest for interest in entry.awaiting_response if entry.wanted.get(interest.listener) is interest
+        ]
+        was_established = any(interest.pending is None for interest in interests)
+        entry.awaiting_response = ()
         entry.request = None
-        current = [each for each in covers if entry.wanted.get(each.listener) is each]
+
         if isinstance(result, Message):
-            entry.known = entry.asked
+            entry.confirmed = entry.requested
             observer = self._get_observer()
             if observer is not None:
                 observer.confirmed(entry.name, sent, result, now)
-            for each in current:
-                if each.pending is not None:
-                    self._confirm(each, result)
+            for interest in interests:
+                if interest.pending is not None:
+                    self._confirm(interest, result)
                 else:
-                    self._effects.append(Renewed(each.listener, result))
-        elif isinstance(result, Unavailable) and result.temporary and any(each.pending is None for each in current):
+                    self._effects.append(Renewed(interest.listener, result))
+        elif isinstance(result, Unavailable) and result.temporary and was_established:
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
-        elif self._await_token(entry, result):
+        elif self._request_new_token(entry, result):
             return
         else:
-            for each in current:
-                self._refuse(entry, each, result)
-            if not current:
-                entry.known = entry.asked  # Removing an unneeded option failed; do not retry.
+            for interest in interests:
+                self._refuse(entry, interest, result)
+            if not interests:
+                entry.confirmed = entry.requested  # Removing an unneeded option failed; do not retry.
+
         if entry.wanted:
             self._sync(entry, now)
         elif self._entries.get(entry.name) is entry:
             self._release(entry, None, now)
 
-    def _confirm(self, listener_request: _ListenerRequest[Options], reply: Message | None) -> None:
-        assert listener_request.pending is not None
-        listener_request.pending.cancel()
-        listener_request.pending = None
-        self._effects.append(Resolve(listener_request.listener, reply))
+    def _confirm(self, interest: _Interest[Options], reply: Message | None) -> None:
+        assert interest.pending is not None
+        interest.pending.cancel()
+        interest.pending = None
+        self._effects.append(Resolve(interest.listener, reply))
 
-    def _refuse(self, entry: _Entry[Options], listener_request: _ListenerRequest[Options], error: RelayError) -> None:
-        first = listener_request.pending is not None
-        _remove(entry, listener_request.listener)
-        self._effects.append(
-            Reject(listener_request.listener, error) if first else Ended(listener_request.listener, error)
-        )
+    def _refuse(self, entry: _Entry[Options], interest: _Interest[Options], error: RelayError) -> None:
+        is_unconfirmed = interest.pending is not None
+        _remove_listener(entry, interest.listener)
+        self._effects.append(Reject(interest.listener, error) if is_unconfirmed else Ended(interest.listener, error))
 
     def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:
         """Remove an entry that has lost its last listener, and notify the server if necessary."""
         del self._entries[entry.name]
-        self._table.remove(entry.name, entry)
+        self._patterns.remove(entry.name, entry)
         observer = self._get_observer()
         if observer is not None:
             observer.released(entry.name)
-        server_knows = entry.known is not None
+
+        server_knows = entry.confirmed is not None
         if entry.request is not None:
-            server_knows = not self._requests.forget(entry.request) or server_knows
+            was_sent = not self._requests.forget(entry.request)
+            server_knows = server_knows or was_sent
             entry.request = None
         if server_knows:
             self._send_release(entry.name, waiter, now)
@@ -362,7 +386,7 @@ class InterestRegistry(Generic[Options]):
             self._effects.append(Resolve(waiter, None))
 
     def _send_release(self, name: str, waiter: Any, now: float) -> None:
-        def answered(result: Message | RelayError, now: float) -> None:
+        def on_response(result: Message | RelayError, now: float) -> None:
             if waiter is None:
                 return
             if isinstance(result, RelayError) and not isinstance(result, NotFound):
@@ -371,24 +395,24 @@ class InterestRegistry(Generic[Options]):
                 self._effects.append(Resolve(waiter, None))
 
         message = Message(self._leave_kind, name)
-        self._requests.ask(message, waiter, now, fate="done", answer=answered, forced=True)
+        self._requests.ask(message, waiter, now, fate="done", answer=on_response, forced=True)
 
     def _expire(self, name: str, listener: Any, now: float) -> None:
         entry = self._entries[name]
-        listener_request = entry.wanted[listener]
-        sent = entry.request is not None and entry.request.outgoing.sent
-        listener_request.pending = None
-        _remove(entry, listener)
-        error = DeadlineExceeded("no answer in time", outcome="unknown" if sent else "not_done")
+        interest = entry.wanted[listener]
+        was_sent = entry.request is not None and entry.request.outgoing.sent
+        interest.pending = None
+        _remove_listener(entry, listener)
+        error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")
         self._effects.append(Reject(listener, error))
         if not entry.wanted:
             self._release(entry, None, now)
 
 
-def _remove(entry: _Entry[Options], listener: Any) -> None:
-    listener_request = entry.wanted.pop(listener)
-    if listener_request.pending is not None:
-        listener_request.pending.cancel()
+def _remove_listener(entry: _Entry[Options], listener: Any) -> None:
+    interest = entry.wanted.pop(listener)
+    if interest.pending is not None:
+        interest.pending.cancel()
 
 
 def subscriptions(
@@ -399,13 +423,15 @@ def subscriptions(
     get_observer: Callable[[], InterestObserver[handshake.SubscribeOptions]],
 ) -> InterestRegistry[handshake.SubscribeOptions]:
     """Create the registry for subscriptions."""
-    join, leave = kinds.SUBSCRIBE, kinds.UNSUBSCRIBE
-    return InterestRegistry(join, leave, merge_subscriptions, requests, deadlines, options, effects, get_observer)
+    return InterestRegistry(
+        kinds.SUBSCRIBE, kinds.UNSUBSCRIBE, merge_subscriptions, requests, deadlines, options, effects, get_observer
+    )
 
 
 def registrations(
     requests: Requests, deadlines: Deadlines, options: ClientOptions, effects: list[Effect]
 ) -> InterestRegistry[handshake.RegisterOptions]:
     """Create the registry for procedure registrations."""
-    join, leave = kinds.REGISTER, kinds.UNREGISTER
-    return InterestRegistry(join, leave, latest_registration, requests, deadlines, options, effects, lambda: None)
+    return InterestRegistry(
+        kinds.REGISTER, kinds.UNREGISTER, latest_registration, requests, deadlines, options, effects, lambda: None
+    )

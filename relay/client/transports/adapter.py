@@ -28,9 +28,9 @@ class TransportAdapter:
         self.transport: Transport | None = None
         self.opening: Task | None = None
         self._driver = driver
-        self._out: list[bytes] = []
+        self._write_buffer: list[bytes] = []
         self.dropped = False
-        self._linger: Task | None = None
+        self._linger_timer: Task | None = None
 
     # --- called by the event loop -----------------------------------------------------------------------------------
 
@@ -65,11 +65,14 @@ class TransportAdapter:
         """Decode incoming bytes and pass the messages to the core."""
         if self.dropped:
             return
-        framing, link = self.framing, self._driver.core.link
+
+        framing = self.framing
+        link = self._driver.core.link
         was_ready = framing.ready
         messages = framing.receive(data)
         if framing.output and self.transport is not None:
-            output, framing.output = framing.output, b""
+            output = framing.output
+            framing.output = b""
             self.transport.write(output)
 
         def feed(now: float) -> None:
@@ -104,9 +107,9 @@ class TransportAdapter:
     def lost(self, reason: str) -> None:
         """Handle a transport that was lost or could not be opened."""
         self.transport = self.opening = None
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
         self._driver.gone(self)
         if not self.dropped:
             self.dropped = True
@@ -116,39 +119,39 @@ class TransportAdapter:
 
     def send(self, frame: bytes) -> None:
         """Buffer a frame until the next ``flush``."""
-        self._out.append(frame)
+        self._write_buffer.append(frame)
 
     def write(self, frame: bytes) -> None:
         """Send a frame now, after any buffered ones."""
-        if self._out or self.transport is None:
-            self._out.append(frame)
+        if self._write_buffer or self.transport is None:
+            self._write_buffer.append(frame)
             self.flush()
         else:
             self.transport.write(frame)
 
     def flush(self) -> None:
         """Send all buffered frames in one write."""
-        if self._out and self.transport is not None:
-            data = b"".join(self._out)
-            self._out = []
+        if self._write_buffer and self.transport is not None:
+            data = b"".join(self._write_buffer)
+            self._write_buffer = []
             self.transport.write(data)
 
     def drop(self, abort: bool) -> None:
         """Close the connection and ignore its further events."""
         self.dropped = True
         if self.transport is not None:
-            self._out.append(self.framing.closing())
+            self._write_buffer.append(self.framing.closing())
             self.flush()
             if abort:
                 self.transport.abort()
             else:
                 runtime = self._driver.runtime
-                self._linger = runtime.call_at(runtime.now() + LINGER_S, self._cut)
+                self._linger_timer = runtime.call_at(runtime.now() + LINGER_S, self._abort_lingering)
                 self.transport.close()
         elif self.opening is not None:
             self.opening.cancel()
 
-    def _cut(self) -> None:
-        self._linger = None
+    def _abort_lingering(self) -> None:
+        self._linger_timer = None
         if self.transport is not None:
             self.transport.abort()

@@ -37,10 +37,10 @@ class DatagramConnection(Transport, Protocol):
 
 def in_turn(places: Iterable[str]) -> list[str]:
     """Return up to ``PLACES_MAX`` addresses in resolver order, alternating IP families (RFC 8305 section 4)."""
-    found = list(dict.fromkeys(places))
-    first = [each for each in found if (":" in each) == (":" in found[0])]
-    others = [each for each in found if each not in first]
-    interleaved = (each for pair in zip_longest(first, others) for each in pair if each is not None)
+    ips = list(dict.fromkeys(places))
+    first_family = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
+    other_family = [ip for ip in ips if ip not in first_family]
+    interleaved = (ip for pair in zip_longest(first_family, other_family) for ip in pair if ip is not None)
     return list(interleaved)[:PLACES_MAX]
 
 
@@ -73,18 +73,20 @@ def maker(address: Address, options: ClientOptions, runtime: Runtime, adapter: T
     if address.scheme == "kcp":
         from relay.client.transports.kcp import KcpConnection
 
-        values: dict[str, Any] = dict(address.kcp)
-        if "mtu" in values:
-            values["mtu"] = int(values["mtu"])
-        kcp = msgspec.structs.replace(options.kcp, **values)
-        return lambda send, shut: KcpConnection(kcp, runtime, adapter, send, shut)
+        overrides: dict[str, Any] = dict(address.kcp)
+        if "mtu" in overrides:
+            overrides["mtu"] = int(overrides["mtu"])
+        kcp = msgspec.structs.replace(options.kcp, **overrides)
+        return lambda send, close: KcpConnection(kcp, runtime, adapter, send, close)
+
     if address.scheme == "quic":
         try:
             from relay.client.transports.quic import QuicConnection
         except ImportError as error:
             raise ConfigError(f"quic: needs aioquic ({error}); {install_hint('quic')}") from None
 
-        return lambda send, shut: QuicConnection(address, options.tls, runtime, adapter, send, shut)
+        return lambda send, close: QuicConnection(address, options.tls, runtime, adapter, send, close)
+
     from relay.client.transports.udp import UdpConnection
 
-    return lambda send, shut: UdpConnection(address, options.secure, runtime, adapter, send, shut)
+    return lambda send, close: UdpConnection(address, options.secure, runtime, adapter, send, close)

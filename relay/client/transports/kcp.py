@@ -38,7 +38,7 @@ def cipher_for(settings: KcpSettings) -> DatagramCipher:
 
 
 class KcpConnection:
-    """A ``DatagramConnection`` over KCP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket."""
+    """A ``DatagramConnection`` over KCP. ``send`` transmits datagrams, and ``shut`` closes the socket."""
 
     def __init__(
         self,
@@ -54,16 +54,16 @@ class KcpConnection:
         self._runtime = runtime
         self._adapter = adapter
         self._send = send
-        self._shut = shut
-        self._high_bytes = self.options.send_window * self.options.mtu
-        self._full = False
-        self._reached = False
+        self._close_socket = shut
+        self._high_water_bytes = self.options.send_window * self.options.mtu
+        self._is_paused = False
+        self._has_server_responded = False
         self._closing = False
         self._closed = False
         self._timer: Task | None = None
         self._timer_at = 0
-        self._zero = int.from_bytes(runtime.random_bytes(4), "little")
-        self._flushing: Task | None = None
+        self._clock_offset_ms = int.from_bytes(runtime.random_bytes(4), "little")
+        self._flush_task: Task | None = None
 
     # --- called by the runtime --------------------------------------------------------------------------------------
 
@@ -77,26 +77,28 @@ class KcpConnection:
     def datagram(self, datagram: bytes) -> None:
         if self._closed:
             return
+
         session = self.session
-        session.receive_datagram(datagram, self._now())
-        if not self._reached and (session.kcp.una or session.kcp.expected):
-            self._reached = True
+        session.receive_datagram(datagram, self._now_ms())
+        if not self._has_server_responded and (session.kcp.una or session.kcp.expected):
+            self._has_server_responded = True
             self._adapter.reached()
+
         data = session.receive()
         if data is not None:
             self._adapter.received(data)
         if self._closed:
             return
-        if self._flushing is None:
+        if self._flush_task is None:
             # Flush after the other pending reads, so that one acknowledgement covers them all.
-            self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
+            self._flush_task = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def refused(self, reason: str) -> None:
         """Handle an ICMP error.
 
         Such an error can be forged, so it closes the connection only if the server has not responded yet.
         """
-        if not self._reached:
+        if not self._has_server_responded:
             self._end(reason)
         else:
             self._adapter.told()
@@ -107,10 +109,10 @@ class KcpConnection:
         if self._closed or self._closing:
             return
         self.session.send(data)
-        if self._flushing is None:
+        if self._flush_task is None:
             self._flush()
-        if not self._full and self.session.kcp.queued_bytes > self._high_bytes:
-            self._full = True
+        if not self._is_paused and self.session.kcp.queued_bytes > self._high_water_bytes:
+            self._is_paused = True
             self._adapter.writable(False)
 
     def close(self) -> None:
@@ -124,54 +126,57 @@ class KcpConnection:
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _now(self) -> int:
-        return int(self._runtime.now() * 1000) + self._zero
+    def _now_ms(self) -> int:
+        return int(self._runtime.now() * 1000) + self._clock_offset_ms
 
     def _flush(self) -> None:
-        self._flushing = None
+        self._flush_task = None
         if self._closed:
             return
-        now = self._now()
+
+        now = self._now_ms()
         session = self.session
         datagrams = session.flush(now)
         if datagrams:
             self._send(datagrams)
+
         queued = session.kcp.queued_bytes
         if session.kcp.dead:
             self._end("the server does not answer")
         elif self._closing and not queued:
             self._end("closed")
         else:
-            if self._full and queued <= self._high_bytes // 2:
-                self._full = False
+            if self._is_paused and queued <= self._high_water_bytes // 2:
+                self._is_paused = False
                 self._adapter.writable(True)
-            self._arm(now)
+            self._schedule_timer(now)
 
-    def _arm(self, now: int) -> None:
-        at = self.session.next_timer()
-        if at is None or self._closed:
+    def _schedule_timer(self, now: int) -> None:
+        wake_at = self.session.next_timer()
+        if wake_at is None or self._closed:
             return
         if self._timer is not None:
-            if self._timer_at <= at:
+            if self._timer_at <= wake_at:
                 return  # The earlier timer will reschedule.
             self._timer.cancel()
-        self._timer_at = at
-        wait_s = max(RESEND_S_MIN, (at - now) / 1000)
-        self._timer = self._runtime.call_at(self._runtime.now() + wait_s, self._due)
 
-    def _due(self) -> None:
+        self._timer_at = wake_at
+        wait_s = max(RESEND_S_MIN, (wake_at - now) / 1000)
+        self._timer = self._runtime.call_at(self._runtime.now() + wait_s, self._handle_timer)
+
+    def _handle_timer(self) -> None:
         self._timer = None
-        if self._flushing is None:
+        if self._flush_task is None:
             self._flush()
 
     def _end(self, reason: str) -> None:
         if self._closed:
             return
         self._closed = True
-        for task in (self._timer, self._flushing):
+        for task in (self._timer, self._flush_task):
             if task is not None:
                 task.cancel()
-        self._timer = self._flushing = None
-        self._shut()
+        self._timer = self._flush_task = None
+        self._close_socket()
         # Deferred, so that the adapter is not re-entered.
         self._runtime.call_at(self._runtime.now(), lambda: self._adapter.lost(reason))

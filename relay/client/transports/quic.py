@@ -59,18 +59,18 @@ def forget_tickets() -> None:
     _tickets.clear()
 
 
-def _remember(ticket_key: str, ticket: SessionTicket) -> None:
-    known = _tickets.setdefault(ticket_key, [])
-    known.append(ticket)
-    del known[:-TICKETS_EACH_MAX]
+def _store_ticket(ticket_key: str, ticket: SessionTicket) -> None:
+    tickets = _tickets.setdefault(ticket_key, [])
+    tickets.append(ticket)
+    del tickets[:-TICKETS_EACH_MAX]
     if len(_tickets) > TICKETS_MAX:
         del _tickets[next(iter(_tickets))]
 
 
-def _ticket(ticket_key: str) -> SessionTicket | None:
-    known = _tickets.get(ticket_key)
-    while known:
-        ticket = known.pop()
+def _pop_ticket(ticket_key: str) -> SessionTicket | None:
+    tickets = _tickets.get(ticket_key)
+    while tickets:
+        ticket = tickets.pop()
         if ticket.is_valid:
             return ticket
     return None
@@ -87,13 +87,14 @@ def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
         max_stream_data=WINDOW_BYTES,
         server_name=files.server_name or host,
     )
+
     try:
         if files.ca:
             with open(files.ca, "rb") as file:
                 config.load_verify_locations(cadata=file.read())
         else:
-            found = ssl.get_default_verify_paths()
-            config.load_verify_locations(cafile=found.cafile, capath=found.capath)
+            system_paths = ssl.get_default_verify_paths()
+            config.load_verify_locations(cafile=system_paths.cafile, capath=system_paths.capath)
         if files.certificate:
             config.load_cert_chain(files.certificate, files.key or None)
     except OSError as error:
@@ -124,39 +125,42 @@ class QuicConnection:
         config = configuration_of(files, address.host)
         # Resumption skips certificate checks, so a ticket is valid only for the trust settings that obtained it.
         self._ticket_key = f"{address.host}:{address.port} {config.server_name} {files.ca} {files.certificate}"
-        config.session_ticket = _ticket(self._ticket_key)
-        self._out_of_band = address.apart
-        self._early = config.session_ticket is not None
+        config.session_ticket = _pop_ticket(self._ticket_key)
+
+        self._out_of_band_flags = address.apart
+        self._has_ticket = config.session_ticket is not None
         self._runtime = runtime
         self._adapter = adapter
         self._send = send
-        self._shut = shut
+        self._close_socket = shut
         self._clock = clock
         self._peer = ("server", 0)  # A placeholder, since the socket is connected.
+
         key = self._ticket_key
         self.link = QuicLink(
             BoundedConnection(
-                config, STREAMS_MAX, STREAM_BYTES_MAX, session_ticket_handler=lambda ticket: _remember(key, ticket)
+                config, STREAMS_MAX, STREAM_BYTES_MAX, session_ticket_handler=lambda ticket: _store_ticket(key, ticket)
             ),
             self,
         )
+
         self.resumed = self.early = False
-        self._prefaced = False
+        self._has_sent_preface = False
         self._buffered: list[Message] = []
-        self._unanswered = 0
-        self._full = False
+        self._unacked_datagrams = 0
+        self._is_paused = False
         self._closing = False
         self._closed = False
         self._timer: Task | None = None
         self._timer_at = 0.0
-        self._flushing: Task | None = None
+        self._flush_task: Task | None = None
 
     # --- called by the runtime --------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the handshake. With a session ticket, the hello is sent immediately."""
         self.link.connection.connect(self._peer, self._clock())
-        if self._early:
+        if self._has_ticket:
             self._adapter.opened(self, reached=False)
         self._flush()
 
@@ -166,13 +170,14 @@ class QuicConnection:
         connection = self.link.connection
         connection.receive_datagram(datagram, self._peer, self._clock())
         self.link.take()
+
         # The event loop delivers datagrams one at a time, and acknowledging each would cost more than processing it. A
         # lone datagram is acknowledged by aioquic's 1 ms timer.
-        self._unanswered += 1
-        if self._unanswered >= ANSWER_AFTER or not connection.confirmed or connection.queued_bytes():
+        self._unacked_datagrams += 1
+        if self._unacked_datagrams >= ANSWER_AFTER or not connection.confirmed or connection.queued_bytes():
             self._flush_soon()
-        elif self._unanswered == 1:
-            self._arm()
+        elif self._unacked_datagrams == 1:
+            self._schedule_timer()
 
     def refused(self, reason: str) -> None:
         """Handle an ICMP error.
@@ -190,17 +195,19 @@ class QuicConnection:
         """Queue framed data, to be sent together in the next event loop iteration."""
         if self._closed or self._closing:
             return
+
         link = self.link
-        if not self._out_of_band:
+        if not self._out_of_band_flags:
             link.write(data)
-        elif not self._prefaced:
-            self._prefaced = True
+        elif not self._has_sent_preface:
+            self._has_sent_preface = True
             link.write(data)
         else:
             self._write_frames(data)
         self._flush_soon()
-        if not self._full and link.connection.queued_bytes() > QUEUE_BYTES_MAX:
-            self._full = True
+
+        if not self._is_paused and link.connection.queued_bytes() > QUEUE_BYTES_MAX:
+            self._is_paused = True
             self._adapter.writable(False)
 
     def close(self) -> None:
@@ -219,7 +226,8 @@ class QuicConnection:
         """Handle data from the session's stream."""
         self._adapter.received(data)
         if self._buffered and self._adapter.ready:
-            buffered, self._buffered = self._buffered, []
+            buffered = self._buffered
+            self._buffered = []
             for message in buffered:
                 self._adapter.apart(message)
 
@@ -235,10 +243,11 @@ class QuicConnection:
 
     def confirmed(self, resumed: bool, early: bool) -> None:
         """Handle the completed handshake, which has authenticated the server."""
-        self.resumed, self.early = resumed, early
-        if self._out_of_band and not self.link.connection.datagram_bytes_max:
+        self.resumed = resumed
+        self.early = early
+        if self._out_of_band_flags and not self.link.connection.datagram_bytes_max:
             self._end("the server accepts no QUIC datagrams; add ?form=json to the address, which needs none")
-        elif self._early:
+        elif self._has_ticket:
             self._adapter.reached()
         else:
             self._adapter.opened(self)
@@ -253,67 +262,74 @@ class QuicConnection:
 
     def _write_frames(self, data: bytes) -> None:
         """Write length-prefixed frames to the stream. Frames marked as out of band are sent separately instead."""
-        link, out_of_band = self.link, self._out_of_band
-        start = at = 0
+        link = self.link
+        out_of_band = self._out_of_band_flags
+        unwritten_start = 0
+        frame_end = 0
         end = len(data)
-        while at < end:
-            frame = at
-            flags = int.from_bytes(data[at + LENGTH_BYTES + FLAGS_AT : at + LENGTH_BYTES + FLAGS_AT + 2])
-            at += LENGTH_BYTES + int.from_bytes(data[at : at + LENGTH_BYTES])
+        while frame_end < end:
+            frame_start = frame_end
+            header_start = frame_start + LENGTH_BYTES
+            frame_end = header_start + int.from_bytes(data[frame_start:header_start])
+            flags = int.from_bytes(data[header_start + FLAGS_AT : header_start + FLAGS_AT + 2])
             # Fast path: few frames have these flags, so the rest are not decoded.
             if flags & out_of_band:
-                message = decode_frame(data[frame + LENGTH_BYTES : at])
+                message = decode_frame(data[header_start:frame_end])
                 if is_loose(message, out_of_band):
-                    link.write(data[start:frame])
-                    link.send_apart(data[frame:at], latest_key(message))
-                    start = at
-        if start < end:
-            link.write(data[start:])
+                    link.write(data[unwritten_start:frame_start])
+                    link.send_apart(data[frame_start:frame_end], latest_key(message))
+                    unwritten_start = frame_end
+
+        if unwritten_start < end:
+            link.write(data[unwritten_start:])
 
     def _flush_soon(self) -> None:
-        if self._flushing is None and not self._closed:
+        if self._flush_task is None and not self._closed:
             # Flush after the other pending reads and writes, so that they can share a datagram.
-            self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
+            self._flush_task = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def _flush(self) -> None:
-        self._flushing = None
+        self._flush_task = None
         if self._closed:
             return
+
         connection = self.link.connection
-        self._unanswered = 0
+        self._unacked_datagrams = 0
         connection.acknowledge_now()
         self._transmit()
         self.link.take()
-        if self._closed or (not self._full and not self._closing):
-            self._arm()
+        if self._closed or (not self._is_paused and not self._closing):
+            self._schedule_timer()
             return
+
         queued = connection.queued_bytes()
         if self._closing and not queued:
             self._end("closed")
             return
-        if self._full and queued * 2 <= QUEUE_BYTES_MAX:
-            self._full = False
+        if self._is_paused and queued * 2 <= QUEUE_BYTES_MAX:
+            self._is_paused = False
             self._adapter.writable(True)
-        self._arm()
+        self._schedule_timer()
 
     def _transmit(self) -> None:
-        sent = self.link.connection.datagrams_to_send(self._clock())
-        if sent:
-            self._send([datagram for datagram, _ in sent])
+        datagrams = self.link.connection.datagrams_to_send(self._clock())
+        if datagrams:
+            self._send([datagram for datagram, _ in datagrams])
 
-    def _arm(self) -> None:
-        at = self.link.connection.get_timer()
-        if at is None or self._closed:
+    def _schedule_timer(self) -> None:
+        wake_at = self.link.connection.get_timer()
+        if wake_at is None or self._closed:
             return
         if self._timer is not None:
-            if self._timer_at <= at:
+            if self._timer_at <= wake_at:
                 return  # The earlier timer will reschedule.
             self._timer.cancel()
-        self._timer_at = at
-        wait_s = max(TIMER_S_MIN, at - self._clock())
-        self._timer = self._runtime.call_at(self._runtime.now() + wait_s, self._due)
 
-    def _due(self) -> None:
+        self._timer_at = wake_at
+        wait_s = max(TIMER_S_MIN, wake_at - self._clock())
+        self._timer = self._runtime.call_at(self._runtime.now() + wait_s, self._handle_timer)
+
+    def _handle_timer(self) -> None:
         self._timer = None
         if not self._closed:
             self.link.connection.handle_timer(self._clock())
@@ -326,10 +342,10 @@ class QuicConnection:
         if self.link.connection.started:
             self.link.close()
             self._transmit()
-        for task in (self._timer, self._flushing):
+        for task in (self._timer, self._flush_task):
             if task is not None:
                 task.cancel()
-        self._timer = self._flushing = None
-        self._shut()
+        self._timer = self._flush_task = None
+        self._close_socket()
         # Deferred, so that the adapter is not re-entered.
         self._runtime.call_at(self._runtime.now(), lambda: self._adapter.lost(reason))

@@ -31,10 +31,10 @@ class SecureFraming:
         self.output = b""
         self._stream = stream
         self._address = address
-        self._known = options.known
+        self._known_servers = options.known
         self._failed: RelayError | None = None
         self._buffered = b""
-        self._handshake = ClientHandshake(random_bytes(32), self._trusts, options.private)
+        self._handshake = ClientHandshake(random_bytes(32), self._is_trusted, options.private)
         self._sealer: StreamSealer | None = None
         self._opener: StreamOpener | None = None
         hello = self._handshake.hello
@@ -57,10 +57,10 @@ class SecureFraming:
         messages: list[Message] = []
         try:
             if self._opener is None:
-                data = self._answered(data)
+                data = self._receive_handshake(data)
             if self._opener is not None:
-                for opened in self._opener.receive(data):
-                    messages += self._stream.receive(opened)
+                for plaintext in self._opener.receive(data):
+                    messages += self._stream.receive(plaintext)
         except RelayError as error:
             self._failed = error
         return messages
@@ -69,28 +69,30 @@ class SecureFraming:
         """Return the record that marks the end of the stream."""
         return b"" if self._sealer is None else self._sealer.end()
 
-    def _answered(self, data: bytes) -> bytes:
+    def _receive_handshake(self, data: bytes) -> bytes:
         """Parse the server's handshake response, and return the data after it."""
         self._buffered += data
         length = int.from_bytes(self._buffered[:LENGTH_BYTES])
-        if len(self._buffered) < LENGTH_BYTES + length or len(self._buffered) < LENGTH_BYTES:
+        response_end = LENGTH_BYTES + length
+        if len(self._buffered) < response_end:
             if length > MESSAGE_BYTES_MAX:
                 raise RemoteProtocolError(
                     "the server does not answer with the secure channel (docs/integrations/secure-channel.md)"
                 )
             return b""
-        answer, rest = self._buffered[LENGTH_BYTES : LENGTH_BYTES + length], self._buffered[LENGTH_BYTES + length :]
-        finish = self._handshake.receive(answer)
+
+        finish = self._handshake.receive(self._buffered[LENGTH_BYTES:response_end])
         keys = self._handshake.keys
         assert keys is not None
         self._sealer = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
         self.output = len(finish).to_bytes(LENGTH_BYTES) + finish + self._sealer.seal(self._stream.opening)
         self.ready = True
-        return rest
+        return self._buffered[response_end:]
 
-    def _trusts(self, identity: bytes) -> bool:
-        found = fingerprint(identity)
+    def _is_trusted(self, identity: bytes) -> bool:
+        presented = fingerprint(identity)
         if self._address.key != FIRST_USE:
-            return found == self._address.key
-        return self._known.setdefault(self._address.known_as, found) == found
+            return presented == self._address.key
+        pinned = self._known_servers.setdefault(self._address.known_as, presented)
+        return presented == pinned

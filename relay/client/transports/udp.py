@@ -36,7 +36,7 @@ TIMER_S_MIN: Final = 0.001
 
 
 class UdpConnection:
-    """A ``DatagramConnection`` over UDP. ``send`` transmits datagrams, and ``shut`` is called once to close the socket."""
+    """A ``DatagramConnection`` over UDP. ``send`` transmits datagrams, and ``shut`` closes the socket."""
 
     def __init__(
         self,
@@ -48,29 +48,31 @@ class UdpConnection:
         shut: Callable[[], object],
     ) -> None:
         self._address = address
-        self._known = options.known
+        self._known_servers = options.known
         self._runtime = runtime
         self._adapter = adapter
         self._send = send
-        self._shut = shut
+        self._close_socket = shut
+
         self._nonce = runtime.random_bytes(packets.NONCE_BYTES)
         self._cookie = packets.NO_COOKIE
-        self._handshake = (
-            ClientHandshake(runtime.random_bytes(32), self._trusts, options.private) if address.key else None
-        )
-        self._finish = b""
+        self._handshake: ClientHandshake | None = None
+        if address.key:
+            self._handshake = ClientHandshake(runtime.random_bytes(32), self._is_trusted, options.private)
+        self._finish_packet = b""
         self._backoff = Backoff(HELLO_AGAIN_S)
-        self._head = b""
+
+        self._header = b""
         self._sealer: DatagramSealer | None = None
         self._opener: DatagramOpener | None = None
         self._rekey_at = 0.0
         self.link: UdpLink | None = None
         self._established = False
-        self._full = False
+        self._is_paused = False
         self._closing = False
         self._closed = False
         self._timer: Task | None = None
-        self._flushing: Task | None = None
+        self._flush_task: Task | None = None
 
     # --- called by the runtime --------------------------------------------------------------------------------------
 
@@ -82,18 +84,23 @@ class UdpConnection:
         """Handle a datagram. Invalid ones are ignored, because anyone could have sent them."""
         if self._closed or not datagram:
             return
+
         packet_type = datagram[0]
         try:
-            if packet_type == packets.PACKET and self.link is not None and datagram[: packets.HEAD_BYTES] == self._head:
-                self._packet(datagram)
+            if (
+                packet_type == packets.PACKET
+                and self.link is not None
+                and datagram[: packets.HEAD_BYTES] == self._header
+            ):
+                self._handle_packet(datagram)
             elif packet_type == packets.RETRY and self.link is None:
                 nonce, cookie = packets.decode_retry(datagram)
                 if nonce == self._nonce and cookie != self._cookie:
                     self._cookie = cookie
                     self._send_handshake()
             elif packet_type == packets.ACCEPT and self.link is None:
-                self._accepted(packets.decode_accept(datagram))
-            elif packet_type == packets.GONE and self.link is not None and datagram[1:] == self._head[1:]:
+                self._handle_accept(packets.decode_accept(datagram))
+            elif packet_type == packets.GONE and self.link is not None and datagram[1:] == self._header[1:]:
                 self._end("the server does not know this connection any more")
         except RemoteProtocolError:
             return
@@ -117,15 +124,18 @@ class UdpConnection:
         link = self.link
         if self._closed or self._closing or link is None:
             return
+
         now = self._runtime.now()
-        at, end = 0, len(data)
-        while at < end:
-            start = at + LENGTH_BYTES
-            at = start + int.from_bytes(data[at:start])
-            self._write(link, data[start:at], now)
+        offset = 0
+        end = len(data)
+        while offset < end:
+            start = offset + LENGTH_BYTES
+            offset = start + int.from_bytes(data[offset:start])
+            self._write(link, data[start:offset], now)
         self._flush_soon()
-        if not self._full and link.waiting_bytes > QUEUE_BYTES_MAX:
-            self._full = True
+
+        if not self._is_paused and link.waiting_bytes > QUEUE_BYTES_MAX:
+            self._is_paused = True
             self._adapter.writable(False)
 
     def close(self) -> None:
@@ -145,8 +155,8 @@ class UdpConnection:
         if self.link is None:
             secure = self._handshake.hello if self._handshake is not None else b""
             self._send([packets.encode_hello(packets.Hello(self._nonce, self._cookie, secure))])
-        elif self._finish and not self._established:
-            self._send([self._finish])
+        elif self._finish_packet and not self._established:
+            self._send([self._finish_packet])
         else:
             self._timer = None
             return
@@ -158,11 +168,12 @@ class UdpConnection:
             self._backoff.increase()
             self._send_handshake()
 
-    def _accepted(self, accept: packets.Accept) -> None:
+    def _handle_accept(self, accept: packets.Accept) -> None:
         if accept.nonce != self._nonce:
             return
+
         overhead = packets.HEAD_BYTES
-        head = bytes((packets.PACKET,)) + accept.connection
+        header = bytes((packets.PACKET,)) + accept.connection
         if self._handshake is not None:
             finish = self._handshake.receive(accept.secure)
             keys = self._handshake.keys
@@ -171,35 +182,39 @@ class UdpConnection:
             self._sealer = DatagramSealer(keys.suite, keys.sending)
             self._opener = DatagramOpener(keys.suite, keys.receiving)
             self._rekey_at = self._runtime.now() + REKEY_S
-            self._finish = bytes((packets.FINISH,)) + accept.connection + finish
-        self._head = head
+            self._finish_packet = bytes((packets.FINISH,)) + accept.connection + finish
+
+        self._header = header
         self.link = UdpLink(packets.MTU_BYTES_DEFAULT - overhead)
         self._backoff.reset()
         self._established = self._handshake is None
         self._send_handshake()
         self._adapter.opened(self)
 
-    def _trusts(self, identity: bytes) -> bool:
-        found = fingerprint(identity)
+    def _is_trusted(self, identity: bytes) -> bool:
+        presented = fingerprint(identity)
         if self._address.key != FIRST_USE:
-            return found == self._address.key
-        return self._known.setdefault(self._address.known_as, found) == found
+            return presented == self._address.key
+        pinned = self._known_servers.setdefault(self._address.known_as, presented)
+        return presented == pinned
 
     # --- packets ------------------------------------------------------------------------------------------------------
 
-    def _packet(self, datagram: bytes) -> None:
+    def _handle_packet(self, datagram: bytes) -> None:
         link = self.link
         assert link is not None
         content: bytes | None = datagram[packets.HEAD_BYTES :]
         if self._opener is not None:
-            content = self._opener.open(datagram[packets.HEAD_BYTES :], self._head)
+            content = self._opener.open(datagram[packets.HEAD_BYTES :], self._header)
         if content is None:
             return
+
         frames = link.receive(content, self._runtime.now())
         if not self._established:
             self._established = True
             self._send_handshake()  # The server has received the finish, so this cancels its retransmission.
         self._flush_soon()
+
         data = b"".join(
             len(frame).to_bytes(LENGTH_BYTES) + frame for frame, reliable in frames if reliable or is_loose_frame(frame)
         )
@@ -217,51 +232,54 @@ class UdpConnection:
             if not message.flags & kinds.LATEST:
                 link.send_once(frame)
             else:
-                link.send_latest(frame, zlib.crc32((latest_key(message) or "").encode()) & 0xFFFF)
+                key_hash = zlib.crc32((latest_key(message) or "").encode()) & 0xFFFF
+                link.send_latest(frame, key_hash)
         except FrameTooLarge as error:
             # The core checks the size of session frames, so this can only be an oversized hello.
             self._runtime.call_at(now, lambda error=error: self._end(str(error)))  # type: ignore[misc]
 
     def _flush_soon(self) -> None:
-        if self._flushing is None and not self._closed:
+        if self._flush_task is None and not self._closed:
             # Flush after the other pending reads and writes, so that they can share a datagram.
-            self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
+            self._flush_task = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def _flush(self) -> None:
-        self._flushing = None
+        self._flush_task = None
         link = self.link
         if self._closed or link is None:
             return
+
         now = self._runtime.now()
-        self._send(self._sealed(link.transmit(now), now))
+        self._send(self._build_datagrams(link.transmit(now), now))
         if self._closing and not link.waiting and not link.in_flight:
             self._end("closed")
         else:
-            if self._full and link.waiting_bytes * 2 <= QUEUE_BYTES_MAX:
-                self._full = False
+            if self._is_paused and link.waiting_bytes * 2 <= QUEUE_BYTES_MAX:
+                self._is_paused = False
                 self._adapter.writable(True)
-            self._arm(link, now)
+            self._schedule_timer(link, now)
 
-    def _sealed(self, contents: list[bytes], now: float) -> list[bytes]:
-        head, sealer = self._head, self._sealer
+    def _build_datagrams(self, contents: list[bytes], now: float) -> list[bytes]:
+        header = self._header
+        sealer = self._sealer
         if sealer is None:
-            return [head + content for content in contents]
+            return [header + content for content in contents]
         if now >= self._rekey_at:
             self._rekey_at = now + REKEY_S
             sealer.rekey()
-        return [head + sealer.seal(content, head) for content in contents]
+        return [header + sealer.seal(content, header) for content in contents]
 
-    def _arm(self, link: UdpLink, now: float) -> None:
-        at = link.next_timer()
+    def _schedule_timer(self, link: UdpLink, now: float) -> None:
+        wake_at = link.next_timer()
         if not self._established:
             return  # The timer is retransmitting the finish. Frames are sent when the server responds.
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if at is not None:
-            self._timer = self._runtime.call_at(max(at, now + TIMER_S_MIN), self._due)
+        if wake_at is not None:
+            self._timer = self._runtime.call_at(max(wake_at, now + TIMER_S_MIN), self._handle_timer)
 
-    def _due(self) -> None:
+    def _handle_timer(self) -> None:
         self._timer = None
         link = self.link
         if link is None or self._closed:
@@ -278,12 +296,12 @@ class UdpConnection:
         if self._closed:
             return
         if self.link is not None:
-            self._send(self._sealed([self.link.end()], self._runtime.now()))
+            self._send(self._build_datagrams([self.link.end()], self._runtime.now()))
         self._closed = True
-        for task in (self._timer, self._flushing):
+        for task in (self._timer, self._flush_task):
             if task is not None:
                 task.cancel()
-        self._timer = self._flushing = None
-        self._shut()
+        self._timer = self._flush_task = None
+        self._close_socket()
         # Deferred, so that the adapter is not re-entered.
         self._runtime.call_at(self._runtime.now(), lambda: self._adapter.lost(reason))

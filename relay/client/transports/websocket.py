@@ -38,20 +38,21 @@ class WebSocketFraming:
         self.ready = False
         self.failed: RelayError | None = None
         self.output = b""
-        json = address.form == "json"
-        self._opcode = websocket.TEXT if json else websocket.BINARY
-        self._write = text.encode_json if json else binary.encode_frame
-        self._read: Callable[[bytes], Message] = text.decode_json if json else binary.decode_frame
-        self._subprotocol = kinds.SUBPROTOCOL_JSON if json else kinds.SUBPROTOCOL_BINARY
+        is_json = address.form == "json"
+        self._opcode = websocket.TEXT if is_json else websocket.BINARY
+        self._encode_payload = text.encode_json if is_json else binary.encode_frame
+        self._decode_payload: Callable[[bytes], Message] = text.decode_json if is_json else binary.decode_frame
+        self._subprotocol = kinds.SUBPROTOCOL_JSON if is_json else kinds.SUBPROTOCOL_BINARY
         self._random_bytes = random_bytes
         self._machine = websocket.WebSocketMachine(False, frame_bytes_max)
-        self._head = b""
+        self._response_buffer = b""
         self._closed = False
-        key = b64encode(random_bytes(16))
-        self._accept = b64encode(hashlib.sha1(key + _GUID, usedforsecurity=False).digest()).decode()
-        self.opening = self._request(address, key.decode())
 
-    def _request(self, address: Address, key: str) -> bytes:
+        key = b64encode(random_bytes(16))
+        self._expected_accept = b64encode(hashlib.sha1(key + _GUID, usedforsecurity=False).digest()).decode()
+        self.opening = self._build_request(address, key.decode())
+
+    def _build_request(self, address: Address, key: str) -> bytes:
         host = f"[{address.host}]" if ":" in address.host else address.host
         lines = (
             f"GET {address.path} HTTP/1.1",
@@ -68,7 +69,7 @@ class WebSocketFraming:
 
     def encode(self, message: Message) -> bytes:
         """Encode ``message`` as one masked WebSocket message."""
-        return websocket.client_frame(self._opcode, self._write(message), self._random_bytes(4))
+        return websocket.client_frame(self._opcode, self._encode_payload(message), self._random_bytes(4))
 
     def receive(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes. A protocol error sets ``failed``."""
@@ -77,7 +78,7 @@ class WebSocketFraming:
             return messages
         try:
             if not self.ready:
-                data = self._handshake(data)
+                data = self._receive_handshake(data)
             if data:
                 self._receive_frames(data, messages)
         except RelayError as error:
@@ -89,52 +90,58 @@ class WebSocketFraming:
         if self._closed or not self.ready:
             return b""
         self._closed = True
-        return self._control(websocket.CLOSE, websocket.close_payload(1000))
+        return self._control_frame(websocket.CLOSE, websocket.close_payload(1000))
 
-    def _control(self, opcode: int, payload: bytes) -> bytes:
+    def _control_frame(self, opcode: int, payload: bytes) -> bytes:
         return websocket.client_frame(opcode, payload, self._random_bytes(4))
 
     def _receive_frames(self, data: bytes, messages: list[Message]) -> None:
         for opcode, payload in self._machine.receive(data):
             if opcode == self._opcode:
-                messages.append(self._read(payload))
+                messages.append(self._decode_payload(payload))
             elif opcode == websocket.PING:
-                self.output += self._control(websocket.PONG, payload)
+                self.output += self._control_frame(websocket.PONG, payload)
             elif opcode == websocket.CLOSE:
                 self._closed = True
-                self.output += self._control(websocket.CLOSE, payload)
+                self.output += self._control_frame(websocket.CLOSE, payload)
             elif opcode != websocket.PONG:
                 raise RemoteProtocolError("a WebSocket message has the wrong type for the subprotocol")
         if self._machine.failed is not None:
             raise self._machine.failed
 
-    def _handshake(self, data: bytes) -> bytes:
+    def _receive_handshake(self, data: bytes) -> bytes:
         """Parse the headers of the handshake response, and return the data after them."""
-        self._head += data
-        head, end, rest = self._head.partition(b"\r\n\r\n")
-        if not end:
-            if len(self._head) > HEAD_BYTES_MAX:
+        self._response_buffer += data
+        head, separator, rest = self._response_buffer.partition(b"\r\n\r\n")
+        if not separator:
+            if len(self._response_buffer) > HEAD_BYTES_MAX:
                 raise RemoteProtocolError("the answer to the WebSocket request is too long")
             return b""
-        self._head = b""
+        self._response_buffer = b""
+
         status, *lines = head.decode("latin-1").split("\r\n")
-        words = status.split(" ", 2)
-        if len(words) < 2 or not words[0].startswith("HTTP/1."):
+        status_fields = status.split(" ", 2)
+        if len(status_fields) < 2 or not status_fields[0].startswith("HTTP/1."):
             raise RemoteProtocolError("the server did not answer the WebSocket request with HTTP")
-        if words[1] != "101":
+        if status_fields[1] != "101":
             raise Unavailable(
-                f"the server answered the WebSocket request with {' '.join(words[1:])}; is the path right?"
+                f"the server answered the WebSocket request with {' '.join(status_fields[1:])}; is the path right?"
             )
+
         headers: dict[str, str] = {}
         for line in lines:
             name, _, value = line.partition(":")
             headers[name.strip().lower()] = value.strip()
-        if headers.get("upgrade", "").lower() != "websocket" or headers.get("sec-websocket-accept") != self._accept:
+        if (
+            headers.get("upgrade", "").lower() != "websocket"
+            or headers.get("sec-websocket-accept") != self._expected_accept
+        ):
             raise RemoteProtocolError("the answer to the WebSocket request is not a WebSocket handshake")
         if headers.get("sec-websocket-protocol") != self._subprotocol:
             raise Unavailable(f"the server does not speak {self._subprotocol} at this path")
         if "sec-websocket-extensions" in headers:
             raise RemoteProtocolError("the server uses a WebSocket extension that the client did not offer")
+
         self.ready = True
         return rest
 

@@ -48,9 +48,9 @@ class DirectMuxSession:
         self._service = service
         self._tasks = tasks
         self._blocked = False
-        direct.on_push(PUSH, self._received)
+        direct.on_push(PUSH, self._handle_push)
         self.mux.attach(self._write, 0)
-        tasks.spawn(self._watch())
+        tasks.spawn(self._close_with_conversation())
 
     async def close(self) -> None:
         """Close the multiplexer and the conversation."""
@@ -72,38 +72,42 @@ class DirectMuxSession:
         """End the conversation because the other side closed the multiplexer."""
         self.direct.abort()
 
-    def _received(self, event: Event) -> None:
+    def _handle_push(self, event: Event) -> None:
         try:
             self.mux.receive(event.body)
         except RelayError as error:
-            self._broken(error)
+            self._abort(error)
 
     def _write(self, data: bytes) -> None:
         step = self.direct.message_bytes_max - ENVELOPE_BYTES
+        has_capacity = True
         try:
-            has_capacity = all([self.direct.tell(PUSH, data[at : at + step]) for at in range(0, len(data), step)])  # noqa: C419
+            for offset in range(0, len(data), step):
+                has_capacity &= self.direct.tell(PUSH, data[offset : offset + step])
         except RelayError as error:
             self.mux.pipe.detach()
-            asyncio.get_running_loop().call_soon(self._broken, error)
+            asyncio.get_running_loop().call_soon(self._abort, error)
             return
+
         if not has_capacity and not self._blocked:
             self._blocked = True
             self.mux.writable(False)
-            self._tasks.spawn(self._wait_for_room())
+            self._tasks.spawn(self._wait_for_window())
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_window(self) -> None:
         try:
             await self.direct.room()
         except RelayError as error:
-            self._broken(error)
+            self._abort(error)
         else:
             self._blocked = False
             self.mux.writable(True)
 
-    async def _watch(self) -> None:
-        self.mux.close(str(await self.direct.wait_closed() or "the conversation has ended"), tell=False)
+    async def _close_with_conversation(self) -> None:
+        error = await self.direct.wait_closed()
+        self.mux.close(str(error or "the conversation has ended"), tell=False)
 
-    def _broken(self, error: RelayError) -> None:
+    def _abort(self, error: RelayError) -> None:
         self.mux.close(str(error), tell=False)
         self.direct.abort()
 
@@ -130,29 +134,32 @@ class Forwards:
         self._on_path = on_path
         self._tasks = Tasks()
         self._services: dict[str, LocalService] = {}
-        self._joined: list[DirectMuxSession] = []
-        self._stops: list[Callable[[], object]] = []
+        self._sessions: list[DirectMuxSession] = []
+        self._cleanups: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self.stop_accepting()
-        await asyncio.gather(*(each.close() for each in self._joined))
+        await asyncio.gather(*(session.close() for session in self._sessions))
         self._tasks.cancel()
 
     @property
     def streams(self) -> int:
         """The number of open connections."""
-        return sum(len(each.mux.streams) for each in self._joined)
+        return sum(len(session.mux.streams) for session in self._sessions)
 
     def offer(self, exposure: Exposure) -> str:
-        """Offer a service to the users in ``exposure.to`` (``**`` for all) and return its name. Raises ``ConfigError``."""
+        """Offer a service to the users in ``exposure.to`` (``**`` for all) and return its name.
+
+        Raises ``ConfigError``.
+        """
         name = exposure.wanted().name or str(target_of(exposure.target).port)
         if name in self._services:
             raise errors.ConfigError(f"two services have the name {name}")
         if not self._services:
-            self._stops.append(self._client.on_direct(self._called, accept=self._accepts))
+            self._cleanups.append(self._client.on_direct(self._handle_conversation, accept=self._accepts))
         self._services[name] = LocalService(exposure, self._tasks.spawn, lambda record: self._on_visit(name, record))
         return name
 
@@ -169,12 +176,15 @@ class Forwards:
             Refused: If the other client does not offer the service to this user.
             ConfigError: If the local address cannot be bound.
         """
-        loop, (host, configured_port) = asyncio.get_running_loop(), target_of(forward.listen)
-        caller = _Caller(lambda: self._call(forward), lambda record: self._on_visit(str(forward.name), record))
-        await caller.joined()
+        loop = asyncio.get_running_loop()
+        host, configured_port = target_of(forward.listen)
+        opener = _SessionOpener(
+            lambda: self._open_session(forward), lambda record: self._on_visit(str(forward.name), record)
+        )
+        await opener.get_session()
 
         def accept() -> asyncio.Protocol:
-            return _Accepted(caller, self._tasks)
+            return _AcceptedConnection(opener, self._tasks)
 
         try:
             if configured_port:
@@ -183,16 +193,18 @@ class Forwards:
                 server = await loop.create_unix_server(accept, host)
         except OSError as error:
             raise errors.ConfigError(f"cannot listen on {target_of(forward.listen)}: {reason_of(error)}") from None
-        self._stops.append(server.close)
+        self._cleanups.append(server.close)
         return int(server.sockets[0].getsockname()[1]) if configured_port else 0
 
     def stop_accepting(self) -> None:
         """Stop accepting conversations and connections. Open ones continue."""
-        stops, self._stops, self._services = self._stops, [], {}
-        for stop in stops:
-            stop()
+        cleanups = self._cleanups
+        self._cleanups = []
+        self._services = {}
+        for cleanup in cleanups:
+            cleanup()
 
-    async def _call(self, forward: Forward) -> DirectMuxSession:
+    async def _open_session(self, forward: Forward) -> DirectMuxSession:
         try:
             direct = await self._client.direct(forward.user, info={PUSH: str(forward.name)})
         except errors.Refused:
@@ -200,7 +212,7 @@ class Forwards:
             hint = f"{forward.user} must run: relay expose tcp {forward.name} --to {user}"
             raise errors.Refused(f"{forward.user} offers this user no service {forward.name}; {hint}") from None
         direct.on_path(lambda path: self._on_path(forward, path))
-        return self._join(direct, None)
+        return self._add_session(direct, None)
 
     def _service(self, user: str, info: object) -> LocalService | None:
         name = info.get(PUSH) if isinstance(info, dict) else None
@@ -210,76 +222,81 @@ class Forwards:
     def _accepts(self, invite: CallInvite) -> bool:
         return self._service(invite.user, invite.info) is not None
 
-    def _called(self, direct: Direct) -> None:
+    def _handle_conversation(self, direct: Direct) -> None:
         service = self._service(direct.user, direct.info)
         if service is None:
             direct.abort()
         else:
-            self._join(direct, service)
+            self._add_session(direct, service)
 
-    def _join(self, direct: Direct, service: LocalService | None) -> DirectMuxSession:
-        joined = DirectMuxSession(direct, service, self._tasks)
-        self._joined = [*(each for each in self._joined if not each.mux.over), joined]
-        return joined
+    def _add_session(self, direct: Direct, service: LocalService | None) -> DirectMuxSession:
+        session = DirectMuxSession(direct, service, self._tasks)
+        self._sessions = [existing for existing in self._sessions if not existing.mux.over]
+        self._sessions.append(session)
+        return session
 
 
-class _Caller:
+class _SessionOpener:
     """Holds the conversation for one forwarded port. If it has ended, a new one is opened when needed."""
 
-    def __init__(self, call: Callable[[], Awaitable[DirectMuxSession]], seen: Callable[[AccessRecord], object]) -> None:
-        self.seen = seen
-        self._call = call
-        self._joined: DirectMuxSession | None = None
-        self._calling = asyncio.Lock()
+    def __init__(
+        self, open_session: Callable[[], Awaitable[DirectMuxSession]], on_access: Callable[[AccessRecord], object]
+    ) -> None:
+        self.on_access = on_access
+        self._open_session = open_session
+        self._session: DirectMuxSession | None = None
+        self._lock = asyncio.Lock()
 
-    async def joined(self) -> DirectMuxSession:
-        async with self._calling:
-            if self._joined is None or self._joined.mux.over:
-                self._joined = await self._call()
-            return self._joined
+    async def get_session(self) -> DirectMuxSession:
+        async with self._lock:
+            if self._session is None or self._session.mux.over:
+                self._session = await self._open_session()
+            return self._session
 
 
-class _Accepted(asyncio.Protocol):
+class _AcceptedConnection(asyncio.Protocol):
     """A connection to a forwarded port, whose input is buffered until a stream has been opened for it.
 
     The buffer may hold several chunks, because the event loop can read once more after reading is paused.
     """
 
-    def __init__(self, caller: _Caller, tasks: Tasks) -> None:
-        self._caller = caller
+    def __init__(self, opener: _SessionOpener, tasks: Tasks) -> None:
+        self._opener = opener
         self._tasks = tasks
-        self._early: list[bytes] = []
+        self._early_data: list[bytes] = []
         self._eof = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._tasks.spawn(self._join())
+        self._tasks.spawn(self._attach_stream())
 
     def data_received(self, data: bytes) -> None:
-        self._early.append(data)
+        self._early_data.append(data)
         self._transport.pause_reading()
 
     def eof_received(self) -> bool:
         self._eof = True
         return True
 
-    async def _join(self) -> None:
+    async def _attach_stream(self) -> None:
         transport = self._transport
         try:
-            stream = (await self._caller.joined()).mux.open(StreamOpenInfo(0), NOBODY)
+            session = await self._opener.get_session()
+            stream = session.mux.open(StreamOpenInfo(0), NOBODY)
         except RelayError as error:
             transport.abort()
-            self._caller.seen(AccessRecord("", error=str(error)))
+            self._opener.on_access(AccessRecord("", error=str(error)))
             return
         if transport.is_closing():
             stream.reset("the connection at the client has broken")
             return
+
         local = LocalConnection(stream)
         transport.set_protocol(local)
         local.connection_made(transport)
         if not self._eof:
             transport.resume_reading()
-        local.data_received(b"".join(self._early))
+        local.data_received(b"".join(self._early_data))
         if self._eof:
             local.eof_received()
 

@@ -29,12 +29,12 @@ class LocalConnection(asyncio.Protocol):
     The stream stays paused until the socket has opened and the initial bytes, ``first``, have been written to it.
     """
 
-    __slots__ = ("_eof", "_first", "_stream", "_transport", "_watcher")
+    __slots__ = ("_eof", "_initial_data", "_observer", "_stream", "_transport")
 
     def __init__(self, stream: Stream, first: bytes = b"", watcher: TrafficObserver | None = None) -> None:
         self._stream = stream
-        self._first = first
-        self._watcher = watcher
+        self._initial_data = first
+        self._observer = watcher
         self._transport: asyncio.Transport | None = None
         self._eof = False
         stream.sink = self
@@ -44,8 +44,8 @@ class LocalConnection(asyncio.Protocol):
 
     def data(self, data: bytes) -> None:
         """Write data from the stream to the local socket."""
-        if self._watcher is not None:
-            self._watcher.inwards(data)
+        if self._observer is not None:
+            self._observer.inwards(data)
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
@@ -61,7 +61,8 @@ class LocalConnection(asyncio.Protocol):
         After an error, the connection is reset so that its peer does not mistake truncated data for a complete
         transfer.
         """
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is None or transport.is_closing():
             return
         if why:
@@ -73,8 +74,12 @@ class LocalConnection(asyncio.Protocol):
 
     def writable(self, yes: bool) -> None:
         """Resume or pause reading from the local socket."""
-        if self._transport is not None and not self._eof:
-            (self._transport.resume_reading if yes else self._transport.pause_reading)()
+        if self._transport is None or self._eof:
+            return
+        if yes:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
 
     # --- asyncio.Protocol -------------------------------------------------------------------------------------------
 
@@ -83,13 +88,13 @@ class LocalConnection(asyncio.Protocol):
         if self._stream.over:
             self.closed("the stream has ended meanwhile")
             return
-        if self._first:
-            self._transport.write(self._first)
+        if self._initial_data:
+            self._transport.write(self._initial_data)
         self._stream.resume()
 
     def data_received(self, data: bytes) -> None:
-        if self._watcher is not None:
-            self._watcher.outwards(data)
+        if self._observer is not None:
+            self._observer.outwards(data)
         self._stream.write(data)
 
     def eof_received(self) -> bool:

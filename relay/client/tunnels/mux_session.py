@@ -46,20 +46,23 @@ class ClientMuxSession:
         """Connect or reconnect. Raises ``Gone`` if the node rejects the ticket, or another ``RelayError``."""
         if address.scheme not in STREAMS:
             raise ConfigError(f"tunnels need a URL with tcp, tls, unix, ws or wss, not {address}")
+
         self.cut()
         hello = HELLO.pack(PREFACE, self.lease.ticket.encode(), self.mux.received)
         connection = self._connection = _MuxConnection(self.mux, hello, address, self._options)
-        loop, tls = asyncio.get_running_loop(), self._options.tls
+        loop = asyncio.get_running_loop()
+        tls = self._options.tls
         try:
             async with asyncio.timeout(self._options.connect_timeout_s):
                 if address.scheme == "unix":
                     await loop.create_unix_connection(lambda: connection, address.path)
                 else:
-                    context, name = (tls_context(tls), tls.server_name or address.host) if address.tls else (None, None)
+                    context = tls_context(tls) if address.tls else None
+                    server_name = (tls.server_name or address.host) if address.tls else None
                     await loop.create_connection(
-                        lambda: connection, address.host, address.port, ssl=context, server_hostname=name
+                        lambda: connection, address.host, address.port, ssl=context, server_hostname=server_name
                     )
-                await connection.greeted.wait()
+                await connection.handshake_done.wait()
         except OSError as error:
             self.cut()
             raise Unavailable(f"no connection for tunnels to {address}: {reason_of(error)}") from None
@@ -68,16 +71,18 @@ class ClientMuxSession:
 
     def cut(self) -> None:
         """Abort the current connection, but keep the session."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.abort()
 
     async def close(self, why: str) -> None:
         """End the session, and wait for the node to read the remaining data and close the connection."""
-        attached, connection = self.attached, self._connection
+        was_attached = self.attached
+        connection = self._connection
         self.mux.close(why)
         try:
-            if attached and connection is not None:
+            if was_attached and connection is not None:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(connection.lost.wait(), self._options.close_timeout_s)
         finally:
@@ -90,6 +95,7 @@ class ClientMuxSession:
             if now - self._attached_at > self.lease.away_s:
                 self.mux.close("the node was unreachable for too long")
             return
+
         self._attached_at = now
         if now - self.mux.heard_at > SILENCE_S:
             self.cut()
@@ -98,7 +104,7 @@ class ClientMuxSession:
             self.mux.ping()
 
 
-class _Raw(StreamFraming):
+class _RawFraming(StreamFraming):
     """Passes raw bytes through ``SecureFraming`` by wrapping them as message bodies."""
 
     def __init__(self, opening: bytes) -> None:
@@ -113,37 +119,38 @@ class _Raw(StreamFraming):
 class _MuxConnection(asyncio.Protocol):
     """One connection of a mux session.
 
-    ``greeted`` is set when the handshake ends. If the handshake failed, ``refusal`` holds the cause.
+    ``handshake_done`` is set when the handshake ends. If the handshake failed, ``refusal`` holds the cause.
     """
 
     def __init__(self, mux: Mux, hello: bytes, address: Address, options: ClientOptions) -> None:
-        self.greeted = asyncio.Event()
+        self.handshake_done = asyncio.Event()
         self.lost = asyncio.Event()
         self.refusal: RelayError | None = None
         self._mux = mux
         self._address = address
         self._hello = hello
-        self._answer: bytes | None = b""
+        self._partial_welcome: bytes | None = b""
         """The part of the node's handshake response received so far, or None once it is complete."""
         self._transport: asyncio.Transport | None = None
         self._secure = None
         if address.key:
             from relay.client.transports.secure import SecureFraming
 
-            self._secure = SecureFraming(_Raw(hello), address, options.secure, os.urandom)
+            self._secure = SecureFraming(_RawFraming(hello), address, options.secure, os.urandom)
 
     def abort(self, reason: RelayError | None = None) -> None:
         """Abort the connection and detach it from the multiplexer."""
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.abort()
-            if self._answer is None:
+            if self._partial_welcome is None:
                 self._mux.pipe.detach()
-        if not self.greeted.is_set():
+        if not self.handshake_done.is_set():
             self.refusal = reason or Unavailable(
                 f"{self._address} rejected the tunnel connection; tunnels do not work through an HTTP proxy"
             )
-        self.greeted.set()
+        self.handshake_done.set()
         self.lost.set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -158,18 +165,19 @@ class _MuxConnection(asyncio.Protocol):
             return
         try:
             if self._secure is not None:
-                data = b"".join([each.body for each in self._secure.receive(data)])
+                data = b"".join([message.body for message in self._secure.receive(data)])
                 self._transport.write(self._secure.output)
                 self._secure.output = b""
                 if self._secure.failed is not None:
                     self.abort(self._secure.failed)
                     return
-            if self._answer is not None:
-                data = self._welcome(self._answer + data)
+
+            if self._partial_welcome is not None:
+                data = self._receive_welcome(self._partial_welcome + data)
             if data:
                 self._mux.receive(data)
         except RelayError as error:
-            if self._answer is None:
+            if self._partial_welcome is None:
                 self._mux.close(str(error))
             self.abort(error)
 
@@ -184,19 +192,20 @@ class _MuxConnection(asyncio.Protocol):
         if self._transport is not None:
             self._mux.writable(True)
 
-    def _welcome(self, data: bytes) -> bytes:
+    def _receive_welcome(self, data: bytes) -> bytes:
         """Parse the node's handshake response, and return the data after it."""
-        self._answer = data
-        if data[:1] > b"\x01":
+        self._partial_welcome = data
+        if data[:1] > b"\x01":  # A welcome starts with a Boolean, so this is another protocol.
             self.abort()
         if len(data) < WELCOME.size or self._transport is None:
             return b""
-        known, received = WELCOME.unpack_from(data)
-        if not known:
+
+        is_ticket_valid, received = WELCOME.unpack_from(data)
+        if not is_ticket_valid:
             raise Gone("the node does not know this client's tunnels", temporary=True)
-        self._answer = None
+        self._partial_welcome = None
         self._mux.attach(self._write, received)
-        self.greeted.set()
+        self.handshake_done.set()
         return data[WELCOME.size :]
 
     def _write(self, data: bytes) -> None:

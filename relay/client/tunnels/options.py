@@ -19,8 +19,8 @@ LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_6: Final = "::1"
 UNIX: Final = "unix:"
 _HOST: Final = re.compile(r"[\w.:%-]*\Z")
-_NAME: Final = "small letters, digits, - and ."
-_PATH: Final = "a path such as /api"
+_NAME_HINT: Final = "small letters, digits, - and ."
+_PATH_HINT: Final = "a path such as /api"
 
 
 class Target(NamedTuple):
@@ -40,6 +40,7 @@ def target_of(text: str | int) -> Target:
     original = text = str(text).strip()
     if text.startswith(UNIX) and text != UNIX:
         return Target(text.removeprefix(UNIX), 0)
+
     scheme, is_url, rest = text.partition("://")
     if is_url:
         text, _, path = rest.partition("/")
@@ -52,9 +53,11 @@ def target_of(text: str | int) -> Target:
             raise ConfigError(f"{original}: a tunnel exposes the whole service; remove the path, or use --path /{path}")
         if text.endswith("]") or ":" not in text:
             text += ":80"
+
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
-    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65_535 and _HOST.match(host)):
+    is_valid_port = port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65_535
+    if not is_valid_port or not _HOST.match(host):
         raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {original!r}")
     return Target(host or LOOPBACK, int(port))
 
@@ -65,7 +68,10 @@ def hosts_of(text: str | int) -> tuple[str, ...]:
     A port without a host refers to this machine. Both loopback addresses are returned in that case, because a service
     that listens on ``localhost`` may use either IPv4 or IPv6.
     """
-    return (LOOPBACK, LOOPBACK_6) if str(text).strip().lstrip(":").isdecimal() else (target_of(text).host,)
+    is_port_only = str(text).strip().lstrip(":").isdecimal()
+    if is_port_only:
+        return (LOOPBACK, LOOPBACK_6)
+    return (target_of(text).host,)
 
 
 class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -94,6 +100,7 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise ConfigError("only http tunnels have a Host header")
         if self.to and self.kind != "tcp":
             raise ConfigError("only tcp can be forwarded between clients")
+
         fields = {name: getattr(self, name) for name in TunnelRequest.__struct_fields__}
         try:
             return msgspec.convert(
@@ -107,10 +114,10 @@ def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> Con
     """Convert an ``Exposure`` validation error to a readable message that does not quote a regular expression."""
     field = str(error).rpartition("$.")[2].rstrip("`")
     expected = {
-        "name": _NAME,
-        "host": _NAME,
-        "path": _PATH,
-        "health_path": _PATH,
+        "name": _NAME_HINT,
+        "host": _NAME_HINT,
+        "path": _PATH_HINT,
+        "health_path": _PATH_HINT,
         "host_header": "HOST or HOST:PORT",
     }.get(field)
     return ConfigError(str(error) if expected is None else f"{field}: expected {expected}, got {fields[field]!r}")

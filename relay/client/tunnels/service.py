@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 CONNECT_S: Final = 10.0
 CHECK_S: Final = 2.0
-_REQUEST: Final = re.compile(rb"([A-Z]{3,16}) ([!-~]{1,2048}) HTTP/1\.[01]\r\n")
-_ANSWER: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})")
+_REQUEST_LINE: Final = re.compile(rb"([A-Z]{3,16}) ([!-~]{1,2048}) HTTP/1\.[01]\r\n")
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})")
 _FORWARDED: Final = re.compile(rb"\r\nx-forwarded-for: *([0-9a-f.:]{1,45})[,\r]", re.IGNORECASE)
 
 
@@ -74,43 +74,46 @@ class LocalService:
         self.target = target_of(exposure.target)
         self._hosts = hosts_of(exposure.target)
         self._spawn = spawn
-        self._seen = seen
+        self._on_access = seen
 
     def take(self, stream: Stream, opening: StreamOpenInfo, visitor: str = "") -> None:
         """Connect a new stream to the service.
 
         If ``visitor`` is given, the connection's access record shows it instead of the external client's address.
         """
-        exposure, watcher = self.exposure, None
-        if self._seen is not None and exposure.kind == "http":
-            watcher = _Requests(self._seen, opening.host)
-        first = proxy_header.header(exposure.proxy_protocol, opening) if exposure.proxy_protocol else b""
-        self._spawn(self._join(stream, LocalConnection(stream, first, watcher), visitor or opening.host))
+        exposure = self.exposure
+        observer = None
+        if self._on_access is not None and exposure.kind == "http":
+            observer = _HttpObserver(self._on_access, opening.host)
+        header = proxy_header.header(exposure.proxy_protocol, opening) if exposure.proxy_protocol else b""
+        self._spawn(self._connect_stream(stream, LocalConnection(stream, header, observer), visitor or opening.host))
 
     async def answers(self) -> bool:
         """Run one health check, and return whether it passed."""
-        exposure, (host, port) = self.exposure, self.target
+        exposure = self.exposure
+        host, port = self.target
         writer = None
         try:
             async with asyncio.timeout(CHECK_S):
                 if port:
-                    reader, writer = await self._connect(lambda each: asyncio.open_connection(each, port))
+                    reader, writer = await self._try_hosts(lambda candidate: asyncio.open_connection(candidate, port))
                 else:
                     reader, writer = await asyncio.open_unix_connection(host)
                 if exposure.proxy_protocol:
                     writer.write(proxy_header.header(exposure.proxy_protocol, StreamOpenInfo(0)))
                 if not exposure.health_path:
                     return True
+
                 writer.write(f"GET {exposure.health_path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
-                found = _ANSWER.match(await reader.readexactly(len("HTTP/1.1 200")))
-                return found is not None and 200 <= int(found[1]) < 400
+                status_line = _STATUS_LINE.match(await reader.readexactly(len("HTTP/1.1 200")))
+                return status_line is not None and 200 <= int(status_line[1]) < 400
         except (OSError, EOFError):
             return False
         finally:
             if writer is not None:
                 writer.close()
 
-    async def _connect(self, connect: Callable[[str], Awaitable[T]]) -> T:
+    async def _try_hosts(self, connect: Callable[[str], Awaitable[T]]) -> T:
         """Call ``connect`` with each of the target's hosts until one accepts. Otherwise raise the first error."""
         errors = []
         for host in self._hosts:
@@ -120,55 +123,67 @@ class LocalService:
                 errors.append(error)
         raise errors[0]
 
-    async def _join(self, stream: Stream, local: LocalConnection, client_address: str) -> None:
-        loop, (host, port) = asyncio.get_running_loop(), self.target
+    async def _connect_stream(self, stream: Stream, local: LocalConnection, client_address: str) -> None:
+        loop = asyncio.get_running_loop()
+        host, port = self.target
         try:
             async with asyncio.timeout(CONNECT_S):
                 if port:
-                    await self._connect(lambda each: loop.create_connection(lambda: local, each, port))
+                    await self._try_hosts(lambda candidate: loop.create_connection(lambda: local, candidate, port))
                 else:
                     await loop.create_unix_connection(lambda: local, host)
         except OSError as error:
             reason = f"{self.target}: {reason_of(error)}"
             stream.reset(reason)
-            if self._seen is not None:
-                self._seen(AccessRecord(client_address, error=reason))
+            if self._on_access is not None:
+                self._on_access(AccessRecord(client_address, error=reason))
         else:
-            if self._seen is not None and self.exposure.kind != "http":
-                self._seen(AccessRecord(client_address))
+            if self._on_access is not None and self.exposure.kind != "http":
+                self._on_access(AccessRecord(client_address))
 
 
-class _Requests:
+class _HttpObserver:
     """Extracts access records from the HTTP traffic of one connection. They are only used for display.
 
     The node's proxy never pipelines requests, and it sends all headers in one chunk. Requests and responses therefore
     alternate, and it is enough to inspect the first chunk of each.
     """
 
-    def __init__(self, seen: Callable[[AccessRecord], object], client_address: str) -> None:
-        self._seen = seen
+    def __init__(self, on_access: Callable[[AccessRecord], object], client_address: str) -> None:
+        self._on_access = on_access
         self._client_address = client_address
         self._pending_record: AccessRecord | None = None
         self._upgraded = False
 
     def inwards(self, data: bytes) -> None:
-        found = None if self._pending_record or self._upgraded else _REQUEST.match(data)
-        if found is not None:
-            forwarded = _FORWARDED.search(data, 0, data.find(b"\r\n\r\n") + 2)
-            client_address = forwarded[1].decode() if forwarded else self._client_address
-            self._pending_record = AccessRecord(
-                client_address, b" ".join(found.groups()).decode(), seconds=time.monotonic()
-            )
+        if self._pending_record is not None or self._upgraded:
+            return
+        request_line = _REQUEST_LINE.match(data)
+        if request_line is None:
+            return
+
+        headers_end = data.find(b"\r\n\r\n") + 2
+        forwarded = _FORWARDED.search(data, 0, headers_end)
+        client_address = forwarded[1].decode() if forwarded else self._client_address
+        method_and_path = b" ".join(request_line.groups()).decode()
+        # Until the response arrives, ``seconds`` holds the start time.
+        self._pending_record = AccessRecord(client_address, method_and_path, seconds=time.monotonic())
 
     def outwards(self, data: bytes) -> None:
-        found = _ANSWER.match(data) if self._pending_record else None
-        if (
-            found is not None
-            and self._pending_record is not None
-            and (found[1] == b"101" or not found[1].startswith(b"1"))
-        ):
-            record, self._pending_record, self._upgraded = self._pending_record, None, found[1] == b"101"
-            self._seen(record._replace(status=int(found[1]), seconds=time.monotonic() - record.seconds))
+        record = self._pending_record
+        if record is None:
+            return
+        status_line = _STATUS_LINE.match(data)
+        if status_line is None:
+            return
+
+        status = int(status_line[1])
+        is_upgrade = status == 101
+        if 100 <= status < 200 and not is_upgrade:
+            return  # An interim response; the final one follows.
+        self._pending_record = None
+        self._upgraded = is_upgrade
+        self._on_access(record._replace(status=status, seconds=time.monotonic() - record.seconds))
 
 
 def reason_of(error: OSError) -> str:

@@ -89,22 +89,22 @@ class Tunnels:
     ) -> None:
         self.tunnels: dict[int, Tunnel] = {}
         self._client = client
-        self._allow = [target_of(each) for each in allow]
+        self._allowed_targets = [target_of(target) for target in allow]
         self._on_visit = on_visit
         self._on_change = on_change
         self._numbers = count(1)
-        self._services = _Services()
+        self._router = _TunnelRouter()
         self._mux_session: ClientMuxSession | None = None
-        self._former: list[ClientMuxSession] = []
-        self._leased_in: object = None
+        self._draining_sessions: list[ClientMuxSession] = []
+        self._lease_owner: object = None
         """The session ID and the node for which the current multiplexed connection was set up."""
         self._tasks = Tasks()
-        self._stepping = asyncio.Lock()
-        self._stops: list[Callable[[], object]] = []
+        self._reconcile_lock = asyncio.Lock()
+        self._cleanups: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
-        await self._step()
-        self._stops = [
+        await self._reconcile()
+        self._cleanups = [
             self._client.on_push(f"{PREFIX}.closed", self._closed_by_node).stop,
             self._client.on_call(f"{PREFIX}.asked", self._handle_open_command),
         ]
@@ -114,26 +114,28 @@ class Tunnels:
 
     async def __aexit__(self, *_: object) -> None:
         self._tasks.cancel()
-        for stop in self._stops:
+        for stop in self._cleanups:
             stop()
         for tunnel in list(self.tunnels.values()):
             self._end(tunnel, None)
-        await asyncio.gather(*(each.close("the client has stopped") for each in self._mux_sessions()))
+        await asyncio.gather(*(session.close("the client has stopped") for session in self._mux_sessions()))
 
     @property
     def streams(self) -> int:
         """The number of open connections."""
-        return sum(len(each.mux.streams) for each in self._mux_sessions())
+        return sum(len(session.mux.streams) for session in self._mux_sessions())
 
     async def expose(self, exposure: Exposure) -> Tunnel:
         """Open a tunnel and keep it open. Raises ``RelayError`` if the node rejects it or does not respond."""
         if exposure.to:
             raise errors.ConfigError("a service restricted to certain users needs Forwards.offer, not a tunnel")
+
         number = next(self._numbers)
         on_visit = self._on_visit
-        seen = None if on_visit is None else lambda record: on_visit(tunnel, record)
-        tunnel: Tunnel = Tunnel(number, exposure.wanted(), LocalService(exposure, self._tasks.spawn, seen))
-        self.tunnels[number] = self._services.tunnels[number] = tunnel
+        on_access = None if on_visit is None else lambda record: on_visit(tunnel, record)
+        tunnel: Tunnel = Tunnel(number, exposure.wanted(), LocalService(exposure, self._tasks.spawn, on_access))
+        self.tunnels[number] = self._router.tunnels[number] = tunnel
+
         try:
             await asyncio.wait_for(tunnel.opened.wait(), self._client.options.request_timeout_s)
         except TimeoutError:
@@ -141,12 +143,12 @@ class Tunnels:
         if tunnel.closed.is_set() and tunnel.error is not None:
             raise tunnel.error
         if exposure.health_s or exposure.health_path:
-            self._tasks.spawn(self._check(tunnel))
+            self._tasks.spawn(self._monitor_health(tunnel))
         return tunnel
 
     async def withdraw(self, tunnel: Tunnel) -> None:
         """Close a tunnel to new connections. Open ones continue. Raises ``RelayError``."""
-        async with self._stepping:
+        async with self._reconcile_lock:
             self.tunnels.pop(tunnel.number, None)
             try:
                 await self._client.call(f"{PREFIX}.close", tunnel.number)
@@ -159,29 +161,32 @@ class Tunnels:
         backoff = Backoff(LOOK_S, AGAIN_S_MAX)
         while self._client.state != "closed":
             try:
-                async with self._stepping:
-                    await self._step()
+                async with self._reconcile_lock:
+                    await self._reconcile()
                 backoff.reset()
             except RelayError as error:
                 log.info("tunnels: %s", error)
                 backoff.increase()
             await asyncio.sleep(backoff.delay_s)
+
         reason = await self._client.wait_closed()
         for tunnel in list(self.tunnels.values()):
             self._end(tunnel, reason or errors.ConnectionClosed("the client is closed"))
 
-    async def _step(self) -> None:
-        client, mux_session = self._client, self._mux_session
-        session = client.welcome.session, client.welcome.node
-        if mux_session is None or mux_session.mux.over or session != self._leased_in:
-            mux_session = await self._lease()
-            self._leased_in = session
+    async def _reconcile(self) -> None:
+        client = self._client
+        mux_session = self._mux_session
+        owner = client.welcome.session, client.welcome.node
+        if mux_session is None or mux_session.mux.over or owner != self._lease_owner:
+            mux_session = await self._acquire_lease()
+            self._lease_owner = owner
         if not mux_session.attached:
             try:
                 await mux_session.connect(client.address)
             except errors.Gone:
-                self._leased_in = None
+                self._lease_owner = None
                 raise
+
         for tunnel in list(self.tunnels.values()):
             if tunnel.carrier is not mux_session:
                 await self._open(tunnel, mux_session)
@@ -190,81 +195,93 @@ class Tunnels:
                 await client.call(f"{PREFIX}.health", {"number": tunnel.number, "healthy": healthy})
                 tunnel.told_healthy = healthy
                 self._on_change(tunnel)
-        failed = [each.error for each in self.tunnels.values() if each.error is not None]
-        if failed:
-            raise failed[0]
 
-    async def _lease(self) -> ClientMuxSession:
-        before = self._mux_session
-        ticket = "" if before is None or before.mux.over else before.lease.ticket
+        failures = [tunnel.error for tunnel in self.tunnels.values() if tunnel.error is not None]
+        if failures:
+            raise failures[0]
+
+    async def _acquire_lease(self) -> ClientMuxSession:
+        previous = self._mux_session
+        ticket = "" if previous is None or previous.mux.over else previous.lease.ticket
         try:
-            lease = _read(await self._client.call(f"{PREFIX}.carrier", ticket), Lease)
+            lease = _decode_body(await self._client.call(f"{PREFIX}.carrier", ticket), Lease)
         except (errors.Denied, errors.Unsupported) as error:
             for tunnel in list(self.tunnels.values()):
                 self._end(tunnel, error)
             raise
-        if before is not None and lease.ticket == ticket:
-            for tunnel in [each for each in self.tunnels.values() if each.carrier is before]:
-                if tunnel.number not in lease.tunnels:
+
+        if previous is not None and lease.ticket == ticket:
+            for tunnel in list(self.tunnels.values()):
+                if tunnel.carrier is previous and tunnel.number not in lease.tunnels:
                     self._end(tunnel, errors.Gone("the node closed the tunnel while the client was disconnected"))
-            return before
-        if before is not None:
-            self._former.append(before)
-        self._mux_session = ClientMuxSession(lease, self._services, self._client.options)
+            return previous
+
+        if previous is not None:
+            self._draining_sessions.append(previous)
+        self._mux_session = ClientMuxSession(lease, self._router, self._client.options)
         return self._mux_session
 
     async def _open(self, tunnel: Tunnel, mux_session: ClientMuxSession) -> None:
         try:
             request = {"number": tunnel.number, "wanted": tunnel.wanted}
-            granted = _read(await self._client.call(f"{PREFIX}.open", request), TunnelGrant)
+            granted = _decode_body(await self._client.call(f"{PREFIX}.open", request), TunnelGrant)
             host = self._client.address.host or LOOPBACK
             if granted.secret:
-                await self._flow(tunnel, mux_session, host, granted)
+                await self._open_udp_flows(tunnel, mux_session, host, granted)
         except RelayError as error:
             tunnel.error = error
             if isinstance(error, errors.NotFound):
-                self._leased_in = None
+                self._lease_owner = None
             # A node that is shutting down may still hold the tunnel's previous name or port.
             name_in_use = tunnel.url and isinstance(error, errors.Conflict)
             if not (name_in_use or error.temporary or error.outcome == "unknown"):
                 self._end(tunnel, error)
             return
+
         if tunnel.closed.is_set():
             self._end(tunnel, tunnel.error)
             await self._client.call(f"{PREFIX}.close", tunnel.number)
             return
+
         tunnel.wanted = msgspec.structs.replace(tunnel.wanted, name=granted.name, port=granted.port)
         tunnel.url = granted.url.replace("://:", f"://[{host}]:" if ":" in host else f"://{host}:")
-        tunnel.carrier, tunnel.error, tunnel.told_healthy = mux_session, None, True
+        tunnel.carrier = mux_session
+        tunnel.error = None
+        tunnel.told_healthy = True
         tunnel.opened.set()
         self._on_change(tunnel)
 
-    async def _flow(self, tunnel: Tunnel, mux_session: ClientMuxSession, host: str, granted: TunnelGrant) -> None:
+    async def _open_udp_flows(
+        self, tunnel: Tunnel, mux_session: ClientMuxSession, host: str, granted: TunnelGrant
+    ) -> None:
         try:
-            addresses = await place_of(*tunnel.service.target), await place_of(host, granted.port)
+            service_address = await place_of(*tunnel.service.target)
+            node_address = await place_of(host, granted.port)
         except OSError as error:
             raise errors.Unavailable(f"{tunnel.service.target}: {reason_of(error)}") from None
         if tunnel.flows is not None:
             tunnel.flows.close()
-        tunnel.flows = UdpFlows(*addresses, granted.secret, partial(mux_session.mux.datagram, tunnel.number))
+        send_over_mux = partial(mux_session.mux.datagram, tunnel.number)
+        tunnel.flows = UdpFlows(service_address, node_address, granted.secret, send_over_mux)
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
             for mux_session in self._mux_sessions():
                 mux_session.tick()
-            for mux_session in [each for each in self._former if not (each.attached and each.mux.streams)]:
-                self._former.remove(mux_session)
+            drained = [session for session in self._draining_sessions if not (session.attached and session.mux.streams)]
+            for mux_session in drained:
+                self._draining_sessions.remove(mux_session)
                 self._tasks.spawn(mux_session.close("the client has gone to another node"))
             for tunnel in self.tunnels.values():
                 if tunnel.flows is not None:
                     tunnel.flows.tick()
 
-    async def _check(self, tunnel: Tunnel) -> None:
-        failed = FAILED_CHECKS - 1  # A failure of the first check counts immediately.
+    async def _monitor_health(self, tunnel: Tunnel) -> None:
+        failures = FAILED_CHECKS - 1  # A failure of the first check counts immediately.
         while not tunnel.closed.is_set():
-            failed = 0 if await tunnel.service.answers() else failed + 1
-            tunnel.healthy = failed < FAILED_CHECKS
+            failures = 0 if await tunnel.service.answers() else failures + 1
+            tunnel.healthy = failures < FAILED_CHECKS
             with suppress(TimeoutError):
                 await asyncio.wait_for(tunnel.closed.wait(), tunnel.service.exposure.health_s or HEALTH_S)
 
@@ -273,14 +290,14 @@ class Tunnels:
     def _closed_by_node(self, event: Event) -> None:
         if event.sender_session:
             return
-        closed = _read(event, TunnelClosedNotice)
-        if closed.number in self.tunnels:
-            self._end(self.tunnels[closed.number], errors.Gone(closed.why))
+        notice = _decode_body(event, TunnelClosedNotice)
+        if notice.number in self.tunnels:
+            self._end(self.tunnels[notice.number], errors.Gone(notice.why))
 
     async def _handle_open_command(self, event: Event) -> str:
-        request = _read(event, OpenTunnelCommand)
-        if event.sender_session or target_of(request.target) not in self._allow:
-            allowed = ", ".join(map(str, self._allow)) or "nothing"
+        request = _decode_body(event, OpenTunnelCommand)
+        if event.sender_session or target_of(request.target) not in self._allowed_targets:
+            allowed = ", ".join(map(str, self._allowed_targets)) or "nothing"
             raise errors.Denied(f"the client does not allow tunnels to {request.target}; it allows {allowed}")
         exposure = Exposure(
             kind=request.wanted.kind, name=request.wanted.name, port=request.wanted.port, target=request.target
@@ -295,7 +312,7 @@ class Tunnels:
         if tunnel.closed.is_set():
             return
         # Keep the route briefly, because streams that the node has already opened may still be in flight.
-        asyncio.get_running_loop().call_later(AGAIN_S_MAX, self._services.tunnels.pop, tunnel.number, None)
+        asyncio.get_running_loop().call_later(AGAIN_S_MAX, self._router.tunnels.pop, tunnel.number, None)
         tunnel.error = error
         tunnel.closed.set()
         tunnel.opened.set()
@@ -303,11 +320,11 @@ class Tunnels:
             self._on_change(tunnel)
 
     def _mux_sessions(self) -> list[ClientMuxSession]:
-        return self._former if self._mux_session is None else [self._mux_session, *self._former]
+        return self._draining_sessions if self._mux_session is None else [self._mux_session, *self._draining_sessions]
 
 
-class _Services:
-    """Routes streams and datagrams from the node by tunnel number. The node can therefore reach only exposed services."""
+class _TunnelRouter:
+    """Routes streams and datagrams from the node by tunnel number, so the node can reach only exposed services."""
 
     def __init__(self) -> None:
         self.tunnels: dict[int, Tunnel] = {}
@@ -328,7 +345,7 @@ class _Services:
         log.info("tunnels: %s", reason)
 
 
-def _read(event: Event, kind: type[T]) -> T:
+def _decode_body(event: Event, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(event.body, type=kind)
     except msgspec.DecodeError as error:

@@ -29,7 +29,8 @@ Place = tuple[Any, ...]
 
 async def place_of(host: str, port: int) -> Place:
     """Resolve a UDP destination. Raises ``OSError``."""
-    family, _, _, _, address = (await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM))[0]
+    results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+    family, _, _, _, address = results[0]
     return family, address
 
 
@@ -40,9 +41,9 @@ class _Socket:
     buffers without limit, and it drops empty datagrams.
     """
 
-    def __init__(self, address: Place, received: Callable[[bytes], None]) -> None:
+    def __init__(self, address: Place, on_datagram: Callable[[bytes], None]) -> None:
         self.used_at = time.monotonic()
-        self._received = received
+        self._on_datagram = on_datagram
         self._loop = asyncio.get_running_loop()
         self._socket = socket.socket(address[0], socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
@@ -70,7 +71,7 @@ class _Socket:
             except OSError:  # There is no more data, or an earlier send caused an ICMP error.
                 return
             self.used_at = time.monotonic()
-            self._received(data)
+            self._on_datagram(data)
 
 
 class UdpFlows:
@@ -84,13 +85,13 @@ class UdpFlows:
 
     def __init__(self, service: Place, node: Place, secret: bytes, through: Callable[[int, bytes], object]) -> None:
         self._service = service
-        self._through = through
+        self._send_over_mux = through
         self._flows: dict[int, _Socket] = {}
         self._direct_path = DatagramPath(secret, at_node=False)
         self._last_received_at = self._probed_at = -inf
         self._direct_socket: _Socket | None = None
         with suppress(OSError):  # Without a UDP route, everything goes over the mux session.
-            self._direct_socket = _Socket(node, self._from_node)
+            self._direct_socket = _Socket(node, self._receive_from_node)
         self.tick()
 
     @property
@@ -100,50 +101,62 @@ class UdpFlows:
 
     def receive(self, flow: int, data: bytes) -> None:
         """Forward an external client's datagram to the service."""
-        found = self._flows.get(flow)
-        if found is None:
+        flow_socket = self._flows.get(flow)
+        if flow_socket is None:
             if len(self._flows) >= FLOWS_MAX:
-                self._flows.pop(min(self._flows, key=lambda each: self._flows[each].used_at)).close()
+                least_recent = min(self._flows, key=lambda number: self._flows[number].used_at)
+                self._flows.pop(least_recent).close()
             try:
-                found = self._flows[flow] = _Socket(self._service, lambda answer: self._answer(flow, answer))
+                flow_socket = self._flows[flow] = _Socket(
+                    self._service, lambda answer: self._forward_to_node(flow, answer)
+                )
             except OSError:  # Out of descriptors, or no route. Drop it; the next datagram retries.
                 return
-        found.send(data)
+        flow_socket.send(data)
 
     def tick(self) -> None:
         """Periodically probe the direct path and expire idle flows."""
         now = time.monotonic()
         if now - self._probed_at >= PROBE_S:
             self._probe()
-            for flow in [flow for flow, each in self._flows.items() if now - each.used_at > IDLE_S]:
+            idle_flows = [flow for flow, flow_socket in self._flows.items() if now - flow_socket.used_at > IDLE_S]
+            for flow in idle_flows:
                 self._flows.pop(flow).close()
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in filter(None, (self._direct_socket, *self._flows.values())):
-            each.close()
-        self._flows, self._direct_socket = {}, None
+        if self._direct_socket is not None:
+            self._direct_socket.close()
+            self._direct_socket = None
+        for flow_socket in self._flows.values():
+            flow_socket.close()
+        self._flows = {}
 
-    def _answer(self, flow: int, data: bytes) -> None:
+    def _forward_to_node(self, flow: int, data: bytes) -> None:
         if self.beside:
-            self._send(flow, data)
+            self._send_direct(flow, data)
         else:
-            self._through(flow, data)
+            self._send_over_mux(flow, data)
 
-    def _send(self, flow: int, data: bytes) -> None:
+    def _send_direct(self, flow: int, data: bytes) -> None:
         if self._direct_socket is not None:
             for packet in self._direct_path.pack(flow, data):
                 self._direct_socket.send(packet)
 
     def _probe(self) -> None:
         self._probed_at = time.monotonic()
-        self._send(PROBE, bytes([self.beside]))
+        self._send_direct(PROBE, bytes([self.beside]))
 
-    def _from_node(self, packet: bytes) -> None:
-        whole = self._direct_path.unpack(packet)
-        if whole is not None and whole[0] != PROBE:
-            self.receive(*whole)
-        elif whole is not None:
-            self._last_received_at = time.monotonic()
-            if whole[1] != b"\x01":
-                self._probe()
+    def _receive_from_node(self, packet: bytes) -> None:
+        unpacked = self._direct_path.unpack(packet)
+        if unpacked is None:
+            return
+        flow, data = unpacked
+        if flow != PROBE:
+            self.receive(flow, data)
+            return
+
+        self._last_received_at = time.monotonic()
+        is_path_confirmed = data == b"\x01"
+        if not is_path_confirmed:
+            self._probe()

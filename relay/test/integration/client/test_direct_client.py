@@ -170,7 +170,7 @@ class Scenes:
 
         async def pull(name: str, body: Any, **options: Any) -> Event:
             reply = await ann.pull(name, body, **options)
-            await self.until(lambda: any(b"hello" in each.message.body for each in calls._early))
+            await self.until(lambda: any(b"hello" in each.message.body for each in calls._early_events))
             with self.case.assertRaises(errors.NoReceiver):
                 await calls.call({"user": "nobody"}, WAIT_S)
             return reply

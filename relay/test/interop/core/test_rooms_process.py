@@ -94,7 +94,7 @@ class NodesTests(ArenaCase):
                 self.assertEqual((far.tick > tick, second.metrics()['relay_rooms{pattern="arena.*"}']), (True, 1))
                 # A session that begins anew takes up its seat.
                 session = ann.welcome.session
-                ann._core.link._resume = None
+                ann._core.link._resume_key = None
                 assert ann._driver._adapter is not None
                 ann._driver._adapter.lost("cut")
                 await until(lambda: ann.state == "ready" and ann.welcome.session != session)

@@ -178,7 +178,9 @@ class Recovering(SynchronousTestCase):
     def test_the_check_can_fail(self) -> None:
         """A client that does not look at offsets is found out."""
         world = World(("mem.1",), 10)
-        world.joined.client._kinds[kinds.EVENT] = lambda message, now: world.joined.client.positions._deliver(message)
+        world.joined.client._frame_handlers[kinds.EVENT] = lambda message, now: world.joined.client.positions._deliver(
+            message
+        )
         for step in (("publish", "mem.1", 2), ("swallowed", "", 1), ("publish", "mem.1", 2)):
             world.step(*step)
         world.settle()
