@@ -284,16 +284,18 @@ class RemoteError(RelayError):
         self.number = number
 
 
-def _subclasses(of: type[RelayError]) -> list[type[RelayError]]:
-    found = []
-    for each in of.__subclasses__():
-        found.append(each)
-        found.extend(_subclasses(each))
-    return found
+def _subclasses(base: type[RelayError]) -> list[type[RelayError]]:
+    descendants = []
+    for subclass in base.__subclasses__():
+        descendants.append(subclass)
+        descendants.extend(_subclasses(subclass))
+    return descendants
 
 
 BY_CODE: dict[int, type[RelayError]] = {
-    each.code: each for each in _subclasses(RelayError) if each not in (RemoteError, ApplicationError)
+    error_class.code: error_class
+    for error_class in _subclasses(RelayError)
+    if error_class not in (RemoteError, ApplicationError)
 }
 
 
@@ -313,7 +315,7 @@ def from_wire(number: int, message: str, *, temporary: bool, outcome: Outcome, d
     """
     if number >= APPLICATION_CODE_MIN:
         return ApplicationError(message, app_code=number, data=data, temporary=temporary, outcome=outcome)
-    known = BY_CODE.get(number)
-    if known is None:
+    error_class = BY_CODE.get(number)
+    if error_class is None:
         return RemoteError(message, number, temporary=temporary, outcome=outcome)
-    return known(message, temporary=temporary, outcome=outcome)
+    return error_class(message, temporary=temporary, outcome=outcome)

@@ -72,13 +72,13 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 class PluginHook:
     """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
 
-    __slots__ = ("_awaited", "_function", "_operations", "label")
+    __slots__ = ("_function", "_is_awaited", "_timer", "label")
 
     def __init__(self, label: str, function: Callable[..., Any], operations: CallTimer, awaited: bool = True) -> None:
         self.label = label
-        self._awaited = awaited
+        self._is_awaited = awaited
         self._function = function
-        self._operations = operations
+        self._timer = operations
 
     def selects(self, kind: int, name: str) -> bool:
         """Return whether this message hook runs for the messages with this kind and name."""
@@ -86,31 +86,33 @@ class PluginHook:
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
         """Call the hook and return its result, or a Deferred if the hook suspends."""
-        operations = self._operations
-        started_at = operations.now()
+        timer = self._timer
+        started_at = timer.now()
         try:
             result = self._function(*args)
             if isinstance(result, CoroutineType):
-                result = run(result, operations, self.label)
+                result = run(result, timer, self.label)
         except APPLICATION_EXCEPTIONS as error:
-            operations.spent(self.label, operations.now() - started_at)
-            raise self._refusal(error) from error
+            timer.spent(self.label, timer.now() - started_at)
+            raise self._error_for_client(error) from error
+
         # Fast path: a plain hook.
         if result is None or isinstance(result, Message):
-            spent_s = operations.now() - started_at
-            operations.spent(self.label, spent_s)
-            if operations.on_hook is not None:
-                operations.on_hook(self.label, args, result, spent_s)
+            spent_s = timer.now() - started_at
+            timer.spent(self.label, spent_s)
+            if timer.on_hook is not None:
+                timer.on_hook(self.label, args, result, spent_s)
             return result
-        return Deferred.fromCoroutine(self._wait(result, started_at, args))
+        return Deferred.fromCoroutine(self._await_result(result, started_at, args))
 
-    async def _wait(self, result: Any, started_at: float, args: tuple[Any, ...]) -> Result:
-        operations = self._operations
-        operation = None
-        if self._awaited:
-            operation = operations.begin(self.label, started_at)
+    async def _await_result(self, result: Any, started_at: float, args: tuple[Any, ...]) -> Result:
+        timer = self._timer
+        timed_call = None
+        if self._is_awaited:
+            timed_call = timer.begin(self.label, started_at)
         else:
-            operations.spent(self.label, operations.now() - started_at)
+            timer.spent(self.label, timer.now() - started_at)
+
         try:
             result = await result
             if result is not None and not isinstance(result, Message):
@@ -118,20 +120,21 @@ class PluginHook:
         except CancelledError:
             raise
         except APPLICATION_EXCEPTIONS as error:
-            raise self._refusal(error) from error
+            raise self._error_for_client(error) from error
         finally:
-            if operation is not None:
-                operations.end(operation)
-        if operations.on_hook is not None:
-            operations.on_hook(self.label, args, result, operations.now() - started_at)
+            if timed_call is not None:
+                timer.end(timed_call)
+
+        if timer.on_hook is not None:
+            timer.on_hook(self.label, args, result, timer.now() - started_at)
         return result
 
-    def _refusal(self, error: BaseException) -> RelayError:
+    def _error_for_client(self, error: BaseException) -> RelayError:
         """Return the error to send to the client. Must be called while ``error`` is being handled."""
         if isinstance(error, RelayError):
-            self._operations.errors[self.label] += 1
+            self._timer.errors[self.label] += 1
             return error
-        self._operations.failed(self.label, "the hook")
+        self._timer.failed(self.label, "the hook")
         return Refused(f"refused by {self.label.partition('.')[0]}")
 
 
@@ -147,13 +150,17 @@ class ScopedHook(PluginHook):
         self._patterns = tuple(patterns)
 
     def selects(self, kind: int, name: str) -> bool:
-        return kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL) and any(matches(each, name) for each in self._patterns)
+        if kind not in (kinds.PUBLISH, kinds.PUSH, kinds.PULL):
+            return False
+        return any(matches(pattern, name) for pattern in self._patterns)
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
         message = args[1]
         # A call or push with a procedure field is routed by that field, so either name selects it.
         names = {message.name, message.get(kinds.PROCEDURE, message.name)}
-        return super().__call__(*args) if any(self.selects(message.kind, each) for each in names) else None
+        if any(self.selects(message.kind, name) for name in names):
+            return super().__call__(*args)
+        return None
 
 
 class Hooks:
@@ -171,49 +178,57 @@ class Hooks:
     def __init__(self, clock: IReactorTime, slow_operation_ms: int = 100, plugins: Iterable[Any] = ()) -> None:
         # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
         self._clock = clock
-        self._operations = CallTimer(clock, slow_operation_ms)
-        self._paced: list[LoopingCall] = []
+        self._timer = CallTimer(clock, slow_operation_ms)
+        self._tick_loops: list[LoopingCall] = []
         self._background: set[Deferred[Any]] = set()
         self._ticking: set[PluginHook] = set()
-        self.seconds = self._operations.seconds
-        self.errors = self._operations.errors
+        self.seconds = self._timer.seconds
+        self.errors = self._timer.errors
         self.use(plugins)
 
     def use(self, plugins: Iterable[Any]) -> None:
         """Replace the current plugins with ``plugins`` and rebuild the hooks."""
         self._plugins = list(plugins)
-        steps = {hook: self._steps(hook, self._plugins) for hook in HOOKS}
-        self.accept: Callable[[IPeer], Awaitable[None] | None] | None = self._checks(steps["accept"])
-        self.before_message: Rewrite | None = _rewrites(steps["before_message"])
-        self.before_publish: Rewrite | None = _rewrites(steps["before_publish"])
-        self.before_subscribe: Callable[[Session, str, Any], Awaitable[None] | None] | None = self._checks(
+        steps = {hook: self._collect_steps(hook, self._plugins) for hook in HOOKS}
+        self.accept: Callable[[IPeer], Awaitable[None] | None] | None = self._combine_checks(steps["accept"])
+        self.before_message: Rewrite | None = _combine_rewrites(steps["before_message"])
+        self.before_publish: Rewrite | None = _combine_rewrites(steps["before_publish"])
+        self.before_subscribe: Callable[[Session, str, Any], Awaitable[None] | None] | None = self._combine_checks(
             steps["before_subscribe"]
         )
-        self.after_message: Callable[[Session, Message], None] | None = self._notifications(steps["after_message"])
-        self.session_started: Callable[[Session], None] | None = self._notifications(steps["session_started"])
-        self.session_lost: Callable[[Session, str], None] | None = self._notifications(steps["session_lost"])
-        self.session_resumed: Callable[[Session], None] | None = self._notifications(steps["session_resumed"])
-        self.session_ended: Callable[[Session, str], None] | None = self._notifications(steps["session_ended"])
-        self.tick: Callable[[float], None] | None = self._tick(
-            self._steps("tick", [each for each in self._plugins if not hasattr(each, "tick_s")])
+
+        self.after_message: Callable[[Session, Message], None] | None = self._combine_notifications(
+            steps["after_message"]
         )
-        self._combined = {getattr(self, hook): steps[hook] for hook in MESSAGE_HOOKS}
+        self.session_started: Callable[[Session], None] | None = self._combine_notifications(steps["session_started"])
+        self.session_lost: Callable[[Session, str], None] | None = self._combine_notifications(steps["session_lost"])
+        self.session_resumed: Callable[[Session], None] | None = self._combine_notifications(steps["session_resumed"])
+        self.session_ended: Callable[[Session, str], None] | None = self._combine_notifications(steps["session_ended"])
+
+        default_rate_plugins = [plugin for plugin in self._plugins if not hasattr(plugin, "tick_s")]
+        self.tick: Callable[[float], None] | None = self._combine_ticks(
+            self._collect_steps("tick", default_rate_plugins)
+        )
+        self._steps_by_hook = {getattr(self, hook): steps[hook] for hook in MESSAGE_HOOKS}
 
     def selects(self, kind: int, name: str) -> bool:
         """Return whether any hook runs for the messages with this kind and name."""
         hooks = (self.before_message, self.after_message, self.before_publish if kind == kinds.PUBLISH else None)
-        return any(
-            hook not in self._combined or any(step.selects(kind, name) for step in self._combined[hook])
-            for hook in hooks
-            if hook is not None
-        )
+        for hook in hooks:
+            if hook is None:
+                continue
+            steps = self._steps_by_hook.get(hook)
+            # A hook that was assigned directly has no steps, and runs for every message.
+            if steps is None or any(step.selects(kind, name) for step in steps):
+                return True
+        return False
 
     def follow(self, told: Callable[[str, tuple[Any, ...], object, float], None] | None) -> None:
         """Set the callback that runs after each hook (``CallTimer.on_hook``). Pass None to remove it.
 
         The callback receives the hook's label, arguments, result and duration in seconds.
         """
-        self._operations.on_hook = told
+        self._timer.on_hook = told
 
     def add(self, plugin: Any) -> None:
         """Add a plugin whose hooks run after the existing ones."""
@@ -223,49 +238,57 @@ class Hooks:
         """Start all plugins in order. If one fails, stop those already started and raise ``ConfigError``."""
         for number, plugin in enumerate(self._plugins):
             try:
-                await _maybe(plugin, "start", node)
+                await _call_if_defined(plugin, "start", node)
             except APPLICATION_EXCEPTIONS as error:
                 log.failure("the plugin {name} failed to start", name=plugin.name)
                 await self._stop_plugins(self._plugins[:number])
                 raise ConfigError(f"the plugin {plugin.name} failed to start: {error}") from error
+
         for plugin in self._plugins:
-            tick = self._tick(self._steps("tick", [plugin])) if hasattr(plugin, "tick_s") else None
+            tick = self._combine_ticks(self._collect_steps("tick", [plugin])) if hasattr(plugin, "tick_s") else None
             if tick is not None:
                 # LoopingCall keeps a fixed rate: missed ticks are skipped, not made up.
-                paced = LoopingCall(lambda tick=tick: tick(self._clock.seconds()))
-                paced.clock = self._clock
-                paced.start(plugin.tick_s, now=False)
-                self._paced.append(paced)
+                tick_loop = LoopingCall(lambda tick=tick: tick(self._clock.seconds()))
+                tick_loop.clock = self._clock
+                tick_loop.start(plugin.tick_s, now=False)
+                self._tick_loops.append(tick_loop)
 
     async def stop(self) -> None:
         """Cancel running hooks, then stop all plugins in reverse order."""
-        self._operations.stop()
-        for paced in self._paced:
-            paced.stop()
-        self._paced = []
-        for each in list(self._background):
-            each.cancel()
+        self._timer.stop()
+        for tick_loop in self._tick_loops:
+            tick_loop.stop()
+        self._tick_loops = []
+        for deferred in list(self._background):
+            deferred.cancel()
         await self._stop_plugins(self._plugins)
 
     @staticmethod
     async def _stop_plugins(plugins: Sequence[Any]) -> None:
         for plugin in reversed(plugins):
             try:
-                await _maybe(plugin, "stop")
+                await _call_if_defined(plugin, "stop")
             except APPLICATION_EXCEPTIONS:  # the remaining plugins must still be stopped
                 log.failure("the plugin {name} failed to stop", name=plugin.name)
 
-    def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
+    def _collect_steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
         steps: list[PluginHook] = []
         for plugin in plugins:
-            if (function := getattr(plugin, hook, None)) is not None:
-                arguments = f"{plugin.name}.{hook}", function, self._operations, hook in AWAITED
-                patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
-                steps.append(PluginHook(*arguments) if patterns is None else ScopedHook(*arguments, patterns))
+            function = getattr(plugin, hook, None)
+            if function is None:
+                continue
+
+            label = f"{plugin.name}.{hook}"
+            is_awaited = hook in AWAITED
+            patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
+            if patterns is None:
+                steps.append(PluginHook(label, function, self._timer, is_awaited))
+            else:
+                steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns))
         return steps
 
     @staticmethod
-    def _checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
+    def _combine_checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
         """Combine hooks that reject a request by raising an exception. Their return values are ignored."""
         if not steps:
             return None
@@ -274,30 +297,30 @@ class Hooks:
             for number, step in enumerate(steps):
                 result = step(*args)
                 if isinstance(result, Deferred):
-                    return Deferred.fromCoroutine(rest(result, steps[number + 1 :], args))
+                    return Deferred.fromCoroutine(run_remaining(result, steps[number + 1 :], args))
             return None
 
-        async def rest(result: Awaitable[object], others: list[PluginHook], args: tuple[Any, ...]) -> None:
-            await result
-            for step in others:
-                result_ = step(*args)
-                if isinstance(result_, Deferred):
-                    await result_
+        async def run_remaining(pending: Awaitable[object], remaining: list[PluginHook], args: tuple[Any, ...]) -> None:
+            await pending
+            for step in remaining:
+                result = step(*args)
+                if isinstance(result, Deferred):
+                    await result
 
         return check
 
-    def _notifications(self, steps: list[PluginHook]) -> Callable[..., None] | None:
+    def _combine_notifications(self, steps: list[PluginHook]) -> Callable[..., None] | None:
         """Combine notification hooks, which run in the background and cannot reject anything."""
         if not steps:
             return None
 
-        def tell(*args: Any) -> None:
+        def notify(*args: Any) -> None:
             for step in steps:
-                self._start(step, args)
+                self._start_notification(step, args)
 
-        return tell
+        return notify
 
-    def _tick(self, steps: list[PluginHook]) -> Callable[[float], None] | None:
+    def _combine_ticks(self, steps: list[PluginHook]) -> Callable[[float], None] | None:
         """Combine tick hooks. A plugin is skipped while its previous tick is still running."""
         if not steps:
             return None
@@ -305,17 +328,17 @@ class Hooks:
         def tick(now_s: float) -> None:
             for step in steps:
                 if step not in self._ticking:
-                    waiting = self._start(step, (now_s,))
-                    if waiting is not None:
+                    deferred = self._start_notification(step, (now_s,))
+                    if deferred is not None:
                         self._ticking.add(step)
-                        waiting.addBoth(self._ticked, step)
+                        deferred.addBoth(self._finish_tick, step)
 
         return tick
 
-    def _ticked(self, _: object, step: PluginHook) -> None:
+    def _finish_tick(self, _: object, step: PluginHook) -> None:
         self._ticking.discard(step)
 
-    def _start(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:
+    def _start_notification(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:
         """Call a notification hook.
 
         If the hook is asynchronous and does not finish at once, track it as a background task and return its Deferred.
@@ -323,22 +346,24 @@ class Hooks:
         if len(self._background) >= BACKGROUND_MAX:
             self.errors[step.label] += 1
             return None
+
         try:
             result = step(*args)
         except RelayError:
             return None  # already counted, and logged unless the plugin itself raised a RelayError
         if not isinstance(result, Deferred):
             return None
+
         self._background.add(result)
 
-        def over(_: object) -> None:
+        def untrack(_: object) -> None:
             self._background.discard(result)
 
-        result.addBoth(over)
+        result.addBoth(untrack)
         return result
 
 
-def _rewrites(steps: list[PluginHook]) -> Rewrite | None:
+def _combine_rewrites(steps: list[PluginHook]) -> Rewrite | None:
     """Combine hooks that may replace the message."""
     if not steps:
         return None
@@ -351,22 +376,22 @@ def _rewrites(steps: list[PluginHook]) -> Rewrite | None:
             if isinstance(result, Message):
                 message = result
                 continue
-            return Deferred.fromCoroutine(rest(result, number + 1, session, message))
+            return Deferred.fromCoroutine(run_remaining(result, number + 1, session, message))
         return message
 
-    async def rest(result: Awaitable[Result], number: int, session: Session, message: Message) -> Message:
-        message = await result or message
-        for step in steps[number:]:
-            found = step(session, message)
-            if isinstance(found, Deferred):
-                found = await found
-            message = found or message
+    async def run_remaining(pending: Awaitable[Result], start: int, session: Session, message: Message) -> Message:
+        message = await pending or message
+        for step in steps[start:]:
+            replacement = step(session, message)
+            if isinstance(replacement, Deferred):
+                replacement = await replacement
+            message = replacement or message
         return message
 
     return rewrite
 
 
-async def _maybe(plugin: Any, method: str, *args: object) -> None:
+async def _call_if_defined(plugin: Any, method: str, *args: object) -> None:
     """Call an optional plugin method, and await its result if it is asynchronous."""
     function = getattr(plugin, method, None)
     if function is not None:

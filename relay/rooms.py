@@ -173,7 +173,8 @@ class Room:
         Each value must have ``x`` and ``y`` as keys or attributes. The spatial index is built once and shared by the
         views of all members.
         """
-        grids, key = self.runner.grids, (id(things), radius)
+        grids = self.runner.grids
+        key = (id(things), radius)
         if key not in grids:
             grids[key] = Grid(things, radius)
         return grids[key].around(x, y)
@@ -192,11 +193,14 @@ class Grid:
 
     def around(self, x: float, y: float) -> dict[Any, Any]:
         """Return the entries within ``radius`` of the point (x, y)."""
-        column, row, square = x // self._radius, y // self._radius, self._radius**2
-        return {
-            key: self._things[key]
-            for across in (column - 1, column, column + 1)
-            for down in (row - 1, row, row + 1)
-            for its_x, its_y, key in self._cells.get((across, down), ())
-            if (its_x - x) ** 2 + (its_y - y) ** 2 <= square
-        }
+        column = x // self._radius
+        row = y // self._radius
+        radius_squared = self._radius**2
+
+        nearby = {}
+        for cell_column in (column - 1, column, column + 1):
+            for cell_row in (row - 1, row, row + 1):
+                for thing_x, thing_y, key in self._cells.get((cell_column, cell_row), ()):
+                    if (thing_x - x) ** 2 + (thing_y - y) ** 2 <= radius_squared:
+                        nearby[key] = self._things[key]
+        return nearby

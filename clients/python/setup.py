@@ -36,6 +36,7 @@ INCLUDED = (
     "relay/util/backoff.py",
     "relay/util/extras.py",
     "relay/util/log_throttle.py",
+    "relay/util/node_ids.py",
     "relay/wire/**/*.py",
 )
 EXCLUDED = ("relay/client/tx.py", "relay/wire/grpc_*.py", "relay/wire/protobuf*.py", "relay/wire/upgrade.py")

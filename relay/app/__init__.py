@@ -177,7 +177,7 @@ class Route:
         method = self.puller
         if method is None or method.takes_context:
             return None
-        return _direct(self._application, method, bytes_max)
+        return _build_fast_handler(self._application, method, bytes_max)
 
     def push(self, session: Session, message: Message) -> None:
         method = self.pusher or self._application.unknown_method(self._name, "pusher")
@@ -224,15 +224,15 @@ class Application:
         self.node = node
         self.clock = clock
         self._running_max = config.running_max
-        self._operations = CallTimer(clock, config.slow_operation_ms)
-        self._operations.seconds = metrics.handler_seconds
+        self._timer = CallTimer(clock, config.slow_operation_ms)
+        self._timer.seconds = metrics.handler_seconds
         self._routes: dict[str, Route] = {}
-        self._unknown: dict[str, Route] = {}
+        self._unknown_routes: dict[str, Route] = {}
         self._running: set[Deferred[Any]] = set()
         self._stopping = False
         self.calls = metrics.handler_calls
         self.seconds = metrics.handler_seconds
-        self.errors = self._operations.errors
+        self.errors = self._timer.errors
 
     # --- registration -------------------------------------------------------------------------------------------------
 
@@ -242,8 +242,9 @@ class Application:
         If an object has a ``prefix`` attribute, it is used as the prefix of the object's route names.
         """
         for plugin in plugins:
-            for instance in plugin.routes() if hasattr(plugin, "routes") else ():
-                self.add(instance, getattr(instance, "prefix", ""))
+            if hasattr(plugin, "routes"):
+                for instance in plugin.routes():
+                    self.add(instance, getattr(instance, "prefix", ""))
 
     def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
         """Register the public methods of ``instance`` as routes.
@@ -254,27 +255,31 @@ class Application:
         Raises:
             ConfigError: A method is not a valid handler, or its name is already in use.
         """
-        for found in routes_of(instance, prefix, own):
-            self._put(found)
+        for spec in routes_of(instance, prefix, own):
+            self._add_route(spec)
 
     def add_own(self, name: str, function: Callable[..., Any]) -> None:
         """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.guards``."""
         qualified_name = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
-        found = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
-        self._put(found, built_in=True)
+        spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
+        self._add_route(spec, built_in=True)
 
-    def _put(self, found: RouteSpec, built_in: bool = False) -> None:
-        method = Method(found, built_in)
-        table = self._unknown if found.unknown else self._routes
-        for name in found.names:
-            route = table.get(name) or table.setdefault(name, Route(self, name))
-            for kind, handles in (("puller", found.pull), ("pusher", found.push)):
-                other = getattr(route, kind)
-                if handles and other is not None:
-                    raise ConfigError(f"two handlers for {name or 'unknown names'}: {other.where} and {found.where}")
-                if handles:
-                    setattr(route, kind, method)
+    def _add_route(self, spec: RouteSpec, built_in: bool = False) -> None:
+        method = Method(spec, built_in)
+        table = self._unknown_routes if spec.unknown else self._routes
+        for name in spec.names:
+            if name not in table:
+                table[name] = Route(self, name)
+            route = table[name]
+
+            for kind, is_handled in (("puller", spec.pull), ("pusher", spec.push)):
+                if not is_handled:
+                    continue
+                existing = getattr(route, kind)
+                if existing is not None:
+                    raise ConfigError(f"two handlers for {name or 'unknown names'}: {existing.where} and {spec.where}")
+                setattr(route, kind, method)
 
     def providers(self) -> dict[str, ILocalProvider]:
         """Return all routes by name."""
@@ -282,18 +287,18 @@ class Application:
 
     def unknown(self) -> ILocalProvider | None:
         """Return the provider for unknown names, or None if there are no ``@unknown`` handlers."""
-        return UnknownRoutes(self) if self._unknown else None
+        return UnknownRoutes(self) if self._unknown_routes else None
 
     def unknown_method(self, name: str, kind: str) -> Method | None:
         """Return the ``@unknown`` method whose prefix is the longest match for ``name``.
 
         ``kind`` is "puller" for a call and "pusher" for a push.
         """
-        base = name
-        while base:
-            base = base.rpartition(".")[0]
-            found = self._unknown.get(base)
-            method: Method | None = None if found is None else getattr(found, kind)
+        prefix = name
+        while prefix:
+            prefix = prefix.rpartition(".")[0]
+            route = self._unknown_routes.get(prefix)
+            method: Method | None = None if route is None else getattr(route, kind)
             if method is not None:
                 return method
         return None
@@ -306,99 +311,106 @@ class Application:
     def stop(self) -> None:
         """Cancel running handlers. Their callers receive an error saying that the node is stopping."""
         self._stopping = True
-        for each in list(self._running):
-            each.cancel()
+        for deferred in list(self._running):
+            deferred.cancel()
 
     # --- calling --------------------------------------------------------------------------------------------------
 
     def pull(self, method: Method, session: Session, message: Message, answer: IResponder) -> None:
         """Handle a call with ``method``, and send its result or error as the response. Never raises."""
-        operations = self._operations
-        started_at = operations.now()
+        timer = self._timer
+        started_at = timer.now()
         try:
-            context = self._begin(method, session, message)
+            context = self._begin_call(method, session, message)
             result = method.arguments.call(method.function, message.body, message.codec, context)
             # Fast path: the result is ready and needs no encoding.
             if type(result) is bytes:
                 answer.reply(result, kinds.RAW)
-                operations.spent(method.label, operations.now() - started_at)
+                timer.spent(method.label, timer.now() - started_at)
                 return
         except HANDLER_EXCEPTIONS as error:
-            operations.spent(method.label, operations.now() - started_at)
+            timer.spent(method.label, timer.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
-        self._conclude(method, result, message.codec, started_at, session, answer)
+        self._reply_when_ready(method, result, message.codec, started_at, session, answer)
 
-    def _conclude(
+    def _reply_when_ready(
         self, method: Method, result: Any, codec: int, started_at: float, session: Session, answer: IResponder
     ) -> None:
         """Reply with ``result``, waiting for it first if it is asynchronous."""
-        operations = self._operations
+        timer = self._timer
         try:
             if method.stream:
-                result = run(self._stream(result, session, answer, codec), operations, method.label)
+                result = run(self._stream_replies(result, session, answer, codec), timer, method.label)
             elif isinstance(result, CoroutineType):
-                result = run(result, operations, method.label)
+                result = run(result, timer, method.label)
             if not hasattr(result, "__await__"):
                 if not method.stream:
                     _reply(answer, result, codec)
-                operations.spent(method.label, operations.now() - started_at)
+                timer.spent(method.label, timer.now() - started_at)
                 return
-            operations.spent(method.label, operations.now() - started_at)
+            timer.spent(method.label, timer.now() - started_at)
         except HANDLER_EXCEPTIONS as error:
-            operations.spent(method.label, operations.now() - started_at)
+            timer.spent(method.label, timer.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
-        waiting = self._wait(result)
-        answer.on_cancel = waiting.cancel
-        waiting.addCallbacks(self._answered, self._failed, (method, codec, answer), {}, (method, answer))
+
+        deferred = self._track(result)
+        answer.on_cancel = deferred.cancel
+        deferred.addCallbacks(
+            self._handle_result,
+            self._handle_failure,
+            callbackArgs=(method, codec, answer),
+            errbackArgs=(method, answer),
+        )
         if answer.done:
-            waiting.cancel()
+            deferred.cancel()
 
     def push(self, method: Method, session: Session, message: Message) -> None:
         """Handle a push with ``method``. Raises ``RelayError`` if it fails before it first suspends."""
-        started_at = self._operations.now()
+        started_at = self._timer.now()
         try:
-            context = self._begin(method, session, message)
+            context = self._begin_call(method, session, message)
             result = method.arguments.call(method.function, message.body, message.codec, context)
             if isinstance(result, CoroutineType):
-                result = run(result, self._operations, method.label)
+                result = run(result, self._timer, method.label)
         except HANDLER_EXCEPTIONS as error:
             raise self._error_for_caller(method, error) from error
         finally:
-            self._operations.spent(method.label, self._operations.now() - started_at)
-        if hasattr(result, "__await__"):
-            waiting = self._wait(result)
-            # The push has been accepted, so later errors are not reported to the sender.
-            waiting.addErrback(self._failed, method, None)
+            self._timer.spent(method.label, self._timer.now() - started_at)
 
-    def _begin(self, method: Method, session: Session, message: Message) -> Context | None:
+        if hasattr(result, "__await__"):
+            deferred = self._track(result)
+            # The push has been accepted, so later errors are not reported to the sender.
+            deferred.addErrback(self._handle_failure, method, None)
+
+    def _begin_call(self, method: Method, session: Session, message: Message) -> Context | None:
         """Count the call, and return a ``Context`` if the method takes one. Raises ``RelayError`` to reject it."""
         if self._stopping or len(self._running) >= self._running_max:
-            raise _unavailable(self)
+            raise _unavailable_error(self)
         if message.fields is not None:
             check_plain(message)
         self.calls[method.label] += 1
         return Context(self, session, message, method.label) if method.takes_context else None
 
-    def _wait(self, result: Awaitable[Any]) -> Deferred[Any]:
+    def _track(self, result: Awaitable[Any]) -> Deferred[Any]:
         """Wrap ``result`` in a Deferred that is counted in ``running``, and is cancelled when the node stops."""
 
         async def wait() -> Any:
             return await result
 
-        waiting = Deferred.fromCoroutine(wait())
-        if not waiting.called:
-            self._running.add(waiting)
+        deferred = Deferred.fromCoroutine(wait())
+        if not deferred.called:
+            self._running.add(deferred)
 
             def finished(outcome: Any) -> Any:
-                self._running.discard(waiting)
+                self._running.discard(deferred)
                 return outcome
 
-            waiting.addBoth(finished)
-        return waiting
+            deferred.addBoth(finished)
+        return deferred
 
-    async def _stream(
+    async def _stream_replies(
         self, generator: AsyncGenerator[Any, None], session: Session, answer: IResponder, codec: int
     ) -> None:
         """Send each yielded value as a progressive reply, then an empty final reply."""
@@ -415,7 +427,7 @@ class Application:
                     await deferLater(self.clock, BEHIND_CHECK_S)
         answer.reply(b"", kinds.RAW)
 
-    def _answered(self, result: Any, method: Method, codec: int, answer: IResponder) -> None:
+    def _handle_result(self, result: Any, method: Method, codec: int, answer: IResponder) -> None:
         if method.stream:
             return
         try:
@@ -423,7 +435,7 @@ class Application:
         except HANDLER_EXCEPTIONS as error:  # a result that cannot be encoded is a bug in the handler
             answer.fail(self._error_for_caller(method, error, answer))
 
-    def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
+    def _handle_failure(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
         caller_error = self._error_for_caller(method, failure.value, answer, failure)
         if answer is not None:
             answer.fail(caller_error)
@@ -446,7 +458,7 @@ class Application:
                 return Unavailable("the node is stopping", outcome="unknown")
             if answer is not None and answer.done:
                 return Cancelled()  # never delivered, because the call is already complete
-        self._operations.failed(method.label, "the handler", failure)
+        self._timer.failed(method.label, "the handler", failure)
         return InternalError("the handler failed")
 
 
@@ -458,36 +470,44 @@ def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> N
         answer.reply(*encode(result, codec), more)
 
 
-def _direct(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
+def _build_fast_handler(application: Application, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
     """Build a fast-path function that calls ``method`` with just a body and a codec.
 
     The method must not take a ``Context``. See ``IDirectProvider.direct``.
     """
-    label, function, call, bare = method.label, method.function, method.arguments.call, method.arguments.bare
-    operations, calls = application._operations, application.calls
-    ticks, seconds, slow_s = operations.ticks, operations.seconds, operations.slow_s
+    # Bound once, to save attribute lookups on every call.
+    label = method.label
+    function = method.function
+    decode_and_call = method.arguments.call
+    takes_raw_body = method.arguments.bare
+    calls = application.calls
+    timer = application._timer
+    ticks = timer.ticks
+    seconds = timer.seconds
+    slow_s = timer.slow_s
 
     def direct(body: bytes, codec: int) -> object:
         started_at = ticks()
         try:
             if application._stopping or len(application._running) >= application._running_max:
-                raise _unavailable(application)
+                raise _unavailable_error(application)
             calls[label] += 1
-            result = function(body) if bare else call(function, body, codec, None)
+            result = function(body) if takes_raw_body else decode_and_call(function, body, codec, None)
         except HANDLER_EXCEPTIONS as error:
-            operations.spent(label, ticks() - started_at)
+            timer.spent(label, ticks() - started_at)
             return partial(_fail, application._error_for_caller(method, error))
+
         elapsed_s = ticks() - started_at
         # Fast path. CallTimer.spent is inlined here because the extra call costs 60 ns.
         if type(result) is bytes and len(result) <= bytes_max and elapsed_s < slow_s:
             seconds[label] += elapsed_s
             return result
-        return partial(application._conclude, method, result, codec, operations.now() - elapsed_s)
+        return partial(application._reply_when_ready, method, result, codec, timer.now() - elapsed_s)
 
     return direct
 
 
-def _unavailable(application: Application) -> Unavailable:
+def _unavailable_error(application: Application) -> Unavailable:
     if application._stopping:
         return Unavailable("the node is stopping")
     return Unavailable(f"{application._running_max} handlers are running, the limit (handlers.running_max)")

@@ -32,7 +32,7 @@ CONTEXT_NAMES: Final = ("ctx", "context")
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
-class _Wamp(msgspec.Struct):
+class _WampBody(msgspec.Struct):
     """The body of a call from a WAMP client."""
 
     args: list[msgspec.Raw] = []
@@ -54,11 +54,11 @@ class ArgumentDecoder:
 
     __slots__ = (
         "_body_parameter",
+        "_decode_json",
+        "_decode_msgpack",
         "_default",
-        "_json",
-        "_msgpack",
+        "_has_several_parameters",
         "_positional_only",
-        "_several",
         "_type",
         "bare",
         "context",
@@ -68,30 +68,33 @@ class ArgumentDecoder:
         self.context = ""
         """The name of the parameter that receives the context, or "" if there is none."""
         self._body_parameter = ""
-        self._several = False
+        self._has_several_parameters = False
         self._type: Any = None
         self._default: Any = inspect.Parameter.empty
-        body: list[tuple[str, Any, Any]] = []
-        for name, type_, default in _parameters(function, where):
+
+        body_parameters: list[tuple[str, Any, Any]] = []
+        for name, type_, default in _inspect_parameters(function, where):
             if type_ is context_type or (type_ is Any and name in CONTEXT_NAMES):
                 self.context = name
             else:
-                body.append((name, type_, default))
-        if len(body) == 1:
-            self._body_parameter, self._type, self._default = body[0]
-        elif body:
-            self._several = True
-            self._type = _struct(body)
-        # For the fast paths in ``call``: _alone means a single positional parameter; bare means it needs no decoding.
-        self._positional_only = bool(self._body_parameter) and not self.context and _by_position(function)
+                body_parameters.append((name, type_, default))
+        if len(body_parameters) == 1:
+            self._body_parameter, self._type, self._default = body_parameters[0]
+        elif body_parameters:
+            self._has_several_parameters = True
+            self._type = _define_body_struct(body_parameters)
+
+        # These select the fast paths in ``call``: a single positional parameter, and one that also needs no decoding.
+        self._positional_only = bool(self._body_parameter) and not self.context and _is_first_positional(function)
         self.bare = self._positional_only and self._type is bytes and self._default is inspect.Parameter.empty
-        self._json: Callable[[bytes], Any] = partial(msgspec.json.decode, type=self._type)
-        self._msgpack: Callable[[bytes], Any] = partial(msgspec.msgpack.decode, type=self._type)
+
+        self._decode_json: Callable[[bytes], Any] = partial(msgspec.json.decode, type=self._type)
+        self._decode_msgpack: Callable[[bytes], Any] = partial(msgspec.msgpack.decode, type=self._type)
         if built_in:
             return
         try:
-            self._json = msgspec.json.Decoder(self._type).decode
-            self._msgpack = msgspec.msgpack.Decoder(self._type).decode
+            self._decode_json = msgspec.json.Decoder(self._type).decode
+            self._decode_msgpack = msgspec.msgpack.Decoder(self._type).decode
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
 
@@ -101,26 +104,26 @@ class ArgumentDecoder:
         if self.bare:
             return function(body)
         if self._positional_only:
-            return function(self._one(body, codec))
+            return function(self._decode_single_argument(body, codec))
         return function(**self.read(body, codec, context))
 
     def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:
         """Decode ``body`` into keyword arguments. Raises ``BadBody`` if that fails."""
         arguments: dict[str, Any] = {}
-        if self._several:
-            found = self._decode(body, codec)
-            arguments = {name: getattr(found, name) for name in found.__struct_fields__}
+        if self._has_several_parameters:
+            decoded = self._decode(body, codec)
+            arguments = {name: getattr(decoded, name) for name in decoded.__struct_fields__}
         elif self._body_parameter:
-            arguments[self._body_parameter] = self._one(body, codec)
+            arguments[self._body_parameter] = self._decode_single_argument(body, codec)
         if self.context:
             arguments[self.context] = context
         return arguments
 
-    def _one(self, body: bytes, codec: int) -> Any:
-        if self._type is bytes:
-            return body if body or self._default is inspect.Parameter.empty else self._default
+    def _decode_single_argument(self, body: bytes, codec: int) -> Any:
         if not body and self._default is not inspect.Parameter.empty:
             return self._default
+        if self._type is bytes:
+            return body
         if self._type is str and codec in (kinds.RAW, kinds.TEXT):
             try:
                 return body.decode()
@@ -134,27 +137,29 @@ class ArgumentDecoder:
         If the handler has several parameters, args and kwargs are merged into one object. If it has only one, that
         parameter receives whichever of the two is non-empty. If both are non-empty, it receives the whole body.
         """
-        payload = msgspec.json.decode(body, type=_Wamp)
-        if self._several:
+        payload = msgspec.json.decode(body, type=_WampBody)
+        if self._has_several_parameters:
             names = self._type.__struct_fields__
             if len(payload.args) > len(names):
                 raise BadBody(f"the body has {len(payload.args)} args; the handler takes at most {len(names)}")
             return msgspec.json.encode(dict(zip(names, payload.args, strict=False)) | payload.kwargs)
-        return body if payload.args and payload.kwargs else msgspec.json.encode(payload.args or payload.kwargs)
+        if payload.args and payload.kwargs:
+            return body
+        return msgspec.json.encode(payload.args or payload.kwargs)
 
     def _decode(self, body: bytes, codec: int) -> Any:
         try:
             if not body:
-                return self._json(b"{}")
+                return self._decode_json(b"{}")
             if codec == kinds.JSON:
-                return self._json(body)
+                return self._decode_json(body)
             if codec == kinds.MSGPACK:
-                return self._msgpack(body)
+                return self._decode_msgpack(body)
             if codec == kinds.WAMP:
-                return self._json(self._from_wamp(body))
+                return self._decode_json(self._from_wamp(body))
         except _DECODE_ERRORS as error:
             raise BadBody(f"the body does not fit the handler: {error}") from None
-        if self._several:
+        if self._has_several_parameters:
             raise BadBody("the body must be a json or msgpack object")
         return decode_body(body, codec, self._type)
 
@@ -178,33 +183,34 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     return msgspec.json.encode(value), kinds.JSON
 
 
-def _parameters(function: Callable[..., Any], qualified_name: str) -> list[tuple[str, Any, Any]]:
+def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> list[tuple[str, Any, Any]]:
     """Return the name, type (Any if unannotated) and default of each parameter."""
     try:
         hints = typing.get_type_hints(function, include_extras=True)
     except (NameError, TypeError) as error:
         raise ConfigError(f"{qualified_name}: its type annotations cannot be resolved: {error}") from None
-    found = []
+
+    parameters = []
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             raise ConfigError(f"{qualified_name}: the parameter {parameter} cannot be a key of the body")
-        found.append((parameter.name, hints.get(parameter.name, Any), parameter.default))
-    return found
+        parameters.append((parameter.name, hints.get(parameter.name, Any), parameter.default))
+    return parameters
 
 
-def _by_position(function: Callable[..., Any]) -> bool:
+def _is_first_positional(function: Callable[..., Any]) -> bool:
     """Return whether the first parameter can be passed by position."""
     first = next(iter(inspect.signature(function).parameters.values()))
     return first.kind is first.POSITIONAL_OR_KEYWORD
 
 
-def _struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
-    fields = [
-        (name, type_)
-        if default is inspect.Parameter.empty
-        else (name, type_, msgspec.field(default_factory=_constant_factory(default)))
-        for name, type_, default in parameters
-    ]
+def _define_body_struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
+    fields: list[tuple[str, Any] | tuple[str, Any, Any]] = []
+    for name, type_, default in parameters:
+        if default is inspect.Parameter.empty:
+            fields.append((name, type_))
+        else:
+            fields.append((name, type_, msgspec.field(default_factory=_constant_factory(default))))
     return msgspec.defstruct("Body", fields, kw_only=True)
 
 

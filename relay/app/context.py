@@ -48,8 +48,8 @@ class Context:
     @property
     def metadata(self) -> dict[str, str]:
         """The message's metadata. Do not modify it."""
-        found: dict[str, str] = self.message.get(kinds.METADATA) or {}
-        return found
+        metadata: dict[str, str] = self.message.get(kinds.METADATA) or {}
+        return metadata
 
     async def push(self, name: str, value: Any = None, metadata: dict[str, str] | None = None, **extras: Any) -> None:
         """Send a one-way message to the caller.
@@ -60,7 +60,9 @@ class Context:
         Raises:
             NoReceiver: The caller's session has ended.
         """
-        self._application.node.push_session(self.session, self._message(kinds.PUSH, name, value, metadata, extras))
+        self._application.node.push_session(
+            self.session, self._build_message(kinds.PUSH, name, value, metadata, extras)
+        )
 
     async def call(
         self,
@@ -76,7 +78,7 @@ class Context:
             RelayError: The caller replied with an error, disconnected or missed the deadline.
             BadBody: The reply cannot be decoded as ``type``.
         """
-        request = self._message(kinds.PULL, name, value, metadata)
+        request = self._build_message(kinds.PULL, name, value, metadata)
         reply = await self._application.node.call_session(self.session, request, deadline_s)
         check_plain(reply)
         return decode_body(reply.body, reply.codec, type)
@@ -97,7 +99,7 @@ class Context:
             as_caller: Show the caller as the sender.
             extras: Message options such as ``ttl_ms`` and ``conflation_key``.
         """
-        message = self._message(kinds.PUBLISH, channel, value, metadata, extras)
+        message = self._build_message(kinds.PUBLISH, channel, value, metadata, extras)
         if as_caller:
             message.sender = self.session.sender
         reached: int | Awaitable[int] = self._application.node.publish(self.session.realm.name, message)
@@ -120,7 +122,7 @@ class Context:
         Returns:
             The number of sessions addressed and the number reached.
         """
-        message = self._message(kinds.PUSH, name, value, metadata, extras)
+        message = self._build_message(kinds.PUSH, name, value, metadata, extras)
         return self._application.node.push_user(self.session.realm.name, user, device, message)
 
     def bind(self, user: str) -> None:
@@ -131,7 +133,7 @@ class Context:
         """Wait for ``seconds`` without blocking the reactor."""
         await deferLater(self._application.clock, seconds)
 
-    def _message(
+    def _build_message(
         self, kind: int, name: str, value: Any, metadata: dict[str, str] | None, extras: dict[str, Any] | None = None
     ) -> Message:
         body, codec = encode(value, self.message.codec)

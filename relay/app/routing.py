@@ -22,7 +22,7 @@ from relay.wire.names import check_name, refuse_own
 MARKS: Final = "__relay_marks__"
 CLASS_ROUTE: Final = "__relay_route__"
 
-_WORD: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+_WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
 @attrs.define
@@ -67,7 +67,7 @@ def marks_of(function: Any) -> RouteMarks:
 
 def snake_case(name: str) -> str:
     """Convert ``HomePage`` or ``homePage`` to ``home_page``."""
-    return _WORD.sub("_", name).lower()
+    return _WORD_BOUNDARY.sub("_", name).lower()
 
 
 def routes_of(instance: object, prefix: str, own: bool = False) -> Iterator[RouteSpec]:
@@ -82,46 +82,55 @@ def routes_of(instance: object, prefix: str, own: bool = False) -> Iterator[Rout
     class_ = type(instance)
     if isinstance(instance, type):
         raise ConfigError(f"{instance.__name__}: pass an instance, not the class")
-    base = _joined(prefix, getattr(class_, CLASS_ROUTE, snake_case(class_.__name__)))
+
+    base = _join_segments(prefix, getattr(class_, CLASS_ROUTE, snake_case(class_.__name__)))
     for name in dir(class_):
-        plain = inspect.getattr_static(class_, name)
-        if isinstance(plain, (staticmethod, classmethod)):
-            plain = plain.__func__
-        if not name.startswith("_") and inspect.isfunction(plain):
-            yield _found(getattr(instance, name), plain.__dict__.get(MARKS, RouteMarks()), base, name, class_, own)
+        attribute = inspect.getattr_static(class_, name)
+        if isinstance(attribute, (staticmethod, classmethod)):
+            attribute = attribute.__func__
+        if not name.startswith("_") and inspect.isfunction(attribute):
+            marks = attribute.__dict__.get(MARKS, RouteMarks())
+            yield _build_spec(getattr(instance, name), marks, base, name, class_, own)
 
 
-def _found(function: Callable[..., Any], marks: RouteMarks, base: str, name: str, class_: type, own: bool) -> RouteSpec:
+def _build_spec(
+    function: Callable[..., Any], marks: RouteMarks, base: str, name: str, class_: type, is_built_in: bool
+) -> RouteSpec:
     qualified_name = f"{class_.__module__}.{class_.__qualname__}.{name}"
     stream = inspect.isasyncgenfunction(function)
     if inspect.isgeneratorfunction(function):
         raise ConfigError(f"{qualified_name}: a generator must be 'async def'")
     if stream and marks.push:
         raise ConfigError(f"{qualified_name}: a push handler cannot yield replies")
-    any_ = not marks.pull and not marks.push
-    route = base if marks.unknown else _joined(base, snake_case(name) if marks.route is None else marks.route)
-    for each in (route, *marks.aliases):
-        if each or not marks.unknown:
-            _check(each, qualified_name, own)
+
+    route = base
+    if not marks.unknown:
+        segment = snake_case(name) if marks.route is None else marks.route
+        route = _join_segments(base, segment)
+    for route_name in (route, *marks.aliases):
+        if route_name or not marks.unknown:
+            _check_route_name(route_name, qualified_name, is_built_in)
+
+    is_unrestricted = not marks.pull and not marks.push
     return RouteSpec(
         names=(route, *marks.aliases),
         function=function,
-        pull=marks.pull or any_,
-        push=marks.push or (any_ and not stream),
+        pull=marks.pull or is_unrestricted,
+        push=marks.push or (is_unrestricted and not stream),
         unknown=marks.unknown,
         stream=stream,
         where=qualified_name,
     )
 
 
-def _check(name: str, qualified_name: str, own: bool) -> None:
+def _check_route_name(name: str, qualified_name: str, is_built_in: bool) -> None:
     try:
         check_name(name)
-        if not own:
+        if not is_built_in:
             refuse_own(name)
     except (BadName, Denied) as error:
         raise ConfigError(f"{qualified_name}: {error}") from None
 
 
-def _joined(*parts: str) -> str:
+def _join_segments(*parts: str) -> str:
     return ".".join(part for part in parts if part)

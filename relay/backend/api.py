@@ -123,11 +123,14 @@ class Backend:
         if not isinstance(user, str) or not user:
             raise ConfigError(f"user: expected a non-empty string, not {user!r}; convert a numeric ID with str()")
         if permissions is not None:
-            claims["permissions"] = {action: _patterns(action, each) for action, each in permissions.items()}
+            claims["permissions"] = {
+                action: _validate_patterns(action, patterns) for action, patterns in permissions.items()
+            }
+
         now = time.time()
-        standard = {"sub": user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
+        standard_claims = {"sub": user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
         try:
-            return jwt.encode(standard | self._claims | claims, self._secret, self._algorithm)
+            return jwt.encode(standard_claims | self._claims | claims, self._secret, self._algorithm)
         except (jwt.PyJWTError, NotImplementedError, ValueError) as error:
             raise ConfigError(f"cannot sign with this secret and the algorithm {self._algorithm}: {error}") from None
 
@@ -149,7 +152,7 @@ class Backend:
         Args:
             options: Other fields of the API's ``publish``, such as ``idempotency_key``, ``tags`` or ``retained``.
         """
-        return msgspec.convert(self.request("publish", channel=channel, **_content(value), **options), Published)
+        return msgspec.convert(self.request("publish", channel=channel, **_body_field(value), **options), Published)
 
     def push(self, name: str, value: Any = b"", **options: Any) -> Pushed:
         """Send a direct message called ``name``, for example with ``user="ann"``.
@@ -158,7 +161,7 @@ class Backend:
             options: Other fields of the API's ``push``: the target (``user``, ``device``, ``session`` or
                 ``everybody``), ``level=1`` to store the message while the user is offline, and so on.
         """
-        return msgspec.convert(self.request("push", name=name, **_content(value), **options), Pushed)
+        return msgspec.convert(self.request("push", name=name, **_body_field(value), **options), Pushed)
 
     def enqueue(
         self,
@@ -187,8 +190,9 @@ class Backend:
             if deliver_at.utcoffset() is None:
                 raise BadBody("deliver_at needs a time zone, as in datetime.now(UTC)")
             deliver_at = int(deliver_at.timestamp() * 1000)
+
         fields = {"queue": queue, "name": name or queue, "deliver_at": deliver_at or 0}
-        return msgspec.convert(self.request("push", **fields, **_content(value), **options), Enqueued)
+        return msgspec.convert(self.request("push", **fields, **_body_field(value), **options), Enqueued)
 
     def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
         """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""
@@ -205,14 +209,14 @@ class Backend:
         self.close()
 
 
-def _content(value: Any) -> dict[str, Any]:
+def _body_field(value: Any) -> dict[str, Any]:
     """Return the API field that carries ``value``."""
     if isinstance(value, bytes | bytearray | memoryview):
         return {"data": value}
     return {"text" if isinstance(value, str) else "body": value}
 
 
-def _patterns(action: str, patterns: Sequence[str]) -> list[str]:
+def _validate_patterns(action: str, patterns: Sequence[str]) -> list[str]:
     # A string is a sequence too: "room.*" would become one pattern per character, including "*".
     if isinstance(patterns, str):
         raise ConfigError(f"permissions: {action} needs a list of patterns, such as [{patterns!r}]")

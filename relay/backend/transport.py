@@ -10,7 +10,7 @@ import time
 from collections import deque
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -50,6 +50,14 @@ class _Problem(msgspec.Struct):
     at: str = ""
 
 
+class _IdleConnection(NamedTuple):
+    """A pooled connection. ``pid`` identifies the process that opened it."""
+
+    connection: HTTPConnection
+    pid: int
+    expires_at: float
+
+
 class HttpTransport:
     """Posts JSON to the API over a pool of keep-alive connections.
 
@@ -60,9 +68,12 @@ class HttpTransport:
     def __init__(self, url: str, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
         try:
             parts = urlsplit(url)
-            self._host, self._port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+            default_port = 443 if parts.scheme == "https" else 80
+            self._host = parts.hostname or ""
+            self._port = parts.port or default_port
         except ValueError as error:
             raise errors.ConfigError(f"url: {error}") from None
+
         if parts.username is not None or parts.query:
             raise errors.ConfigError("url: remove the credentials and the query; pass the key as api_key")
         if parts.scheme not in ("http", "https") or not re.fullmatch(r"\S+", self._host):
@@ -73,6 +84,7 @@ class HttpTransport:
             raise errors.ConfigError("api_key: the key contains a space, a line break or a non-ASCII character")
         if not 0 < timeout_s < float("inf"):
             raise errors.ConfigError(f"timeout_s: expected a positive number of seconds, not {timeout_s}")
+
         self._url = url
         self._path = parts.path.rstrip("/").removesuffix("/api/v1") + "/api/v1/"
         self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
@@ -80,8 +92,7 @@ class HttpTransport:
         self._headers = {"Content-Type": "application/json"}
         if api_key:
             self._headers["Authorization"] = f"Bearer {api_key}"
-        self._idle: deque[tuple[HTTPConnection, int, float]] = deque()
-        """Each idle connection, with the ID of the process that opened it and the time at which it expires."""
+        self._idle: deque[_IdleConnection] = deque()
 
     def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Run an operation and return its reply. Raises a ``RelayError`` for every failure."""
@@ -89,9 +100,10 @@ class HttpTransport:
             request = msgspec.json.encode(fields)
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
+
         status, body = self._exchange(self._path + quote(operation, safe=""), request)
         if status != 200:
-            raise self._error(status, body)
+            raise self._response_error(status, body)
         try:
             return msgspec.json.decode(body, type=dict[str, Any])
         except msgspec.DecodeError:
@@ -101,7 +113,7 @@ class HttpTransport:
     def close(self) -> None:
         """Close the idle connections."""
         while (idle := self._pop_idle()) is not None:
-            idle[0].close()
+            idle.connection.close()
 
     def _exchange(self, path: str, request: bytes) -> tuple[int, bytes]:
         connection = self._reusable_connection() or self._connect()
@@ -124,7 +136,7 @@ class HttpTransport:
             raise errors.ConnectionClosed(f"the request to {self._url} failed: {error!r}") from None
         finally:
             if reusable and len(self._idle) < IDLE_CONNECTIONS_MAX:
-                self._idle.append((connection, os.getpid(), time.monotonic() + IDLE_S_MAX))
+                self._idle.append(_IdleConnection(connection, os.getpid(), time.monotonic() + IDLE_S_MAX))
             else:
                 connection.close()
 
@@ -133,6 +145,7 @@ class HttpTransport:
             connection = HTTPConnection(self._host, self._port, self._timeout_s)
         else:
             connection = HTTPSConnection(self._host, self._port, timeout=self._timeout_s, context=self._tls)
+
         try:
             connection.connect()
         except OSError as error:
@@ -144,25 +157,29 @@ class HttpTransport:
     def _reusable_connection(self) -> HTTPConnection | None:
         while (idle := self._pop_idle()) is not None:
             connection, pid, expires_at = idle
-            if pid == os.getpid() and time.monotonic() < expires_at and not _closed_by_peer(connection):
+            if pid == os.getpid() and time.monotonic() < expires_at and not _is_closed_by_peer(connection):
                 return connection
             # This only closes the descriptor and sends nothing, so a parent process can go on using the connection.
             connection.close()
         return None
 
-    def _pop_idle(self) -> tuple[HTTPConnection, int, float] | None:
+    def _pop_idle(self) -> _IdleConnection | None:
         try:
             return self._idle.pop()
         except IndexError:
             return None
 
-    def _error(self, status: int, body: bytes) -> errors.RelayError:
+    def _response_error(self, status: int, body: bytes) -> errors.RelayError:
         """Convert an error response to an exception."""
         try:
             problem = msgspec.json.decode(body, type=_Problem)
         except msgspec.DecodeError:
             problem = _Problem(f"{self._url} responded with HTTP status {status}; check the URL and any proxy")
-        message = problem.detail if problem.at in ("", "$") else f"{problem.at.removeprefix('$.')}: {problem.detail}"
+
+        message = problem.detail
+        if problem.at not in ("", "$"):
+            message = f"{problem.at.removeprefix('$.')}: {message}"
+
         if problem.code is not None:
             outcome: errors.Outcome = "not_done" if problem.outcome == "not_done" else "unknown"
             return errors.from_wire(problem.code, message, temporary=problem.temporary, outcome=outcome)
@@ -171,7 +188,7 @@ class HttpTransport:
         return _ERRORS_BY_STATUS.get(status, errors.RemoteProtocolError)(message)
 
 
-def _closed_by_peer(connection: HTTPConnection) -> bool:
+def _is_closed_by_peer(connection: HTTPConnection) -> bool:
     """Return whether an idle connection is readable, which means that the server has closed it."""
     with selectors.DefaultSelector() as selector:
         selector.register(connection.sock, selectors.EVENT_READ)

@@ -38,15 +38,23 @@ def verify_webhook(
         raise ConfigError("the webhook secret is empty; pass the secret of the webhook in the node's configuration")
     if not isinstance(body, bytes | bytearray):
         raise TypeError(f"body must be the raw bytes of the request, not {type(body).__name__}")
-    fields = dict(field.strip().partition("=")[::2] for field in (signature or "").split(","))
-    timestamp, digest = fields.get("t", ""), fields.get("v1", "")
+
+    fields = {}
+    for field in (signature or "").split(","):
+        name, _, value = field.strip().partition("=")
+        fields[name] = value
+    timestamp = fields.get("t", "")
+    digest = fields.get("v1", "")
     if not (_TIMESTAMP.fullmatch(timestamp) and digest and digest.isascii()):
         raise Unauthenticated("the Relay-Signature header is missing or malformed")
+
     key = secret.encode() if isinstance(secret, str) else secret
-    if not hmac.compare_digest(hmac.new(key, f"{timestamp}.".encode() + body, "sha256").hexdigest(), digest):
+    expected_digest = hmac.new(key, f"{timestamp}.".encode() + body, "sha256").hexdigest()
+    if not hmac.compare_digest(expected_digest, digest):
         raise Unauthenticated("the webhook's signature is wrong; check the secret, and pass the body unchanged")
     if abs(time.time() - int(timestamp)) > tolerance_s:
         raise Unauthenticated(f"the webhook's timestamp is off by more than {tolerance_s:g} s; check both clocks")
+
     try:
         return msgspec.json.decode(body, type=_Delivery).events
     except msgspec.DecodeError as error:

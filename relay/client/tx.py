@@ -42,6 +42,7 @@ from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, in_turn, maker
 from relay.errors import ConfigError, Unavailable
 from relay.util.monotonic_clock import make_steady
+from relay.util.reactor_interface import IReactor
 
 __all__ = ["Client", "ClientOptions", "connect"]
 
@@ -49,6 +50,7 @@ log = Logger()
 
 CONNECT_TIMEOUT_S = 600
 """The timeout given to Twisted's endpoints. It is long so that the client's own ``connect_timeout_s`` expires first."""
+_DATAGRAM_BYTES_MAX = 8192  # Twisted's default.
 
 
 async def connect(reactor: Any, *urls: str, **settings: Unpack[Settings]) -> Client:
@@ -190,7 +192,7 @@ class _AddressReceiver:
 class TwistedRuntime:
     """Implements ``relay.client.runtime.Runtime`` on a Twisted reactor."""
 
-    def __init__(self, reactor: Any, options: ClientOptions) -> None:
+    def __init__(self, reactor: IReactor, options: ClientOptions) -> None:
         make_steady(reactor)
         self._reactor = reactor
         self._options = options
@@ -266,7 +268,7 @@ class TwistedRuntime:
 
             protocol = _DatagramProtocol(maker(address, self._options, self, adapter), ip, address.port)
             opening.connection = protocol.connection
-            self._reactor.listenUDP(0, protocol, interface="::" if ":" in ip else "")
+            self._reactor.listenUDP(0, protocol, interface="::" if ":" in ip else "", maxPacketSize=_DATAGRAM_BYTES_MAX)
         except (ConfigError, DNSLookupError, CannotListenError) as error:
             adapter.lost(str(error))
 

@@ -9,6 +9,8 @@ from typing import Final
 
 ADDRESSES_KNOWN_MAX: Final = 1024
 """Cache size of ``is_loopback``. Parsing an address takes 4 us, and each connection needs the result three times."""
+VERDICTS_CACHED_MAX: Final = 4096
+"""The number of addresses for which a ``NetworkFilter`` caches its result."""
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -23,36 +25,38 @@ class AddressCounter:
         others: The ``counts`` of each of the other worker processes.
     """
 
-    __slots__ = ("_changed", "counts", "in_other_workers", "others", "total")
+    __slots__ = ("_on_change", "counts", "in_other_workers", "others", "total")
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
         self.total = self.in_other_workers = 0
         self.others: tuple[dict[str, int], ...] = ()
-        self._changed: Callable[[str], object] | None = None
+        self._on_change: Callable[[str], object] | None = None
 
     def follow(self, changed: Callable[[str], object]) -> None:
         """Call ``changed(address)`` whenever a connection opens or closes."""
-        self._changed = changed
+        self._on_change = changed
 
     def of(self, address: str) -> int:
         """Return the number of connections from ``address`` across all worker processes."""
         count = self.counts.get(address, 0)
-        return count + sum([each.get(address, 0) for each in self.others]) if self.others else count
+        for worker_counts in self.others:
+            count += worker_counts.get(address, 0)
+        return count
 
     def arrive(self, address: str) -> None:
         """Count a new connection."""
         self.total += 1
         if not is_loopback(address):
             self.counts[address] = self.counts.get(address, 0) + 1
-        if self._changed is not None:
-            self._changed(address)
+        if self._on_change is not None:
+            self._on_change(address)
 
     def leave(self, address: str) -> None:
         """Stop counting a connection that has closed."""
         self.total -= 1
-        if self._changed is not None:
-            self._changed(address)
+        if self._on_change is not None:
+            self._on_change(address)
         count = self.counts.get(address, 0)
         if count > 1:
             self.counts[address] = count - 1
@@ -63,26 +67,27 @@ class AddressCounter:
 class NetworkFilter:
     """Admits an address if it is in one of the ``allow`` networks and not in any of the ``deny`` networks.
 
-    An empty ``allow`` list allows every network. Results are cached for up to 4096 addresses.
+    An empty ``allow`` list allows every network.
     """
 
     __slots__ = ("_allow", "_deny", "_known")
 
     def __init__(self, allow: Iterable[str] = (), deny: Iterable[str] = ()) -> None:
-        self._allow: list[Network] = [ipaddress.ip_network(each, strict=False) for each in allow]
-        self._deny: list[Network] = [ipaddress.ip_network(each, strict=False) for each in deny]
+        self._allow: list[Network] = [ipaddress.ip_network(network, strict=False) for network in allow]
+        self._deny: list[Network] = [ipaddress.ip_network(network, strict=False) for network in deny]
         self._known: dict[str, bool] = {}
 
     def admits(self, address: str) -> bool:
         """Return whether ``address`` may connect. The address '' means a Unix socket, which is always allowed."""
         if not address or not (self._allow or self._deny):
             return True
-        known = self._known.get(address)
-        if known is None:
-            if len(self._known) >= 4096:
+
+        is_admitted = self._known.get(address)
+        if is_admitted is None:
+            if len(self._known) >= VERDICTS_CACHED_MAX:
                 self._known.clear()
-            known = self._known[address] = self._look_up(address)
-        return known
+            is_admitted = self._known[address] = self._look_up(address)
+        return is_admitted
 
     def _look_up(self, address: str) -> bool:
         try:
@@ -91,6 +96,7 @@ class NetworkFilter:
             return False
         if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
             ip = ip.ipv4_mapped
+
         if any(ip in network for network in self._deny):
             return False
         return not self._allow or any(ip in network for network in self._allow)

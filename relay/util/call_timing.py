@@ -68,7 +68,7 @@ class CallTimer:
         """Record a synchronous step, and log it if it was slow."""
         self.seconds[label] += seconds
         if seconds >= self.slow_s:
-            self._report(label, seconds, seconds)
+            self._log_slow_call(label, seconds, seconds)
 
     def begin(self, label: str, started_at: float) -> TimedCall:
         """Start watching a call that has suspended, and record its time so far."""
@@ -85,7 +85,7 @@ class CallTimer:
         self._watched.pop(operation, None)
         total_s = self.now() - operation.started_at
         if total_s >= self.slow_s:
-            self._report(operation.label, total_s, operation.blocked_s)
+            self._log_slow_call(operation.label, total_s, operation.blocked_s)
 
     def failed(self, label: str, description: str, failure: Failure | None = None) -> None:
         """Count an unexpected exception and log it, with rate limiting.
@@ -93,10 +93,10 @@ class CallTimer:
         If ``failure`` is omitted, the exception currently being handled is used.
         """
         self.errors[label] += 1
-        others = self._throttle.check(f"failed {label}")
-        if others is not None:
+        suppressed = self._throttle.check(f"failed {label}")
+        if suppressed is not None:
             text = "{what} {label} failed ({others} more suppressed)"
-            log.failure(text, failure, what=description, label=label, others=others)
+            log.failure(text, failure, what=description, label=label, others=suppressed)
 
     def stop(self) -> None:
         """Stop watching all calls."""
@@ -105,17 +105,17 @@ class CallTimer:
             self._timer.cancel()
             self._timer = None
 
-    def _report(self, label: str, total_s: float, blocked_s: float) -> None:
+    def _log_slow_call(self, label: str, total_s: float, blocked_s: float) -> None:
         self.slow += 1
-        others = self._throttle.check(f"slow {label}")
-        if others is not None:
+        suppressed = self._throttle.check(f"slow {label}")
+        if suppressed is not None:
             log.warn(
                 "slow: {label} took {total_ms:.0f} ms, and blocked the node for {blocked_ms:.0f} ms"
                 " ({others} more suppressed)",
                 label=label,
                 total_ms=total_s * 1000,
                 blocked_ms=blocked_s * 1000,
-                others=others,
+                others=suppressed,
             )
 
     def _log_overdue(self) -> None:
@@ -123,16 +123,17 @@ class CallTimer:
         self._timer = None
         now = self.now()
         for operation in list(self._watched):
-            left_s = operation.started_at + self.slow_s - now
-            if left_s > 0:
-                self._timer = self._clock.callLater(max(left_s, WATCH_S_MIN), self._log_overdue)
+            remaining_s = operation.started_at + self.slow_s - now
+            if remaining_s > 0:
+                self._timer = self._clock.callLater(max(remaining_s, WATCH_S_MIN), self._log_overdue)
                 return
+
             del self._watched[operation]
-            others = self._throttle.check(f"lasting {operation.label}")
-            if others is not None:
+            suppressed = self._throttle.check(f"lasting {operation.label}")
+            if suppressed is not None:
                 log.warn(
                     "slow: {label} is still running after {ms:.0f} ms ({others} more suppressed)",
                     label=operation.label,
                     ms=(now - operation.started_at) * 1000,
-                    others=others,
+                    others=suppressed,
                 )

@@ -40,43 +40,43 @@ class ClockWatch:
     def __init__(self, clock: IReactorTime, wall: Callable[[], float]) -> None:
         self.listeners: list[Callable[[float], object]] = []
         self._clock = clock
-        self._wall = wall
-        self._ahead_s = self._reported_ahead_s = wall() - clock.seconds()
-        self._next: IDelayedCall | None = None
+        self._wall_clock = wall
+        self._offset_s = self._reported_offset_s = wall() - clock.seconds()
+        self._poll_timer: IDelayedCall | None = None
 
     def now(self) -> float:
         """Return the Unix time in seconds, ignoring any jump of the system clock that has not been detected yet."""
-        return self._clock.seconds() + self._ahead_s
+        return self._clock.seconds() + self._offset_s
 
     def start(self) -> None:
         """Start comparing the clocks periodically."""
-        self._next = self._clock.callLater(POLL_S, self._poll)
+        self._poll_timer = self._clock.callLater(POLL_S, self._poll)
 
     def stop(self) -> None:
         """Stop comparing the clocks."""
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+            self._poll_timer = None
 
     def _poll(self) -> None:
-        self._next = self._clock.callLater(POLL_S, self._poll)
+        self._poll_timer = self._clock.callLater(POLL_S, self._poll)
         self.check()
 
     def check(self) -> float:
         """Compare the clocks now, report any jump, and return the Unix time in seconds."""
-        self._ahead_s = self._wall() - self._clock.seconds()
-        by_s = self._ahead_s - self._reported_ahead_s
-        if abs(by_s) >= STEP_S:
-            self._reported_ahead_s = self._ahead_s
-            self._report_jump(by_s)
+        self._offset_s = self._wall_clock() - self._clock.seconds()
+        jump_s = self._offset_s - self._reported_offset_s
+        if abs(jump_s) >= STEP_S:
+            self._reported_offset_s = self._offset_s
+            self._report_jump(jump_s)
         return self.now()
 
-    def _report_jump(self, by_s: float) -> None:
-        if abs(by_s) >= STEP_LOGGED_S:
-            direction = "forward" if by_s > 0 else "back"
-            log.warn("the machine's clock was set {way} by {by_s:.0f} s", way=direction, by_s=abs(by_s))
-        for function in self.listeners:
+    def _report_jump(self, jump_s: float) -> None:
+        if abs(jump_s) >= STEP_LOGGED_S:
+            direction = "forward" if jump_s > 0 else "back"
+            log.warn("the machine's clock was set {way} by {by_s:.0f} s", way=direction, by_s=abs(jump_s))
+        for listener in self.listeners:
             try:
-                function(by_s)
+                listener(jump_s)
             except Exception:  # noqa: BLE001 - logged; one failing listener must not block the others
                 log.failure("handling a change of the system clock failed")

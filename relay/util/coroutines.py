@@ -42,10 +42,10 @@ def run(coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, 
 
 @generator_coroutine
 def _continue(
-    coroutine: Coroutine[Any, Any, T], awaited: Any, operations: CallTimer | None, label: str
+    coroutine: Coroutine[Any, Any, T], awaited: Any, timer: CallTimer | None, label: str
 ) -> Generator[Any, Any, T]:
     """Continue running a coroutine that has suspended once. ``awaited`` is the value that it yielded then."""
-    started: float | None = None
+    resumed_at: float | None = None
     while True:
         try:
             try:
@@ -54,15 +54,15 @@ def _continue(
                 coroutine.close()
                 raise
             except BaseException as error:  # noqa: BLE001 - every exception is thrown into the coroutine
-                started = None if operations is None else operations.now()
+                resumed_at = None if timer is None else timer.now()
                 awaited = coroutine.throw(error)
             else:
-                started = None if operations is None else operations.now()
+                resumed_at = None if timer is None else timer.now()
                 awaited = coroutine.send(value)
         except StopIteration as stop:
             result: T = stop.value
             return result
         finally:
-            if operations is not None and started is not None:
-                operations.spent(label, operations.now() - started)
-                started = None
+            if timer is not None and resumed_at is not None:
+                timer.spent(label, timer.now() - resumed_at)
+                resumed_at = None

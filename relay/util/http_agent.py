@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 from twisted.web.client import Agent, HTTPConnectionPool, RequestTransmissionFailed, ResponseNeverReceived
 from twisted.web.http_headers import Headers
@@ -21,10 +20,10 @@ class PersistentAgent:
     a receiver can detect duplicates.
     """
 
-    def __init__(self, reactor: Any) -> None:
+    def __init__(self, reactor: IReactorTime) -> None:
         self.pool = HTTPConnectionPool(reactor)
         self._pooled = Agent(reactor, pool=self.pool)
-        self._new = Agent(reactor)
+        self._unpooled = Agent(reactor)
 
     def request(
         self,
@@ -38,8 +37,8 @@ class PersistentAgent:
         def retry(failure: Failure) -> Deferred[IResponse]:
             failure.trap(RequestTransmissionFailed, ResponseNeverReceived)
             reasons: list[Failure] = failure.value.reasons  # type: ignore[union-attr]  # both have them
-            if any(each.check(CancelledError) for each in reasons):
+            if any(reason.check(CancelledError) for reason in reasons):
                 failure.raiseException()
-            return self._new.request(method, uri, headers, bodyProducer)
+            return self._unpooled.request(method, uri, headers, bodyProducer)
 
         return self._pooled.request(method, uri, headers, bodyProducer).addErrback(retry)

@@ -61,33 +61,34 @@ async def fetch(
         FetchFailed: No response arrived.
         CancelledError: The caller was cancelled.
     """
-    heads: list[tuple[IResponse, _Collector]] = []
+    responses: list[tuple[IResponse, _BodyCollector]] = []
 
     async def exchange() -> str:
-        fields = Headers({b"User-Agent": [USER_AGENT], **{name: [value] for name, value in headers.items()}})
-        producer = None if body is None else _Bytes(body)
-        response: IResponse = await agent.request(method, url.encode(), fields, producer)
-        collector = _Collector(bytes_max)
-        heads.append((response, collector))
+        request_headers = Headers({b"User-Agent": [USER_AGENT], **{name: [value] for name, value in headers.items()}})
+        producer = None if body is None else _BytesProducer(body)
+        response: IResponse = await agent.request(method, url.encode(), request_headers, producer)
+        collector = _BodyCollector(bytes_max)
+        responses.append((response, collector))
         response.deliverBody(collector)
         return await collector.done
 
-    waiting = Deferred.fromCoroutine(exchange())
-    waiting.addTimeout(timeout_s, clock)
+    deferred = Deferred.fromCoroutine(exchange())
+    deferred.addTimeout(timeout_s, clock)
     try:
-        problem = await waiting
+        problem = await deferred
     except CancelledError:
         raise
     except Exception as error:
         problem = f"{type(error).__name__}: {error}"
-        if not heads:
+        if not responses:
             raise FetchFailed(problem) from error
-    response, collector = heads[0]
+
+    response, collector = responses[0]
     return FetchResponse(response.code, collector.body, problem, response.headers)
 
 
 @implementer(IBodyProducer)
-class _Bytes:
+class _BytesProducer:
     """A body producer for bytes that are already in memory."""
 
     def __init__(self, body: bytes) -> None:
@@ -112,7 +113,7 @@ class _Bytes:
         """Do nothing, because the body has already been written."""
 
 
-class _Collector(Protocol):
+class _BodyCollector(Protocol):
     """Collects a response body, and drops the connection if it exceeds ``bytes_max``.
 
     ``done`` fires with "" if the body is complete, or else with a description of the problem.
@@ -122,14 +123,14 @@ class _Collector(Protocol):
         self._bytes_max = bytes_max
         self._chunks: list[bytes] = []
         self._size = 0
-        self.done: Deferred[str] = Deferred(lambda _: self._cut())
+        self.done: Deferred[str] = Deferred(lambda _: self._abort())
 
     @property
     def body(self) -> bytes:
         """The data received so far, truncated to ``bytes_max``."""
         return b"".join(self._chunks)[: self._bytes_max]
 
-    def _cut(self) -> None:
+    def _abort(self) -> None:
         abort = getattr(self.transport, "abortConnection", None) or getattr(self.transport, "loseConnection", None)
         if abort is not None:
             abort()
@@ -141,7 +142,7 @@ class _Collector(Protocol):
             self._chunks.append(data)
         self._size += len(data)
         if self._size > self._bytes_max:
-            self._cut()
+            self._abort()
             if not self.done.called:
                 self.done.callback(f"the answer has more than {self._bytes_max} bytes")
 

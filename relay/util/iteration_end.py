@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+
+from twisted.internet.interfaces import IReactorTime
 
 
-def at_turn_end(reactor: Any) -> Callable[[Callable[[], object]], object]:
+def at_turn_end(reactor: IReactorTime) -> Callable[[Callable[[], object]], object]:
     """Return a function that schedules a callback for the end of the current reactor iteration.
 
     It uses ``callAtTurnEnd`` on relay's reactor, and ``callLater(0, ...)`` on others.

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
 
 from twisted.internet.base import ReactorBase
 from twisted.python import runtime
@@ -26,11 +25,11 @@ _BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)  # Linux: monotoni
 def steady_clock(start: float) -> Callable[[], float]:
     """Return a monotonic clock that currently reads ``start``."""
     monotonic = time.monotonic
-    ahead = start - monotonic()
-    return lambda: monotonic() + ahead
+    offset_s = start - monotonic()
+    return lambda: monotonic() + offset_s
 
 
-def make_steady(reactor: Any) -> None:
+def make_steady(reactor: object) -> None:
     """Switch ``reactor`` from ``time.time`` to a monotonic clock. Pending calls keep their due times."""
     if isinstance(reactor, ReactorBase) and reactor.seconds is runtime.seconds:
         reactor.seconds = steady_clock(reactor.seconds())

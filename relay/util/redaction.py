@@ -7,33 +7,35 @@ from typing import Final
 
 MASK: Final = "********"
 
-_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|api[_-]?key"
-_SECRET_NAME: Final = re.compile(rf"{_WORDS}|key\.pem|jaas", re.IGNORECASE)
+_SECRET_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|api[_-]?key"
+_SECRET_NAME: Final = re.compile(rf"{_SECRET_WORDS}|key\.pem|jaas", re.IGNORECASE)
 
 # Each pattern takes linear time, because clients control some of the text.
 # It is only tried on text that contains the string before it, which is part of every match.
-_AFTER_PREFIX: Final = tuple(
-    (needed, re.compile(pattern, re.ASCII), rf"\1{mask}")
-    for needed, pattern, mask in (
+_RULES: Final = tuple(
+    (marker, re.compile(pattern, re.ASCII), rf"\1{mask}")
+    for marker, pattern, mask in (
         # The user name and password in a URL.
         ("://", r'(://)[^/\s"]+(?=@)', MASK),
         # A query parameter.
-        ("=", rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),
+        ("=", rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_SECRET_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),
         # A member of a JSON object.
-        ('"', rf'(?i)((?:{_WORDS})"\s*:\s*)"(?:[^"\\]|\\.)+"?', f'"{MASK}"'),
+        ('"', rf'(?i)((?:{_SECRET_WORDS})"\s*:\s*)"(?:[^"\\]|\\.)+"?', f'"{MASK}"'),
         # An API key, but not the name of a metric.
         ("relay_", r"(relay_)[\w-]{43}(?<![a-z_]{16})(?![\w-])", MASK),
     )
 )
-_DOTTED: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
+_JWT: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
 
 
 def redact(text: str) -> str:
     """Mask JSON Web Tokens, API keys, credentials in URLs, and JSON values whose key suggests a secret."""
-    for needed, pattern, replacement in _AFTER_PREFIX:
-        if needed in text:
+    for marker, pattern, replacement in _RULES:
+        if marker in text:
             text = pattern.sub(replacement, text)
-    return _DOTTED.sub(lambda found: MASK if found[1] else found[0], text) if "eyJ" in text else text
+    if "eyJ" in text:  # Every JSON Web Token starts with this: base64 for '{"'.
+        text = _JWT.sub(lambda match: MASK if match[1] else match[0], text)
+    return text
 
 
 def redact_bytes(data: bytes) -> bytes:

@@ -6,7 +6,7 @@ late, and never early.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -61,40 +61,43 @@ class TimerWheel:
     On each tick, it fires the deadlines in the buckets whose time has passed.
     """
 
-    __slots__ = ("_buckets", "_next", "_slot", "clock", "tick_s")
+    __slots__ = ("_buckets", "_current_slot", "_tick_timer", "clock", "tick_s")
 
     def __init__(self, clock: IReactorTime, tick_s: float = TICK_S) -> None:
         self.clock = clock
         self.tick_s = tick_s
         self._buckets: dict[int, dict[TimerEntry, None]] = {}
-        self._slot = 0
-        self._next: IDelayedCall | None = None
+        self._current_slot = 0
+        self._tick_timer: IDelayedCall | None = None
 
     def start(self) -> None:
         """Start ticking."""
-        self._slot = int(self.clock.seconds() / self.tick_s)
-        self._next = self.clock.callLater(self.tick_s, self._tick)
+        self._current_slot = int(self.clock.seconds() / self.tick_s)
+        self._tick_timer = self.clock.callLater(self.tick_s, self._tick)
 
     def stop(self) -> None:
         """Stop ticking. Pending deadlines remain on the wheel."""
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-        self._next = None
+        if self._tick_timer is not None and self._tick_timer.active():
+            self._tick_timer.cancel()
+        self._tick_timer = None
 
-    def add(self, timed: TimerEntry, delay_s: float) -> None:
-        """Call ``timed.expire`` after ``delay_s``, at most one tick late. This replaces its previous deadline."""
+    def add(self, entry: TimerEntry, delay_s: float) -> None:
+        """Call ``entry.expire`` after ``delay_s``, at most one tick late. This replaces its previous deadline."""
         slot = int((self.clock.seconds() + delay_s) / self.tick_s) + 1
-        if slot <= self._slot:
-            slot = self._slot + 1
-        bucket, before = self._buckets.get(slot), timed.bucket
+        if slot <= self._current_slot:
+            slot = self._current_slot + 1
+
+        bucket = self._buckets.get(slot)
+        old_bucket = entry.bucket
         if bucket is None:
             bucket = self._buckets[slot] = {}
-        elif bucket is before:
+        elif bucket is old_bucket:
             return  # a busy connection sets the same deadline a hundred times
-        if before is not None:
-            timed.cancel()
-        bucket[timed] = None
-        timed.bucket = bucket
+
+        if old_bucket is not None:
+            entry.cancel()
+        bucket[entry] = None
+        entry.bucket = bucket
 
     def after(self, delay_s: float, function: Callable[[], object]) -> TimerCall:
         """Call ``function`` once, ``delay_s`` from now."""
@@ -106,26 +109,27 @@ class TimerWheel:
         return sum(map(len, self._buckets.values()))
 
     def _tick(self) -> None:
-        now = int(self.clock.seconds() / self.tick_s)
-        # After a suspend many slots may have passed, so visit the existing buckets instead of every slot.
-        due = (
-            range(self._slot + 1, now + 1)
-            if now - self._slot <= len(self._buckets)
-            else sorted(slot for slot in self._buckets if slot <= now)
-        )
-        self._slot = now
-        for slot in due:
+        now_slot = int(self.clock.seconds() / self.tick_s)
+        due_slots: Iterable[int]
+        if now_slot - self._current_slot <= len(self._buckets):
+            due_slots = range(self._current_slot + 1, now_slot + 1)
+        else:
+            # After a suspend many slots may have passed, so visit the existing buckets instead of every slot.
+            due_slots = sorted(slot for slot in self._buckets if slot <= now_slot)
+        self._current_slot = now_slot
+
+        for slot in due_slots:
             bucket = self._buckets.pop(slot, {})
-            for timed in list(bucket):
+            for entry in list(bucket):
                 # Skip entries that an earlier callback in this bucket cancelled or rescheduled.
-                if timed.bucket is bucket:
-                    timed.bucket = None
-                    self._expire(timed)
-        self._next = self.clock.callLater(self.tick_s, self._tick)
+                if entry.bucket is bucket:
+                    entry.bucket = None
+                    self._expire(entry)
+        self._tick_timer = self.clock.callLater(self.tick_s, self._tick)
 
     @staticmethod
-    def _expire(timed: TimerEntry) -> None:
+    def _expire(entry: TimerEntry) -> None:
         try:
-            timed.expire()
+            entry.expire()
         except APPLICATION_EXCEPTIONS:  # a bug in one callback must not block the others
             log.failure("a deadline failed")

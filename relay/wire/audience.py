@@ -41,7 +41,9 @@ class Subscriber(Protocol):
 
 def number_of(text: str) -> int:
     """Hash a string ID to an integer from 1 to 2^53, for protocols that have only numeric IDs."""
-    return int.from_bytes(blake2b(text.encode(), digest_size=7).digest()) >> 3 or 1
+    digest = blake2b(text.encode(), digest_size=7).digest()
+    number = int.from_bytes(digest) >> 3  # Keep 53 of the 56 bits.
+    return number or 1
 
 
 def authid_of(user: str, session_id: str) -> str:
@@ -49,7 +51,7 @@ def authid_of(user: str, session_id: str) -> str:
     return user or f"anonymous-{number_of(session_id):x}"
 
 
-_COMMON: Final = {"user": True, "anonymous": False}
+_IS_LOGGED_IN_BY_ROLE: Final = {"user": True, "anonymous": False}
 
 
 class AudienceList(msgspec.Struct, array_like=True, frozen=True):
@@ -70,18 +72,17 @@ class AudienceList(msgspec.Struct, array_like=True, frozen=True):
 
         If the list came from a newer node and names an unknown attribute, no session passes.
         """
-        match self.what:
-            case 1:
-                return (number_of(session.id) in self.values) is self.wanted
-            case 2:
-                listed = session.user in self.values or authid_of(session.user, session.id) in self.values
-                return listed is self.wanted
-            case 3:
-                return (_COMMON.get(session.identity.known_as) in self.values) is self.wanted
-            case 4:
-                return (session.identity.known_as in self.values) is self.wanted
-            case _:
-                return False
+        if self.what == SESSION:
+            is_listed = number_of(session.id) in self.values
+        elif self.what == USER:
+            is_listed = session.user in self.values or authid_of(session.user, session.id) in self.values
+        elif self.what == KNOWN:
+            is_listed = _IS_LOGGED_IN_BY_ROLE.get(session.identity.known_as) in self.values
+        elif self.what == ROLE:
+            is_listed = session.identity.known_as in self.values
+        else:
+            return False
+        return is_listed is self.wanted
 
 
 class Audience(msgspec.Struct, array_like=True, frozen=True):
@@ -91,7 +92,7 @@ class Audience(msgspec.Struct, array_like=True, frozen=True):
 
     def __call__(self, session: Subscriber) -> bool:
         """Return whether ``session`` should receive the publication."""
-        return all(each.has(session) for each in self.lists)
+        return all(audience_list.has(session) for audience_list in self.lists)
 
 
 # Former names, kept for compatibility.

@@ -41,13 +41,14 @@ FRAME_BYTES_MAX_AT_FIRST: Final = 65_536
 _ENCODE_ERRORS: Final = (struct_error, ValueError, TypeError, AttributeError, OverflowError)
 """The exceptions that a field writer raises for a value of the wrong type or range."""
 
-_FRAME: Final = Struct(">BBHIBBH")
-_STREAM: Final = Struct(">IBBHIBBH")
-_FIELD: Final = Struct(">BH")
-_FIELD_BYTES: Final = 3
+_FRAME_HEADER: Final = Struct(">BBHIBBH")
+_STREAM_HEADER: Final = Struct(">IBBHIBBH")
+_FIELD_HEADER: Final = Struct(">BH")
+_FIELD_HEADER_BYTES: Final = 3
+_FIELD_NUMBER_MASK: Final = 0x7F  # Removes the CRITICAL_FIELD bit.
 _KIND_FLAGS_SEQ: Final = Struct(">BxHI")
-_STREAM_BYTES: Final = LENGTH_BYTES + HEADER_BYTES
-_FROM: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
+_STREAM_HEADER_BYTES: Final = LENGTH_BYTES + HEADER_BYTES
+_SENDER_FIELDS: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
 
 # --- fields: one reader and one writer per type -------------------------------------------------------------------
@@ -110,31 +111,34 @@ def _write_filters(value: tuple[int, ...]) -> bytes:
 
 
 def _read_map(value: bytes) -> dict[str, str]:
-    found: dict[str, str] = {}
-    at, end = 0, len(value)
-    while at < end:
-        key_end = at + 1 + value[at]
-        value_at = key_end + 2
-        if value_at > end:
+    entries: dict[str, str] = {}
+    offset = 0
+    end = len(value)
+    while offset < end:
+        key_end = offset + 1 + value[offset]
+        value_start = key_end + 2
+        if value_start > end:
             raise RemoteProtocolError("a map is cut off")
-        stop = value_at + int.from_bytes(value[key_end:value_at])
-        if stop > end:
+        value_end = value_start + int.from_bytes(value[key_end:value_start])
+        if value_end > end:
             raise RemoteProtocolError("a map is cut off")
-        key = value[at + 1 : key_end].decode()
-        if not key or key in found:
+
+        key = value[offset + 1 : key_end].decode()
+        if not key or key in entries:
             raise RemoteProtocolError("a key of a map is empty or given twice")
-        found[key] = value[value_at:stop].decode()
-        at = stop
-    return found
+        entries[key] = value[value_start:value_end].decode()
+        offset = value_end
+    return entries
 
 
 def _write_map(value: dict[str, str]) -> bytes:
     parts = []
     for key, text in value.items():
-        raw_key, raw = key.encode(), text.encode()
+        raw_key = key.encode()
+        raw_value = text.encode()
         if not raw_key:
             raise ValueError("an empty key")
-        parts += [bytes((len(raw_key),)), raw_key, len(raw).to_bytes(2), raw]
+        parts += [bytes((len(raw_key),)), raw_key, len(raw_value).to_bytes(2), raw_value]
     return b"".join(parts)
 
 
@@ -162,17 +166,18 @@ def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
 
         def write_field(value: Any) -> bytes:
             raw = write(value)
-            return _FIELD.pack(number, len(raw)) + raw
+            return _FIELD_HEADER.pack(number, len(raw)) + raw
 
         return write_field
+
     # Precomputed headers save a ``pack`` call per integer field. Every event or reply with an offset has one.
-    heads = [_FIELD.pack(number, size) for size in range(9)]
+    header_by_size = [_FIELD_HEADER.pack(number, size) for size in range(9)]
 
     def write_number(value: int) -> bytes:
         size = (value.bit_length() + 7) >> 3 or 1
         if size > 8:
             raise OverflowError(value)
-        return heads[size] + value.to_bytes(size)
+        return header_by_size[size] + value.to_bytes(size)
 
     return write_number
 
@@ -180,49 +185,53 @@ def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
 _WRITERS: Final = {number: _field_writer(number, type_) for number, (_, type_) in FIELDS.items()}
 
 
-_epoch: Final = lru_cache(maxsize=256)(_WRITERS[kinds.EPOCH])
+_write_epoch: Final = lru_cache(maxsize=256)(_WRITERS[kinds.EPOCH])
 """Encodes the epoch field, which identifies a channel's history.
 
 The result is cached, because all of a channel's events and publish replies carry the same epoch.
 """
-_offset: Final = _WRITERS[kinds.OFFSET]
+_write_offset: Final = _WRITERS[kinds.OFFSET]
 
 
-def _read_fields(data: bytes, at: int, end: int) -> Fields:
-    """Parse the field section ``data[at:end]``.
+def _read_fields(data: bytes, offset: int, end: int) -> Fields:
+    """Parse the field section ``data[offset:end]``.
 
     Unknown fields are skipped. If one of them is marked as critical, the result includes a ``REFUSE`` field with an
     error message, so that the receiver rejects the frame.
     """
-    if end - at >= _FIELD_BYTES:
+    if end - offset >= _FIELD_HEADER_BYTES:
         # Fast path: a single field, such as the recipient of a push.
-        number, size = _FIELD.unpack_from(data, at)
+        number, size = _FIELD_HEADER.unpack_from(data, offset)
         reader = _READERS.get(number)
-        if reader is not None and at + _FIELD_BYTES + size == end:
-            return {number & 0x7F: reader(data[at + _FIELD_BYTES : end])}
+        if reader is not None and offset + _FIELD_HEADER_BYTES + size == end:
+            return {number & _FIELD_NUMBER_MASK: reader(data[offset + _FIELD_HEADER_BYTES : end])}
+
     fields: Fields = {}
-    unknown: set[int] = set()
+    unknown_numbers: set[int] = set()
     refusal = ""
     count = 0
-    while at < end:
-        value_at = at + _FIELD_BYTES
-        if value_at > end:
+    while offset < end:
+        value_start = offset + _FIELD_HEADER_BYTES
+        if value_start > end:
             raise RemoteProtocolError("the field section ends inside a field")
-        number, size = _FIELD.unpack_from(data, at)
-        at = value_at + size
-        if at > end:
+        number, size = _FIELD_HEADER.unpack_from(data, offset)
+        offset = value_start + size
+        if offset > end:
             raise RemoteProtocolError("a field is longer than the field section")
+
         count += 1
         reader = _READERS.get(number)
+        field_number = number & _FIELD_NUMBER_MASK
         if reader is not None:
-            fields[number & 0x7F] = reader(data[value_at:at])
-        elif number & 0x7F:
-            unknown.add(number & 0x7F)
+            fields[field_number] = reader(data[value_start:offset])
+        elif field_number:
+            unknown_numbers.add(field_number)
             if number & CRITICAL_FIELD:
-                refusal = f"critical field {number & 0x7F} is not known here"
+                refusal = f"critical field {field_number} is not known here"
         else:
             raise RemoteProtocolError("a field has the number 0")
-    if len(fields) + len(unknown) != count:
+
+    if len(fields) + len(unknown_numbers) != count:
         raise RemoteProtocolError("a field is given twice")
     if refusal:
         fields[REFUSE] = refusal
@@ -238,7 +247,7 @@ def write_fields(fields: Fields, stamped: bool = False) -> bytes:
     try:
         for number, value in fields.items():
             # The server's stamp replaces any from_... fields that the client set.
-            if number in OFF_WIRE or (stamped and number in _FROM):
+            if number in OFF_WIRE or (stamped and number in _SENDER_FIELDS):
                 continue
             parts.append(_WRITERS[number](value))
     except KeyError:
@@ -257,23 +266,24 @@ def stamp(sender: Sender) -> bytes:
 # --- encoding -----------------------------------------------------------------------------------------------------
 
 
-def _section(fields: Fields | None, sender: Sender | None) -> bytes:
+def _encode_section(fields: Fields | None, sender: Sender | None) -> bytes:
     """Encode a message's field section, including the ``from_…`` fields that identify its sender."""
     section = b"" if sender is None else sender.binary
     if not fields:
         return section
+
     # Fast path: an event or reply on a channel with history.
     if kinds.EPOCH in fields and len(fields) - (kinds.REACHED in fields) == 2 and kinds.OFFSET in fields:
         try:
             if kinds.REACHED in fields:
                 section += _WRITERS[kinds.REACHED](fields[kinds.REACHED])
-            return section + _offset(fields[kinds.OFFSET]) + _epoch(fields[kinds.EPOCH])
+            return section + _write_offset(fields[kinds.OFFSET]) + _write_epoch(fields[kinds.EPOCH])
         except _ENCODE_ERRORS:
             pass  # write_fields reports which field is invalid
     return section + write_fields(fields, sender is not None)
 
 
-def _unwritable(message: Message, error: Exception) -> RelayError:
+def _encoding_error(message: Message, error: Exception) -> RelayError:
     """Return the error that explains why ``message`` cannot be encoded."""
     try:
         size = len(message.name.encode())
@@ -281,7 +291,7 @@ def _unwritable(message: Message, error: Exception) -> RelayError:
         return BadName("the name is not UTF-8")
     if size > NAME_BYTES_MAX:
         return BadName(f"the name has {size} bytes; at most {NAME_BYTES_MAX} are allowed")
-    size = len(_section(message.fields, message.sender))
+    size = len(_encode_section(message.fields, message.sender))
     if size > FIELD_SECTION_BYTES_MAX:
         return BadBody(f"the fields have {size} bytes; at most {FIELD_SECTION_BYTES_MAX} are allowed")
     return BadBody(f"a number of the header is out of range: {error}")
@@ -292,7 +302,8 @@ def encode_frame(message: Message) -> bytes:
 
     Raises ``BadName`` or ``BadBody`` if it cannot be encoded.
     """
-    fields, sender = message.fields, message.sender
+    fields = message.fields
+    sender = message.sender
     if compiled_frame is not None:
         frame = compiled_frame(
             message.kind,
@@ -307,12 +318,13 @@ def encode_frame(message: Message) -> bytes:
         )
         if frame is not None:
             return frame
+
     try:
         name = message.name.encode()
-        section = b"" if fields is None and sender is None else _section(fields, sender)
-        header = _FRAME.pack(message.kind, message.codec, message.flags, message.seq, len(name), 0, len(section))
+        section = b"" if fields is None and sender is None else _encode_section(fields, sender)
+        header = _FRAME_HEADER.pack(message.kind, message.codec, message.flags, message.seq, len(name), 0, len(section))
     except (struct_error, UnicodeEncodeError) as error:
-        raise _unwritable(message, error) from None
+        raise _encoding_error(message, error) from None
     return b"".join((header, name, section, message.body))
 
 
@@ -338,12 +350,13 @@ def encode_websocket(message: Message) -> bytes:
 
 def join_frame(kind: int, name: bytes, body: bytes, codec: int, flags: int, section: bytes) -> bytes:
     """Assemble a frame, without a length prefix, from encoded parts. ``section`` is the field section."""
-    return b"".join((_FRAME.pack(kind, codec, flags, 0, len(name), 0, len(section)), name, section, body))
+    return b"".join((_FRAME_HEADER.pack(kind, codec, flags, 0, len(name), 0, len(section)), name, section, body))
 
 
 def encode_stream(message: Message) -> bytes:
     """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
-    sender, fields = message.sender, message.fields
+    sender = message.sender
+    fields = message.fields
     if compiled_frame is not None:
         frame = compiled_frame(
             message.kind,
@@ -358,22 +371,33 @@ def encode_stream(message: Message) -> bytes:
         )
         if frame is not None:
             return frame
-    plain = fields is None and sender is None
+
+    has_no_fields = fields is None and sender is None
     try:
         name = message.name.encode()
         body = message.body
-        size = len(name)
-        if plain:
+        name_bytes = len(name)
+        if has_no_fields:
             # Fast path. Length and header are packed in one call, because two cost 100 ns more.
-            header = _STREAM.pack(
-                HEADER_BYTES + size + len(body), message.kind, message.codec, message.flags, message.seq, size, 0, 0
+            header = _STREAM_HEADER.pack(
+                HEADER_BYTES + name_bytes + len(body),
+                message.kind,
+                message.codec,
+                message.flags,
+                message.seq,
+                name_bytes,
+                0,
+                0,
             )
             return b"".join((header, name, body))
-        section = _section(fields, sender)
-        length = HEADER_BYTES + size + len(section) + len(body)
-        header = _STREAM.pack(length, message.kind, message.codec, message.flags, message.seq, size, 0, len(section))
+
+        section = _encode_section(fields, sender)
+        length = HEADER_BYTES + name_bytes + len(section) + len(body)
+        header = _STREAM_HEADER.pack(
+            length, message.kind, message.codec, message.flags, message.seq, name_bytes, 0, len(section)
+        )
     except (struct_error, UnicodeEncodeError) as error:
-        raise _unwritable(message, error) from None
+        raise _encoding_error(message, error) from None
     return b"".join((header, name, section, body))
 
 
@@ -390,23 +414,26 @@ def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message
         end = len(data)
     if end - start < HEADER_BYTES:
         raise RemoteProtocolError(f"a frame of {end - start} bytes, the header alone has {HEADER_BYTES}")
-    kind, codec, flags, seq, name_bytes, _, field_bytes = _FRAME.unpack_from(data, start)
-    name_at = start + HEADER_BYTES
-    fields_at = name_at + name_bytes
-    body_at = fields_at + field_bytes
-    if body_at > end:
+
+    kind, codec, flags, seq, name_bytes, _, field_bytes = _FRAME_HEADER.unpack_from(data, start)
+    name_start = start + HEADER_BYTES
+    fields_start = name_start + name_bytes
+    body_start = fields_start + field_bytes
+    if body_start > end:
         raise RemoteProtocolError("name and fields are longer than the frame")
+
     fields: Fields | None = None
     try:
-        name = data[name_at:fields_at].decode()
+        name = data[name_start:fields_start].decode()
         if field_bytes:
-            fields = _read_fields(data, fields_at, body_at) or None
+            fields = _read_fields(data, fields_start, body_start) or None
     except UnicodeDecodeError:
         raise RemoteProtocolError("a name or field is not UTF-8") from None
+
     if flags & CRITICAL_FLAGS:
         fields = fields or {}
         fields.setdefault(REFUSE, f"critical flags 0x{flags & CRITICAL_FLAGS:04x} are not known here")
-    return Message(kind, name, data[body_at:end], codec, flags, seq, fields)
+    return Message(kind, name, data[body_start:end], codec, flags, seq, fields)
 
 
 def is_loose_frame(frame: bytes) -> bool:
@@ -428,7 +455,7 @@ class BinaryDecoder:
     time. Once ``failed`` is set, ``receive`` must not be called again.
     """
 
-    __slots__ = ("_need", "_preface", "failed", "frame_bytes_max", "held")
+    __slots__ = ("_needed_bytes", "_preface", "failed", "frame_bytes_max", "held")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST, preface: bool = False) -> None:
         """Create a decoder. Servers pass ``preface=True`` to require that the stream starts with ``PREFACE``."""
@@ -436,31 +463,33 @@ class BinaryDecoder:
         self.failed: RemoteProtocolError | None = None
         self._preface = PREFACE if preface else b""
         self.held = bytearray()  # an incomplete frame, or an incomplete preface
-        self._need = 0  # bytes to buffer before parsing can make progress
+        self._needed_bytes = 0  # bytes to buffer before parsing can make progress
 
     def receive(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes, in order. See ``relay.wire.contracts.Dialect``."""
         messages: list[Message] = []
-        at = 0
+        offset = 0
         if self.held:
             data = self.joined(data)
             if not data:
                 return messages
+
         if compiled_take is not None and not self._preface:
             # Fast path: C decodes complete, plain frames. Python continues at the first frame that C cannot decode.
-            at = compiled_take(data, 0, self.frame_bytes_max, Message, messages, _COMPILED_TYPES)
-            if at == len(data):
+            offset = compiled_take(data, 0, self.frame_bytes_max, Message, messages, _COMPILED_TYPES)
+            if offset == len(data):
                 return messages
+
         try:
             if self._preface:
-                at = self._skip_preface(data)
+                offset = self._skip_preface(data)
             if not self._preface:
-                at = self._parse(data, at, messages)
+                offset = self._parse(data, offset, messages)
         except RemoteProtocolError as error:
             self.failed = error
         else:
-            if at < len(data):
-                self.held += memoryview(data)[at:]
+            if offset < len(data):
+                self.held += memoryview(data)[offset:]
         return messages
 
     def joined(self, data: bytes) -> bytes:
@@ -468,7 +497,7 @@ class BinaryDecoder:
 
         The buffer is then emptied. Until then, the result is b"".
         """
-        if len(self.held) + len(data) < self._need:
+        if len(self.held) + len(data) < self._needed_bytes:
             self.held += data
             return b""
         data = b"".join((self.held, data))
@@ -480,47 +509,51 @@ class BinaryDecoder:
         if data[:size] != self._preface[: len(data)]:
             raise RemoteProtocolError("the stream does not begin with the preface of relay's protocol")
         if len(data) < size:
-            self._need = len(data) + 1  # check each byte as it arrives
+            self._needed_bytes = len(data) + 1  # check each byte as it arrives
             return 0
         self._preface = b""
         return size
 
-    def _parse(self, data: bytes, at: int, messages: list[Message]) -> int:
-        """Append the complete frames in ``data[at:]`` to ``messages``, and return the offset of the remainder."""
+    def _parse(self, data: bytes, offset: int, messages: list[Message]) -> int:
+        """Append the complete frames in ``data[offset:]`` to ``messages``, and return the offset of the remainder."""
         size = len(data)
-        header_max = size - _STREAM_BYTES
+        last_header_offset = size - _STREAM_HEADER_BYTES
         length_max = self.frame_bytes_max
-        unpack, append = _STREAM.unpack_from, messages.append
-        while at <= header_max:
-            length, kind, codec, flags, seq, name_bytes, _, field_bytes = unpack(data, at)
-            name_at = at + _STREAM_BYTES
-            body_at = name_at + name_bytes
-            end = at + LENGTH_BYTES + length
-            if length > length_max or body_at + field_bytes > end:
+        unpack = _STREAM_HEADER.unpack_from
+        append = messages.append
+
+        while offset <= last_header_offset:
+            length, kind, codec, flags, seq, name_bytes, _, field_bytes = unpack(data, offset)
+            name_start = offset + _STREAM_HEADER_BYTES
+            name_end = name_start + name_bytes
+            end = offset + LENGTH_BYTES + length
+            if length > length_max or name_end + field_bytes > end:
                 self._check_length(length)
                 raise RemoteProtocolError("name and fields are longer than the frame")
             if end > size:
-                self._need = LENGTH_BYTES + length
-                return at
+                self._needed_bytes = LENGTH_BYTES + length
+                return offset
+
             if field_bytes or flags > 0xFF:
-                append(decode_frame(data, at + LENGTH_BYTES, end))
+                append(decode_frame(data, offset + LENGTH_BYTES, end))
                 if compiled_take is not None:
                     end = compiled_take(data, end, length_max, Message, messages, _COMPILED_TYPES)
             else:
                 # Fast path: no fields and no critical flags, which is most of the traffic.
                 try:
-                    name = data[name_at:body_at].decode()
+                    name = data[name_start:name_end].decode()
                 except UnicodeDecodeError:
                     raise RemoteProtocolError("a name is not UTF-8") from None
-                append(Message(kind, name, data[body_at:end], codec, flags, seq))
-            at = end
-        if at == size:
-            return at
-        self._need = LENGTH_BYTES
-        if at + LENGTH_BYTES <= size:
-            self._check_length(int.from_bytes(data[at : at + LENGTH_BYTES]))
-            self._need = _STREAM_BYTES
-        return at
+                append(Message(kind, name, data[name_end:end], codec, flags, seq))
+            offset = end
+
+        if offset == size:
+            return offset
+        self._needed_bytes = LENGTH_BYTES
+        if offset + LENGTH_BYTES <= size:
+            self._check_length(int.from_bytes(data[offset : offset + LENGTH_BYTES]))
+            self._needed_bytes = _STREAM_HEADER_BYTES
+        return offset
 
     def _check_length(self, length: int) -> None:
         if length < HEADER_BYTES:

@@ -78,8 +78,10 @@ def shallow(value: T) -> T:
     """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``DEPTH_MAX``."""
     level: list[object] = [value]
     for _ in range(DEPTH_MAX + 1):
-        inner = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
-        if not inner:
+        containers = [item for item in level if isinstance(item, dict | list)]
+        if not containers:
             return value
-        level = [each for group in inner for each in group]
+        level = []
+        for container in containers:
+            level += container.values() if isinstance(container, dict) else container
     raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")

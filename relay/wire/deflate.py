@@ -38,6 +38,7 @@ class SharedCompressor:
         """Return the frame for a text or binary message. It is compressed only if that makes it smaller."""
         if len(payload) < COMPRESSED_BYTES_MIN:
             return server_frame(opcode, payload)
+
         frame = self._frames.get((opcode, payload))
         if frame is None:
             frame = self._compress(opcode, payload)
@@ -51,5 +52,8 @@ class SharedCompressor:
 
     def _compress(self, opcode: int, payload: bytes) -> bytes:
         # A full flush discards the history. Without it, one client's data would leak into another's frames.
-        data = (self._zlib.compress(payload) + self._zlib.flush(zlib.Z_FULL_FLUSH)).removesuffix(_EMPTY_BLOCK)
-        return server_frame(opcode | COMPRESSED, data) if len(data) < len(payload) else server_frame(opcode, payload)
+        compressed = self._zlib.compress(payload) + self._zlib.flush(zlib.Z_FULL_FLUSH)
+        compressed = compressed.removesuffix(_EMPTY_BLOCK)
+        if len(compressed) < len(payload):
+            return server_frame(opcode | COMPRESSED, compressed)
+        return server_frame(opcode, payload)

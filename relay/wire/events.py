@@ -18,8 +18,8 @@ from relay.wire.message import Fields, Message
 
 INFLATE_RATIO_MAX = 100
 INFLATE_BYTES_MAX = 16_777_216
-_READABLE = frozenset({kinds.RAW, kinds.TEXT, kinds.JSON, kinds.MSGPACK, kinds.WAMP})
-_UNREAD: Any = object()
+_SUPPORTED_CODECS = frozenset({kinds.RAW, kinds.TEXT, kinds.JSON, kinds.MSGPACK, kinds.WAMP})
+_NOT_DECODED: Any = object()
 
 
 class Extras(TypedDict, total=False):
@@ -43,7 +43,7 @@ class Event:
 
     def __init__(self, message: Message) -> None:
         self.message = message
-        self._value: Any = _UNREAD
+        self._value: Any = _NOT_DECODED
 
     @property
     def kind(self) -> str:
@@ -76,9 +76,9 @@ class Event:
 
         Raises ``BadBody`` or ``FilterError`` if the body is corrupt.
         """
-        if self._value is _UNREAD:
+        if self._value is _NOT_DECODED:
             codec = self.message.codec
-            self._value = decode_body(self.body, codec) if codec in _READABLE else self.body
+            self._value = decode_body(self.body, codec) if codec in _SUPPORTED_CODECS else self.body
         return self._value
 
     @property
@@ -115,8 +115,8 @@ class Event:
     @property
     def metadata(self) -> dict[str, str]:
         """The key-value pairs that the sender attached to the message."""
-        found: dict[str, str] = self.message.get(kinds.METADATA, {})
-        return found
+        metadata: dict[str, str] = self.message.get(kinds.METADATA, {})
+        return metadata
 
     @property
     def fields(self) -> dict[str, Any]:
@@ -162,7 +162,7 @@ def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:
     number = kinds.CODEC_NUMBERS.get(codec) if isinstance(codec, str) else codec
     if number is None or not 0 <= number <= 255:
         raise BadBody(f"{codec!r} is not a valid codec; use {', '.join(kinds.CODEC_NUMBERS)} or a number from 0 to 255")
-    if number not in _READABLE and isinstance(value, (bytes, bytearray, memoryview)):
+    if number not in _SUPPORTED_CODECS and isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), number
     return encode_body(value, number), number
 
@@ -192,25 +192,32 @@ def compose(
     filters: Iterable[str] = (),
 ) -> Message:
     """Build a message with ``value`` as its body. Raises ``BadBody`` or ``FilterError``."""
-    body, number = (value, kinds.RAW) if codec is None and type(value) is bytes else encode(value, codec)
+    if codec is None and type(value) is bytes:
+        body = value
+        codec_number = kinds.RAW
+    else:
+        body, codec_number = encode(value, codec)
+
     # Fast path: no options.
     if not (extras or flags or filters):
-        return Message(kind, name, body, number)
+        return Message(kind, name, body, codec_number)
+
     fields = fields_of(extras)
-    bits = 0
+    flag_bits = 0
     for flag in flags:
         if flag not in kinds.FLAG_NUMBERS:
             raise BadBody(f"{flag!r} is not a valid flag; use one of {', '.join(kinds.FLAG_NUMBERS)}")
-        bits |= kinds.FLAG_NUMBERS[flag]
-    chosen = tuple(filters)
-    if chosen:
+        flag_bits |= kinds.FLAG_NUMBERS[flag]
+
+    filter_names = tuple(filters)
+    if filter_names:
         from relay.wire.filters import known, wrap  # imported lazily to shorten start-up
 
-        numbers = known()
-        for each in chosen:
-            if each not in numbers:
-                raise BadBody(f"{each!r} is not a valid filter; use one of {', '.join(numbers)}")
-        applied = tuple(numbers[each] for each in chosen)
+        filter_numbers = known()
+        for filter_name in filter_names:
+            if filter_name not in filter_numbers:
+                raise BadBody(f"{filter_name!r} is not a valid filter; use one of {', '.join(filter_numbers)}")
+        applied = tuple(filter_numbers[filter_name] for filter_name in filter_names)
         body = wrap(body, applied)
         fields = {**(fields or {}), kinds.FILTERS: applied}
-    return Message(kind, name, body, number, bits, 0, fields)
+    return Message(kind, name, body, codec_number, flag_bits, fields=fields)

@@ -44,8 +44,11 @@ HASHES_MAX: Final = 4096
 """The maximum number of chunk hashes in one reply from the store."""
 HEAD: Final = Struct(f"!8sII{HASH_BYTES}s")
 
-_RESERVED: Final = re.compile(r"(con|prn|aux|nul|com[0-9¹²³]|lpt[0-9¹²³]) *(\..*)?", re.IGNORECASE | re.DOTALL)
-_REORDERING: Final = frozenset("\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
+_WINDOWS_DEVICE_NAME: Final = re.compile(
+    r"(con|prn|aux|nul|com[0-9¹²³]|lpt[0-9¹²³]) *(\..*)?", re.IGNORECASE | re.DOTALL
+)
+_BIDI_CONTROLS: Final = frozenset("\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
+_EXTENSION_CHARS_MAX: Final = 10
 
 Size = Annotated[int, Meta(ge=0, le=SIZE_MAX)]
 Root = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -142,7 +145,7 @@ def check_file_name(name: str) -> None:
         reason = "it has control characters"
     elif len(name.encode()) > NAME_BYTES_MAX:
         reason = f"it is longer than {NAME_BYTES_MAX} bytes"
-    elif _RESERVED.fullmatch(name):
+    elif _WINDOWS_DEVICE_NAME.fullmatch(name):
         reason = "it is a reserved device name on Windows"
     else:
         return
@@ -152,19 +155,22 @@ def check_file_name(name: str) -> None:
 def safe_file_name(name: str) -> str:
     """Return a name that is as close to ``name`` as ``check_file_name`` allows."""
     name = re.split(r"[/\\]", name)[-1].replace(":", "-")
-    name = "".join(each for each in name if not _is_control(each)).lstrip(".- ").rstrip(". ")
-    if _RESERVED.fullmatch(name):
+    name = "".join(character for character in name if not _is_control(character))
+    name = name.lstrip(".- ").rstrip(". ")
+    if _WINDOWS_DEVICE_NAME.fullmatch(name):
         name = "_" + name
+
     if len(name.encode()) > NAME_BYTES_MAX:
         stem, dot, extension = name.rpartition(".")
-        ending = dot + extension if stem and len(extension) <= 10 else ""
-        name = name.encode()[: NAME_BYTES_MAX - len(ending.encode())].decode(errors="ignore").rstrip(". ") + ending
-        return safe_file_name(name)
+        suffix = dot + extension if stem and len(extension) <= _EXTENSION_CHARS_MAX else ""
+        stem_bytes_max = NAME_BYTES_MAX - len(suffix.encode())
+        truncated = name.encode()[:stem_bytes_max].decode(errors="ignore")
+        return safe_file_name(truncated.rstrip(". ") + suffix)
     return name or "file"
 
 
 def _is_control(character: str) -> bool:
-    return character in _REORDERING or unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp")
+    return character in _BIDI_CONTROLS or unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp")
 
 
 # Former names, kept for compatibility.

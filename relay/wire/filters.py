@@ -39,22 +39,22 @@ class GzipFilter:
 
     def wrap(self, body: bytes) -> bytes:
         """Compress ``body``."""
-        codec = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW)
-        return codec.compress(body) + codec.flush()
+        compressor = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW)
+        return compressor.compress(body) + compressor.flush()
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
-        codec = zlib.decompressobj(GZIP_WINDOW)
+        decompressor = zlib.decompressobj(GZIP_WINDOW)
         try:
             # One extra byte reveals that the limit is exceeded, and avoids 0, which means "no limit".
-            found = codec.decompress(body, bytes_max + 1)
+            decompressed = decompressor.decompress(body, bytes_max + 1)
         except zlib.error as error:
             raise FilterError(f"gzip: {error}") from None
-        if len(found) > bytes_max:
-            raise _too_large(bytes_max)
-        if not codec.eof or codec.unused_data:
+        if len(decompressed) > bytes_max:
+            raise _too_large_error(bytes_max)
+        if not decompressor.eof or decompressor.unused_data:
             raise FilterError("gzip: not exactly one whole member")
-        return found
+        return decompressed
 
 
 class ZstdFilter:
@@ -69,16 +69,16 @@ class ZstdFilter:
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
-        codec = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
+        decompressor = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
         try:
-            found = codec.decompress(body, bytes_max + 1)
+            decompressed = decompressor.decompress(body, bytes_max + 1)
         except zstd.ZstdError as error:
             raise FilterError(f"zstd: {error}") from None
-        if len(found) > bytes_max:
-            raise _too_large(bytes_max)
-        if not codec.eof or codec.unused_data:
+        if len(decompressed) > bytes_max:
+            raise _too_large_error(bytes_max)
+        if not decompressor.eof or decompressor.unused_data:
             raise FilterError("zstd: not exactly one whole frame")
-        return found
+        return decompressed
 
 
 class Crc32cFilter:
@@ -94,10 +94,10 @@ class Crc32cFilter:
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Verify and remove the checksum. Raises ``FilterError`` on a mismatch."""
-        rest = body[4:]
-        if len(body) < 4 or crc32c.crc32c(rest) != int.from_bytes(body[:4]):
+        payload = body[4:]
+        if len(body) < 4 or crc32c.crc32c(payload) != int.from_bytes(body[:4]):
             raise FilterError("crc32c: the checksum is wrong")
-        return rest
+        return payload
 
 
 class Md5Filter:
@@ -112,18 +112,18 @@ class Md5Filter:
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Verify and remove the digest. Raises ``FilterError`` on a mismatch."""
-        rest = body[16:]
-        if hashlib.md5(rest, usedforsecurity=False).digest() != body[:16]:
+        payload = body[16:]
+        if hashlib.md5(payload, usedforsecurity=False).digest() != body[:16]:
             raise FilterError("md5: the digest is wrong")
-        return rest
+        return payload
 
 
-def _too_large(bytes_max: int) -> FilterError:
+def _too_large_error(bytes_max: int) -> FilterError:
     return FilterError(f"the unwrapped body would exceed {bytes_max} bytes")
 
 
-_own: Final[tuple[Filter, ...]] = (GzipFilter(), ZstdFilter(), Crc32cFilter(), Md5Filter())
-_by_number: Final[dict[int, Filter]] = {each.number: each for each in _own}
+_built_in: Final[tuple[Filter, ...]] = (GzipFilter(), ZstdFilter(), Crc32cFilter(), Md5Filter())
+_by_number: Final[dict[int, Filter]] = {filter_.number: filter_ for filter_ in _built_in}
 
 
 def register(filter_: Filter) -> None:
@@ -133,7 +133,7 @@ def register(filter_: Filter) -> None:
     """
     if filter_.number not in APPLICATION_NUMBERS:
         raise ValueError(f"filter {filter_.name}: number {filter_.number} is not in 64-127")
-    if filter_.number in _by_number or any(filter_.name == each.name for each in _by_number.values()):
+    if filter_.number in _by_number or any(filter_.name == existing.name for existing in _by_number.values()):
         raise ValueError(f"filter {filter_.name} ({filter_.number}) is already registered")
     _by_number[filter_.number] = filter_
 
@@ -147,25 +147,25 @@ def unregister(filter_: Filter) -> None:
 
 def known() -> dict[str, int]:
     """Return a dictionary that maps each available filter's name to its number, sorted by number."""
-    return {each.name: number for number, each in sorted(_by_number.items())}
+    return {filter_.name: number for number, filter_ in sorted(_by_number.items())}
 
 
-def _chosen(numbers: Iterable[int]) -> list[Filter]:
-    found = []
+def _look_up_filters(numbers: Iterable[int]) -> list[Filter]:
+    filters = []
     for number in numbers:
-        each = _by_number.get(number)
-        if each is None:
+        filter_ = _by_number.get(number)
+        if filter_ is None:
             raise FilterError(f"filter {number} is not known here")
-        found.append(each)
-    if len(found) > kinds.FILTERS_MAX:
-        raise FilterError(f"{len(found)} filters, at most {kinds.FILTERS_MAX} are allowed")
-    return found
+        filters.append(filter_)
+    if len(filters) > kinds.FILTERS_MAX:
+        raise FilterError(f"{len(filters)} filters, at most {kinds.FILTERS_MAX} are allowed")
+    return filters
 
 
 def wrap(body: bytes, numbers: Iterable[int]) -> bytes:
     """Apply the filters ``numbers``, listed outermost first. Raises ``FilterError`` for an unknown filter."""
-    for each in reversed(_chosen(numbers)):
-        body = each.wrap(body)
+    for filter_ in reversed(_look_up_filters(numbers)):
+        body = filter_.wrap(body)
     return body
 
 
@@ -176,8 +176,8 @@ def unwrap(body: bytes, numbers: Iterable[int], ratio_max: int, bytes_max: int) 
     ``bytes_max`` bytes and ``ratio_max`` times the size of ``body``.
     """
     bytes_max = min(bytes_max, len(body) * ratio_max)
-    for each in _chosen(numbers):
-        body = each.unwrap(body, bytes_max)
+    for filter_ in _look_up_filters(numbers):
+        body = filter_.unwrap(body, bytes_max)
         if len(body) > bytes_max:
-            raise _too_large(bytes_max)
+            raise _too_large_error(bytes_max)
     return body

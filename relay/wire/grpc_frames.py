@@ -28,37 +28,47 @@ Frame: Final[Any] = GeneratedClasses(FRAMES)["Frame"]
 
 KIND, SEQ, NAME, BODY, TEXT, DATA, CODEC = range(1, 8)
 _CODECS: Final = {BODY: kinds.JSON, TEXT: kinds.TEXT}
-_MAPS: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ == "map")
-_CHECKED: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ in ("map", "filters", "outcome"))
+_MAP_FIELDS: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ == "map")
+_VALIDATED_FIELDS: Final = frozenset(
+    number for number, (_, type_) in FIELDS.items() if type_ in ("map", "filters", "outcome")
+)
 """The fields that ``read`` always validates. Other fields are validated only if the frame could exceed a size limit."""
-_SHORT: Final = 255
-_FROM: Final = (("from_user", "user"), ("from_session", "session"), ("from_device", "device"))
-_STAMPED: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
+_SHORT_FRAME_BYTES: Final = 255
+_SENDER_ATTRIBUTES: Final = (("from_user", "user"), ("from_session", "session"), ("from_device", "device"))
+_SENDER_FIELDS: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
 
 def write(message: Message) -> bytes:
     """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
     values: dict[str, Any] = {}
-    sender, fields, body, codec = message.sender, message.fields, message.body, message.codec
+    sender = message.sender
     if sender is not None:
-        for name, of_sender in _FROM:
-            if value := getattr(sender, of_sender):
+        for name, attribute in _SENDER_ATTRIBUTES:
+            value = getattr(sender, attribute)
+            if value:
                 values[name] = value
+
+    fields = message.fields
     if fields is not None:
         for number, value in fields.items():
-            if number in OFF_WIRE or (sender is not None and number in _STAMPED):
+            if number in OFF_WIRE or (sender is not None and number in _SENDER_FIELDS):
                 continue
             if number not in FIELDS:
                 raise BadBody(f"there is no field {number}")
             values[FIELDS[number][0]] = value
     if message.flags:
         values.update((name, True) for flag, name in FLAGS.items() if message.flags & flag)
-    if body or codec:
-        readable = codec in (kinds.JSON, kinds.TEXT) and not (fields is not None and fields.get(kinds.FILTERS))
+
+    body = message.body
+    codec = message.codec
+    if codec in (kinds.JSON, kinds.TEXT) and not (fields and fields.get(kinds.FILTERS)):
         try:
-            values["body" if codec == kinds.JSON else "text"] = body.decode() if readable else _unreadable()
+            values["body" if codec == kinds.JSON else "text"] = body.decode()
         except UnicodeDecodeError:
             values.update(data=body, codec=codec)
+    elif body or codec:
+        values.update(data=body, codec=codec)
+
     try:
         data: bytes = Frame(kind=message.kind, seq=message.seq, name=message.name, **values).SerializeToString()
     except UnicodeEncodeError:
@@ -68,40 +78,40 @@ def write(message: Message) -> bytes:
     return framed(data)
 
 
-def _unreadable() -> str:
-    raise UnicodeDecodeError("utf-8", b"", 0, 0, "not to be looked at")
-
-
 def read(data: bytes) -> Message:
     """Decode a message without its length prefix. Raises ``RemoteProtocolError``."""
     try:
         frame = Frame.FromString(data)
     except DecodeError as error:
         raise RemoteProtocolError(f"not a message of the type relay.v1.Frame: {error}") from None
+
     message = Message(frame.kind, frame.name)
     fields: Fields = {}
-    bodies = 0
+    body_count = 0
     for field, value in frame.ListFields():
         number = field.number
         if number > FIELD_BASE:
             number -= FIELD_BASE
             # A presence-only field that is false counts as absent.
             if value is not False:
-                fields[number] = _value(number, value)
+                fields[number] = _convert_field(number, value)
         elif number >= FLAG_BASE:
             message.flags |= 1 << (number - FLAG_BASE)
         elif number in _CODECS:
-            message.body, message.codec = value.encode(), _CODECS[number]
-            bodies += 1
+            message.body = value.encode()
+            message.codec = _CODECS[number]
+            body_count += 1
         elif number == DATA:
-            message.body, message.codec = value, frame.codec
-            bodies += 1
+            message.body = value
+            message.codec = frame.codec
+            body_count += 1
         elif number == SEQ:
             message.seq = value
-    _check(message, bodies, len(data))
+
+    _check_frame(message, body_count, len(data))
     if fields:
         message.fields = fields
-    if len(data) > _SHORT or not _CHECKED.isdisjoint(fields):
+    if len(data) > _SHORT_FRAME_BYTES or not _VALIDATED_FIELDS.isdisjoint(fields):
         # Every frame must also be representable in the binary form.
         try:
             if len(write_fields(fields)) > FIELD_SECTION_BYTES_MAX:
@@ -111,18 +121,18 @@ def read(data: bytes) -> Message:
     return message
 
 
-def _check(message: Message, bodies: int, size: int) -> None:
+def _check_frame(message: Message, body_count: int, size: int) -> None:
     if not 0 < message.kind < 256:
         raise RemoteProtocolError("a frame without a kind")
     if not 0 <= message.codec < 256:
         raise RemoteProtocolError("a codec is a number below 256")
-    if bodies > 1:
+    if body_count > 1:
         raise RemoteProtocolError("give only one of body, text and data")
     if size > NAME_BYTES_MAX and len(message.name.encode()) > NAME_BYTES_MAX:
         raise RemoteProtocolError(f"the name has more than {NAME_BYTES_MAX} bytes")
 
 
-def _value(number: int, value: Any) -> Any:
-    if number in _MAPS:
+def _convert_field(number: int, value: Any) -> Any:
+    if number in _MAP_FIELDS:
         return dict(value)
     return tuple(value) if number == kinds.FILTERS else value

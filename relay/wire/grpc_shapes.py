@@ -26,7 +26,7 @@ _TYPES: Final = {
 }
 
 
-def _fields() -> Iterator[Field]:
+def _frame_fields() -> Iterator[Field]:
     yield Field(1, "kind", "Kind")
     yield Field(2, "seq", "uint32", about="Pairs a request with its answer; 0: none is wanted.")
     yield Field(3, "name", "string", about="The channel, procedure, queue or route.")
@@ -43,7 +43,7 @@ def _fields() -> Iterator[Field]:
 
 FRAME: Final = MessageDefinition(
     "Frame",
-    tuple(_fields()),
+    tuple(_frame_fields()),
     "A frame of relay's protocol (docs/reference/protocol.md), in a session. The first is HELLO.",
     (
         Enumeration("Kind", {"UNKNOWN": 0, **{name.upper(): number for number, name in KINDS.items()}}),

@@ -32,6 +32,8 @@ from relay.wire.message import Message
 
 Body = TypeVar("Body")
 
+_EMPTY_MSGPACK_MAP = b"\x80"
+
 
 class Resume(msgspec.Struct, frozen=True):
     """A request to resume a session. It gives the session's ID and secret, and how many frames the client received."""
@@ -153,7 +155,7 @@ def read(message: Message, type_: type[Body]) -> Body:
     body = message.body
     try:
         if message.codec == kinds.MSGPACK:
-            return msgspec.msgpack.decode(body or b"\x80", type=type_)
+            return msgspec.msgpack.decode(body or _EMPTY_MSGPACK_MAP, type=type_)
         if message.codec == kinds.JSON or not body:
             return msgspec.json.decode(body or b"{}", type=type_)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -163,4 +165,4 @@ def read(message: Message, type_: type[Body]) -> Body:
 
 def write(kind: int, body: object, seq: int = 0, name: str = "") -> Message:
     """Build a control message with ``body`` encoded as JSON."""
-    return Message(kind, name, msgspec.json.encode(body), kinds.JSON, 0, seq)
+    return Message(kind, name, msgspec.json.encode(body), kinds.JSON, seq=seq)

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from relay.errors import RelayError
+from relay.util.node_ids import NodeId, NodeMask
 from relay.wire.audience import Audience
 
 USER: Final = 1
@@ -98,13 +99,13 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     may: tuple[str, ...] = ()
     text: str = ""
     deadline_ms: int = 0
-    node: int = 0
+    node: NodeMask = 0
     audience: Audience | None = None
     way: str = ""
     move: str = ""
 
     @classmethod
-    def for_operation(cls, name: str, request: str, node: int) -> Target:
+    def for_operation(cls, name: str, request: str, node: NodeMask) -> Target:
         """Build the one-way OPERATE target that earlier versions understand."""
         return cls(OPERATE, name, text=request, node=node)
 
@@ -143,12 +144,12 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
         return cls(MARK, session, text=origin_prefix, move=move)
 
     @classmethod
-    def for_marked(cls, session: str, linked_nodes: str, node: int, move: str) -> Target:
+    def for_marked(cls, session: str, linked_nodes: str, node: NodeMask, move: str) -> Target:
         """Build a MARKED target."""
         return cls(MARKED, session, text=linked_nodes, node=node, move=move)
 
     @classmethod
-    def for_owner(cls, session: str, number: int, node: int) -> Target:
+    def for_owner(cls, session: str, number: int, node: NodeMask) -> Target:
         """Build an OWNER target."""
         return cls(OWNER, session, text=str(number), node=node)
 
@@ -233,20 +234,20 @@ NODE_BITS: Final = 53
 WORKERS_MAX: Final = 64
 
 
-def process_of(node: int, worker: int) -> int:
+def process_of(node: NodeId, worker: int) -> NodeId:
     """Return the process number, which identifies a worker process to other nodes.
 
     For worker 0, it equals the node number.
     """
-    return node | worker << NODE_BITS
+    return node | (worker << NODE_BITS)
 
 
-def node_of(process: int) -> int:
+def node_of(process: NodeId) -> NodeId:
     """Return the node number encoded in a process number."""
-    return process & (1 << NODE_BITS) - 1
+    return process & ((1 << NODE_BITS) - 1)
 
 
-def worker_of(process: int) -> int:
+def worker_of(process: NodeId) -> int:
     """Return the worker number encoded in a process number."""
     return process >> NODE_BITS
 
@@ -261,8 +262,8 @@ class NodeInfo(NamedTuple):
             keeps a copy for each channel whose presence a local session watches.
     """
 
-    node: int
-    bit: int
+    node: NodeId
+    bit: NodeMask
     knows: tuple[str, ...]
     unlisted: bool = False
 
@@ -281,7 +282,7 @@ class MessageOrigin:
     __slots__ = ("node", "sent_after", "when_stored")
 
     def __init__(self) -> None:
-        self.node = 0
+        self.node: NodeMask = 0
         self.sent_after = 0.0
         self.when_stored: Callable[[Callable[[], object]], None] | None = None
 

@@ -63,7 +63,8 @@ class Message(msgspec.Struct, gc=False):
         if self.name:
             parts.append(self.name)
         if self.fields:
-            parts.append("{" + " ".join(FIELDS[n][0] if n in FIELDS else str(n) for n in self.fields) + "}")
+            field_names = [FIELDS[number][0] if number in FIELDS else str(number) for number in self.fields]
+            parts.append("{" + " ".join(field_names) + "}")
         parts.append(f"{len(self.body)} B")
         return " ".join(parts)
 

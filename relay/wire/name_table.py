@@ -28,10 +28,10 @@ class _Node(Generic[T]):
     A node at the maximum depth, ``DEPTH``, holds all names that start with its prefix.
     """
 
-    __slots__ = ("below", "values")
+    __slots__ = ("children", "values")
 
     def __init__(self) -> None:
-        self.below: dict[str, _Node[T]] = {}
+        self.children: dict[str, _Node[T]] = {}
         self.values: dict[str, T] = {}
 
 
@@ -39,77 +39,86 @@ class NameTable(Generic[T]):
     """Maps names to values, with lookup by wildcard pattern. ``len`` returns the number of names."""
 
     def __init__(self) -> None:
-        self._all: dict[str, T] = {}
+        self._values_by_name: dict[str, T] = {}
         self._root: _Node[T] = _Node()
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._values_by_name)
 
     def get(self, name: str) -> T | None:
         """Return the value for ``name``, or None."""
-        return self._all.get(name)
+        return self._values_by_name.get(name)
 
     def put(self, name: str, value: T) -> None:
         """Set or replace the value for ``name``, which the caller must have validated."""
-        self._all[name] = value
+        self._values_by_name[name] = value
         node = self._root
         for segment in _index_segments(name):
-            found = node.below.get(segment)
-            if found is None:
-                found = node.below[segment] = _Node()
-            node = found
+            child = node.children.get(segment)
+            if child is None:
+                child = node.children[segment] = _Node()
+            node = child
         node.values[name] = value
 
     def remove(self, name: str) -> T | None:
         """Remove and return the value for ``name``, or None if there is none."""
-        value = self._all.pop(name, None)
+        value = self._values_by_name.pop(name, None)
         if value is None:
             return None
+
         path = [self._root]
         segments = _index_segments(name)
         for segment in segments:
-            path.append(path[-1].below[segment])
+            path.append(path[-1].children[segment])
         del path[-1].values[name]
-        while segments and not (path[-1].values or path[-1].below):
+
+        while segments and not (path[-1].values or path[-1].children):
             path.pop()
-            del path[-1].below[segments.pop()]
+            del path[-1].children[segments.pop()]
         return value
 
     def find(self, pattern: str) -> list[T]:
         """Return the values of all names that match ``pattern``, which may be a plain name."""
         if not is_pattern(pattern):
-            value = self._all.get(pattern)
+            value = self._values_by_name.get(pattern)
             return [] if value is None else [value]
-        found: list[T] = []
-        nodes = [("", self._root)]
-        for segment in _index_segments(pattern):
-            if segment == "*":
-                nodes = [(f"{prefix}{key}.", each) for prefix, node in nodes for key, each in node.below.items()]
-            else:
-                nodes = [
-                    (f"{prefix}{segment}.", node.below[segment]) for prefix, node in nodes if segment in node.below
-                ]
+
+        matching: list[T] = []
+        nodes = self._find_nodes(pattern)
         segments = pattern.split(".")
         last = segments[-1]
         if len(segments) > DEPTH + (last == "**"):
-            # The names below these nodes differ in more than the last segment.
-            whole = r"\.".join([_WILD.get(each) or re.escape(each) for each in segments])
-            fits = re.compile(whole, re.DOTALL).fullmatch
+            # The names in these nodes differ in more than the last segment.
+            regex = r"\.".join([_WILDCARD_REGEX.get(segment) or re.escape(segment) for segment in segments])
+            is_match = re.compile(regex, re.DOTALL).fullmatch
             for _, node in nodes:
-                found += [value for name, value in node.values.items() if fits(name)]
-        elif last not in _WILD:
-            found += [node.values[prefix + last] for prefix, node in nodes if prefix + last in node.values]
+                matching += [value for name, value in node.values.items() if is_match(name)]
+        elif last not in _WILDCARD_REGEX:
+            matching += [node.values[prefix + last] for prefix, node in nodes if prefix + last in node.values]
         else:
-            left = [node for _, node in nodes]
-            while left:
-                node = left.pop()
-                found += node.values.values()
+            unvisited = [node for _, node in nodes]
+            while unvisited:
+                node = unvisited.pop()
+                matching += node.values.values()
                 if last == "**":
-                    left += node.below.values()
-        return found
+                    unvisited += node.children.values()
+        return matching
+
+    def _find_nodes(self, pattern: str) -> list[tuple[str, _Node[T]]]:
+        """Return the nodes that match the indexed segments of ``pattern``, each with the prefix of its names."""
+        nodes = [("", self._root)]
+        for segment in _index_segments(pattern):
+            next_nodes = []
+            for prefix, node in nodes:
+                if segment == "*":
+                    next_nodes += [(f"{prefix}{key}.", child) for key, child in node.children.items()]
+                elif segment in node.children:
+                    next_nodes.append((f"{prefix}{segment}.", node.children[segment]))
+            nodes = next_nodes
+        return nodes
 
 
-_WILD: Final = {"*": r"[^.]*", "**": r".*"}
+_WILDCARD_REGEX: Final = {"*": r"[^.]*", "**": r".*"}
 
 
 def _index_segments(name: str) -> list[str]:

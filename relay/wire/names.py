@@ -43,13 +43,13 @@ T = TypeVar("T")
 
 # Matches names that are certainly valid: at most 252 bytes, and no star, control character or surrogate.
 _PLAIN_CHARACTERS: Final = NAME_BYTES_MAX // 4
-_plain = re.compile(f"[^\x00-\x1f\x7f-\x9f*\ud800-\udfff]{{1,{_PLAIN_CHARACTERS}}}").fullmatch
+_match_plain_name = re.compile(f"[^\x00-\x1f\x7f-\x9f*\ud800-\udfff]{{1,{_PLAIN_CHARACTERS}}}").fullmatch
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
-_WILD: Final = re.compile(r"(?:^|\.)\*\*?(?:\.|\Z)")
+_WILDCARD_SEGMENT: Final = re.compile(r"(?:^|\.)\*\*?(?:\.|\Z)")
 _INNER_DOUBLE_STAR: Final = re.compile(r"(?:^|\.)\*\*\.")
 
 
-def _check(text: str, name_bytes_max: int) -> None:
+def _check_text(text: str, name_bytes_max: int) -> None:
     if not text:
         raise BadName("the name is empty")
     try:
@@ -64,16 +64,16 @@ def _check(text: str, name_bytes_max: int) -> None:
 
 def check_name(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
     """Raise ``BadName`` unless ``text`` is a valid name without wildcards."""
-    if name_bytes_max == NAME_BYTES_MAX and _plain(text):
+    if name_bytes_max == NAME_BYTES_MAX and _match_plain_name(text):
         return
-    _check(text, name_bytes_max)
-    if "*" in text and _WILD.search(text):
+    _check_text(text, name_bytes_max)
+    if "*" in text and _WILDCARD_SEGMENT.search(text):
         raise BadName(f"{text!r} is a pattern; use a name without *")
 
 
 def check_pattern(text: str, name_bytes_max: int = NAME_BYTES_MAX) -> None:
     """Raise ``BadName`` unless ``text`` is a valid name or pattern."""
-    _check(text, name_bytes_max)
+    _check_text(text, name_bytes_max)
     if "*" in text and _INNER_DOUBLE_STAR.search(text):
         raise BadName(f"in {text!r} the segment ** is not the last")
 
@@ -96,24 +96,26 @@ def group_parts(name: str) -> tuple[str, str]:
 
 def is_pattern(text: str) -> bool:
     """Return whether ``text``, which must pass ``check_pattern``, contains a wildcard."""
-    return "*" in text and _WILD.search(text) is not None
+    return "*" in text and _WILDCARD_SEGMENT.search(text) is not None
 
 
 def matches(pattern: str, name: str) -> bool:
     """Return whether ``name`` matches ``pattern``. A pattern without wildcards matches only itself."""
-    pattern_segments, name_segments = pattern.split("."), name.split(".")
+    pattern_segments = pattern.split(".")
+    name_segments = name.split(".")
     if pattern_segments[-1] == "**":
         del pattern_segments[-1]
         if len(name_segments) <= len(pattern_segments):
             return False
         del name_segments[len(pattern_segments) :]
-    return len(pattern_segments) == len(name_segments) and all(
-        w in ("*", g) for w, g in zip(pattern_segments, name_segments, strict=True)
-    )
+
+    if len(pattern_segments) != len(name_segments):
+        return False
+    return all(expected in ("*", actual) for expected, actual in zip(pattern_segments, name_segments, strict=True))
 
 
-_ESCAPED: Final = re.compile("[%.*\x00-\x1f\x7f-\x9f]")
-_ESCAPE: Final = "%(?:25|2E|2A|[01][0-9A-F]|7F|C2%[89][0-9A-F])"
+_NEEDS_ESCAPE: Final = re.compile("[%.*\x00-\x1f\x7f-\x9f]")
+_ESCAPE_SEQUENCE: Final = "%(?:25|2E|2A|[01][0-9A-F]|7F|C2%[89][0-9A-F])"
 _NO_WILDCARDS: Final[Mapping[str, str]] = {}
 
 
@@ -122,7 +124,7 @@ def to_segment(text: str) -> str:
 
     A leading ``$`` is not escaped, so do not use the result as the first segment.
     """
-    return _ESCAPED.sub(_written, text)
+    return _NEEDS_ESCAPE.sub(_percent_encode, text)
 
 
 def to_name(text: str, separator: str = ".", wildcards: Mapping[str, str] = _NO_WILDCARDS) -> str:
@@ -131,22 +133,22 @@ def to_name(text: str, separator: str = ".", wildcards: Mapping[str, str] = _NO_
     ``wildcards`` maps that protocol's wildcard segments to ``*`` or ``**``. The result may be too long, so validate it
     with ``check_name``.
     """
-    name = ".".join([wildcards.get(each) or to_segment(each) for each in text.split(separator)])
+    name = ".".join([wildcards.get(segment) or to_segment(segment) for segment in text.split(separator)])
     return f"%24{name[1:]}" if name.startswith("$") else name
 
 
 def to_text(name: str, separator: str = ".", forbidden: str = "") -> str:
     """Convert ``name`` to a topic for a protocol that uses ``separator`` and disallows the ``forbidden`` characters."""
-    never = separator + forbidden
+    reserved = separator + forbidden
 
-    def rewritten(found: re.Match[str]) -> str:
-        if len(found[0]) == 1:
-            return _written(found)
-        character = bytes.fromhex(found[0].replace("%", "")).decode()
-        return found[0] if character in never else character
+    def rewrite(match: re.Match[str]) -> str:
+        if len(match[0]) == 1:
+            return _percent_encode(match)
+        character = bytes.fromhex(match[0].replace("%", "")).decode()
+        return match[0] if character in reserved else character
 
-    different = _different(never)
-    text = separator.join([different.sub(rewritten, each) for each in name.split(".")])
+    regex = _rewrite_regex(reserved)
+    text = separator.join([regex.sub(rewrite, segment) for segment in name.split(".")])
     return f"${text[3:]}" if name.startswith("%24") else text
 
 
@@ -169,14 +171,14 @@ def cached_by_name(convert: Callable[[str], T]) -> Callable[[str], T]:
     return Cache().__getitem__
 
 
-def _written(found: re.Match[str]) -> str:
-    return "".join([f"%{byte:02X}" for byte in found[0].encode()])
+def _percent_encode(match: re.Match[str]) -> str:
+    return "".join([f"%{byte:02X}" for byte in match[0].encode()])
 
 
 @lru_cache(maxsize=64)
-def _different(never: str) -> re.Pattern[str]:
-    """Return a regex that matches escape sequences and the characters in ``never``."""
-    return re.compile(f"{_ESCAPE}|[{re.escape(never)}]")
+def _rewrite_regex(reserved: str) -> re.Pattern[str]:
+    """Return a regex that matches escape sequences and the characters in ``reserved``."""
+    return re.compile(f"{_ESCAPE_SEQUENCE}|[{re.escape(reserved)}]")
 
 
 class _Node(Generic[T]):
@@ -188,12 +190,12 @@ class _Node(Generic[T]):
         depth: The number of segments from the root.
         ending: Values of patterns that end here.
         deep: Values of patterns that end here with ``**``.
-        wanted: The literal (non-wildcard) segments of the edge, other than its first segment.
-        pick: Extracts the corresponding segments from a name, so that they can be compared with ``wanted`` in one
+        literals: The literal (non-wildcard) segments of the edge, other than its first segment.
+        pick: Extracts the corresponding segments from a name, so that they can be compared with ``literals`` in one
             step. None if there is nothing to compare.
     """
 
-    __slots__ = ("deep", "depth", "ending", "following", "pick", "segments", "wanted")
+    __slots__ = ("deep", "depth", "ending", "following", "literals", "pick", "segments")
 
     def __init__(self, segments: list[str], depth: int) -> None:
         self.depth = depth
@@ -206,16 +208,18 @@ class _Node(Generic[T]):
         """Set the edge from the parent to ``segments``."""
         self.segments = segments
         self.pick: Callable[[list[str]], object] | None = None
-        self.wanted: object = None
+        self.literals: object = None
+
         start = self.depth - len(segments)
         indexes = [index for index, segment in enumerate(segments) if index and segment != "*"]
         if indexes:
-            if len(indexes) == indexes[-1] - indexes[0] + 1:
+            is_contiguous = len(indexes) == indexes[-1] - indexes[0] + 1
+            if is_contiguous:
                 self.pick = itemgetter(slice(start + indexes[0], start + indexes[-1] + 1))
-                self.wanted = segments[indexes[0] : indexes[-1] + 1]
+                self.literals = segments[indexes[0] : indexes[-1] + 1]
             else:
                 self.pick = itemgetter(*(start + index for index in indexes))
-                self.wanted = itemgetter(*indexes)(segments)
+                self.literals = itemgetter(*indexes)(segments)
 
 
 class PatternTable(Generic[T]):
@@ -248,21 +252,23 @@ class PatternTable(Generic[T]):
     def add(self, pattern: str, value: T) -> bool:
         """Add ``value`` under the already validated ``pattern``. Return False if it was already present."""
         segments = pattern.split(".")
-        deep = segments[-1] == "**"
-        if deep:
+        ends_with_double_star = segments[-1] == "**"
+        if ends_with_double_star:
             del segments[-1]
+
         node = self._root
         while node.depth < len(segments):
             first = segments[node.depth]
-            found = node.following.get(first)
-            if found is None:
-                found = node.following[first] = _Node(segments[node.depth :], len(segments))
+            child = node.following.get(first)
+            if child is None:
+                child = node.following[first] = _Node(segments[node.depth :], len(segments))
             else:
-                common = _common(found.segments, segments, node.depth)
-                if common < len(found.segments):
-                    found = node.following[first] = _split(found, common)
-            node = found
-        values = node.deep if deep else node.ending
+                common = _common_prefix_length(child.segments, segments, node.depth)
+                if common < len(child.segments):
+                    child = node.following[first] = _split_edge(child, common)
+            node = child
+
+        values = node.deep if ends_with_double_star else node.ending
         if value in values:
             return False
         values[value] = None
@@ -273,17 +279,19 @@ class PatternTable(Generic[T]):
     def remove(self, pattern: str, value: T) -> bool:
         """Remove ``value`` from ``pattern``. Return False if it was not present."""
         segments = pattern.split(".")
-        deep = segments[-1] == "**"
-        if deep:
+        ends_with_double_star = segments[-1] == "**"
+        if ends_with_double_star:
             del segments[-1]
+
         path = [self._root]
         while path[-1].depth < len(segments):
             depth = path[-1].depth
-            found = path[-1].following.get(segments[depth])
-            if found is None or found.segments != segments[depth : found.depth]:
+            child = path[-1].following.get(segments[depth])
+            if child is None or child.segments != segments[depth : child.depth]:
                 return False
-            path.append(found)
-        values = path[-1].deep if deep else path[-1].ending
+            path.append(child)
+
+        values = path[-1].deep if ends_with_double_star else path[-1].ending
         if value not in values:
             return False
         del values[value]
@@ -299,25 +307,25 @@ class PatternTable(Generic[T]):
             del path[-1].following[node.segments[0]]
             node = path.pop()
         if path and len(node.following) == 1 and not (node.ending or node.deep):
-            (only,) = node.following.values()
-            only.set_edge(node.segments + only.segments)
-            path[-1].following[node.segments[0]] = only
+            (only_child,) = node.following.values()
+            only_child.set_edge(node.segments + only_child.segments)
+            path[-1].following[node.segments[0]] = only_child
 
     def match(self, name: str) -> list[T]:
         """Return the values of all patterns that match ``name``. Do not modify the list.
 
         A value that is stored under several matching patterns appears once for each of them.
         """
-        found = self._cache.get(name)
-        if found is None:
-            found = self._find(name) if self._size else []
+        values = self._cache.get(name)
+        if values is None:
+            values = self._find(name) if self._size else []
             if not self._names_max or len(name) > NAME_BYTES_MAX:
-                return found
-            if len(self._cache) >= self._names_max or self._cached_values + len(found) > CACHED_VALUES_MAX:
+                return values
+            if len(self._cache) >= self._names_max or self._cached_values + len(values) > CACHED_VALUES_MAX:
                 self._clear_cache()
-            self._cache[name] = found
-            self._cached_values += len(found)
-        return found
+            self._cache[name] = values
+            self._cached_values += len(values)
+        return values
 
     def _find(self, name: str) -> list[T]:
         segments = name.split(".")
@@ -330,18 +338,19 @@ class PatternTable(Generic[T]):
             if depth == size:
                 values += node.ending
                 continue
+
             values += node.deep
-            following = node.following
-            if following:
+            children = node.following
+            if children:
                 segment = segments[depth]
                 # The stack is LIFO, so literals are visited before wildcards.
-                star = following.get("*")
-                if star is not None and star.depth <= size and (not star.pick or star.pick(segments) == star.wanted):
+                star = children.get("*")
+                if star is not None and star.depth <= size and (not star.pick or star.pick(segments) == star.literals):
                     nodes.append(star)
-                found = following.get(segment)
-                if found is not None and found.depth <= size and found is not star:
-                    if not found.pick or found.pick(segments) == found.wanted:
-                        nodes.append(found)
+                literal = children.get(segment)
+                if literal is not None and literal.depth <= size and literal is not star:
+                    if not literal.pick or literal.pick(segments) == literal.literals:
+                        nodes.append(literal)
         return values
 
     def _clear_cache(self) -> None:
@@ -350,15 +359,15 @@ class PatternTable(Generic[T]):
             self._cached_values = 0
 
 
-def _common(edge: list[str], segments: list[str], start: int) -> int:
+def _common_prefix_length(edge: list[str], segments: list[str], start: int) -> int:
     """Return the length of the common prefix of an edge and ``segments[start:]``."""
     length = min(len(edge), len(segments) - start)
     return next((index for index in range(length) if edge[index] != segments[start + index]), length)
 
 
-def _split(node: _Node[T], length: int) -> _Node[T]:
+def _split_edge(node: _Node[T], length: int) -> _Node[T]:
     """Split the edge to ``node`` after ``length`` segments, and return the new parent."""
-    upper: _Node[T] = _Node(node.segments[:length], node.depth - len(node.segments) + length)
+    parent: _Node[T] = _Node(node.segments[:length], node.depth - len(node.segments) + length)
     node.set_edge(node.segments[length:])
-    upper.following[node.segments[0]] = node
-    return upper
+    parent.following[node.segments[0]] = node
+    return parent

@@ -24,6 +24,8 @@ MESSAGE_TYPE: Final = 11
 ENUM_TYPE: Final = 14
 COMMENT_LETTERS_MAX: Final = 110
 ENTRY: Final = "Entry"
+_LABEL_OPTIONAL: Final = 1
+_LABEL_REPEATED: Final = 3
 
 
 class Field(msgspec.Struct, frozen=True):
@@ -97,38 +99,43 @@ class File(msgspec.Struct, frozen=True):
 
 def text(file: File) -> str:
     """Render ``file`` as ``.proto`` source."""
-    return "\n".join(_lines(file)) + "\n"
+    return "\n".join(_file_lines(file)) + "\n"
 
 
-def _lines(file: File) -> Iterator[str]:
-    yield from _comment(file.about, "")
+def _file_lines(file: File) -> Iterator[str]:
+    yield from _comment_lines(file.about, "")
     yield from ('syntax = "proto3";', "", f"package {file.package};", "")
     if file.service is not None:
-        yield from _service(file.service, file.package)
-    for shape in file.shapes:
+        yield from _service_lines(file.service, file.package)
+
+    for definition in file.shapes:
         yield ""
-        yield from _comment(shape.about, "")
-        yield f"message {shape.name} {{"
-        for enumeration in shape.enumerations:
-            yield from _comment(enumeration.about, "  ")
+        yield from _comment_lines(definition.about, "")
+        yield f"message {definition.name} {{"
+        for enumeration in definition.enumerations:
+            yield from _comment_lines(enumeration.about, "  ")
             yield f"  enum {enumeration.name} {{"
             yield from (f"    {name} = {number};" for name, number in enumeration.values.items())
             yield "  }"
-        for field in shape.fields:
-            yield from _comment(field.about, "  ")
+        for field in definition.fields:
+            yield from _comment_lines(field.about, "  ")
             yield f"  {declaration(field)};"
         yield "}"
 
 
-def _service(service: Service, package: str) -> Iterator[str]:
-    yield from _comment(service.about, "")
+def _service_lines(service: Service, package: str) -> Iterator[str]:
+    yield from _comment_lines(service.about, "")
     yield f"service {service.name} {{"
     for method in service.methods:
-        yield from _comment(method.about, "  ")
+        yield from _comment_lines(method.about, "  ")
         # Qualify the types, because a method may have the same name as a message.
-        request_type, reply_type = (f".{package}.{each}" for each in (method.request, method.reply))
-        stream = ("stream " * method.asks, "stream " * method.answers)
-        yield f"  rpc {method.name}({stream[0]}{request_type}) returns ({stream[1]}{reply_type});"
+        request_type = f".{package}.{method.request}"
+        if method.asks:
+            request_type = f"stream {request_type}"
+        reply_type = f".{package}.{method.reply}"
+        if method.answers:
+            reply_type = f"stream {reply_type}"
+        yield f"  rpc {method.name}({request_type}) returns ({reply_type});"
     yield "}"
 
 
@@ -138,7 +145,7 @@ def declaration(field: Field) -> str:
     return f"{kind} {field.name} = {field.number}"
 
 
-def _comment(description: str, indent: str) -> Iterator[str]:
+def _comment_lines(description: str, indent: str) -> Iterator[str]:
     for line in wrap(description, COMMENT_LETTERS_MAX - len(indent), break_long_words=False, break_on_hyphens=False):
         yield f"{indent}// {line}"
 
@@ -156,23 +163,27 @@ class GeneratedClasses:
         from google.protobuf import descriptor_pool, message_factory
 
         self._pool = descriptor_pool.DescriptorPool()
-        self._found: dict[str, Any] = {}
+        self._classes: dict[str, Any] = {}
         self.written: dict[str, bytes] = {}
         """Each file's serialized descriptor, keyed by the file name and by every full name that the file declares."""
         for file in files:
             data = descriptor(file).SerializeToString()
             self._pool.AddSerializedFile(data)
+
             names = [file.name]
             if file.service is not None:
-                names += [file.service_name, *(f"{file.service_name}.{each.name}" for each in file.service.methods)]
-            for shape in file.shapes:
-                full = f"{file.package}.{shape.name}"
-                names += [full, *(f"{full}.{each.name}" for each in shape.enumerations)]
-                self._found[shape.name] = message_factory.GetMessageClass(self._pool.FindMessageTypeByName(full))
+                names.append(file.service_name)
+                names += [f"{file.service_name}.{method.name}" for method in file.service.methods]
+            for definition in file.shapes:
+                full_name = f"{file.package}.{definition.name}"
+                names.append(full_name)
+                names += [f"{full_name}.{enumeration.name}" for enumeration in definition.enumerations]
+                message_descriptor = self._pool.FindMessageTypeByName(full_name)
+                self._classes[definition.name] = message_factory.GetMessageClass(message_descriptor)
             self.written.update(dict.fromkeys(names, data))
 
     def __getitem__(self, name: str) -> Any:
-        return self._found[name]
+        return self._classes[name]
 
 
 def descriptor(file: File) -> Any:
@@ -180,62 +191,65 @@ def descriptor(file: File) -> Any:
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
     proto = FileDescriptorProto(name=file.name, package=file.package, syntax="proto3")
-    enumerations = {each.name for shape in file.shapes for each in shape.enumerations}
-    for shape in file.shapes:
-        into = proto.message_type.add(name=shape.name)
-        for enumeration in shape.enumerations:
-            values = into.enum_type.add(name=enumeration.name)
+    enum_names = {enumeration.name for definition in file.shapes for enumeration in definition.enumerations}
+    for definition in file.shapes:
+        message_proto = proto.message_type.add(name=definition.name)
+        for enumeration in definition.enumerations:
+            enum_proto = message_proto.enum_type.add(name=enumeration.name)
             for name, number in enumeration.values.items():
-                values.value.add(name=name, number=number)
-        scope = f".{file.package}.{shape.name}"
-        for field in shape.fields:
-            _add(into, field, file.package, scope, field.type in enumerations)
+                enum_proto.value.add(name=name, number=number)
+
+        scope = f".{file.package}.{definition.name}"
+        for field in definition.fields:
+            _add_field(message_proto, field, file.package, scope, field.type in enum_names)
         # Like protoc, put the synthetic oneofs of optional fields last.
-        for field in shape.fields:
+        for field in definition.fields:
             if field.label == "optional":
-                into.field[shape.fields.index(field)].oneof_index = len(into.oneof_decl)
-                into.oneof_decl.add(name=f"_{field.name}")
+                message_proto.field[definition.fields.index(field)].oneof_index = len(message_proto.oneof_decl)
+                message_proto.oneof_decl.add(name=f"_{field.name}")
+
     if file.service is None:
         return proto
     service = proto.service.add(name=file.service.name)
     for method in file.service.methods:
-        service.method.add(
+        method_proto = service.method.add(
             name=method.name,
             input_type=f".{file.package}.{method.request}",
             output_type=f".{file.package}.{method.reply}",
-            **{
-                name: True
-                for name, enabled in (("client_streaming", method.asks), ("server_streaming", method.answers))
-                if enabled
-            },
         )
+        if method.asks:
+            method_proto.client_streaming = True
+        if method.answers:
+            method_proto.server_streaming = True
     return proto
 
 
-def _add(into: Any, field: Field, package: str, scope: str, named: bool) -> None:
+def _add_field(message_proto: Any, field: Field, package: str, scope: str, is_enum: bool) -> None:
     """Add a field to a message descriptor. A map becomes a repeated field of a nested entry type."""
-    repeated = field.label in ("repeated", "map")
-    options: dict[str, Any] = {"number": field.number, "label": 3 if repeated else 1}
-    kind: dict[str, Any] = {"type": SCALARS.get(field.type, MESSAGE_TYPE)}
-    if named:
-        kind = {"type": ENUM_TYPE, "type_name": f"{scope}.{field.type}"}
+    label = _LABEL_REPEATED if field.label in ("repeated", "map") else _LABEL_OPTIONAL
+    options: dict[str, Any] = {"number": field.number, "label": label}
+    type_options: dict[str, Any] = {"type": SCALARS.get(field.type, MESSAGE_TYPE)}
+    if is_enum:
+        type_options = {"type": ENUM_TYPE, "type_name": f"{scope}.{field.type}"}
     elif field.type not in SCALARS:
-        kind["type_name"] = f".{package}.{field.type}"
+        type_options["type_name"] = f".{package}.{field.type}"
+
     if field.label == "map":
-        name = _camel(f"_{field.name}") + ENTRY
-        entry = into.nested_type.add(name=name)
+        name = _camel_case(f"_{field.name}") + ENTRY
+        entry = message_proto.nested_type.add(name=name)
         entry.options.map_entry = True
-        entry.field.add(name="key", json_name="key", number=1, label=1, type=SCALARS["string"])
-        entry.field.add(name="value", json_name="value", number=2, label=1, **kind)
-        kind = {"type": MESSAGE_TYPE, "type_name": f"{scope}.{name}"}
+        entry.field.add(name="key", json_name="key", number=1, label=_LABEL_OPTIONAL, type=SCALARS["string"])
+        entry.field.add(name="value", json_name="value", number=2, label=_LABEL_OPTIONAL, **type_options)
+        type_options = {"type": MESSAGE_TYPE, "type_name": f"{scope}.{name}"}
+
     if field.label == "optional":
         options["proto3_optional"] = True
-    into.field.add(name=field.name, json_name=_camel(field.name), **options, **kind)
+    message_proto.field.add(name=field.name, json_name=_camel_case(field.name), **options, **type_options)
 
 
-def _camel(name: str) -> str:
+def _camel_case(name: str) -> str:
     first, *others = name.split("_")
-    return first + "".join(each.capitalize() for each in others)
+    return first + "".join(word.capitalize() for word in others)
 
 
 # Former names, kept for compatibility.

@@ -33,24 +33,26 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
     """Yield each field's number and value, in order. Raises ``Malformed``."""
-    at = 0
-    while at < len(data):
-        key, at = read_varint(data, at)
-        kind = key & 7
-        if kind == VARINT:
-            value, at = read_varint(data, at)
-            yield key >> 3, value
+    offset = 0
+    while offset < len(data):
+        key, offset = read_varint(data, offset)
+        field_number = key >> 3
+        wire_type = key & 7
+        if wire_type == VARINT:
+            value, offset = read_varint(data, offset)
+            yield field_number, value
             continue
-        if kind == LENGTH:
-            size, at = read_varint(data, at)
-        elif kind in FIXED:
-            size = FIXED[kind]
+
+        if wire_type == LENGTH:
+            size, offset = read_varint(data, offset)
+        elif wire_type in FIXED:
+            size = FIXED[wire_type]
         else:
-            raise Malformed(f"a field of the type {kind}")
-        at += size
-        if at > len(data):
+            raise Malformed(f"a field of the type {wire_type}")
+        offset += size
+        if offset > len(data):
             raise Malformed("a field extends past the end of its message")
-        yield key >> 3, data[at - size : at]
+        yield field_number, data[offset - size : offset]
 
 
 class FlatMessage:
@@ -78,12 +80,12 @@ class FlatMessage:
 
 def varint(value: int) -> bytes:
     """Encode a non-negative integer as a varint."""
-    found = bytearray()
+    encoded = bytearray()
     while value > 0x7F:
-        found.append(value & 0x7F | 0x80)
+        encoded.append(value & 0x7F | 0x80)
         value >>= 7
-    found.append(value)
-    return bytes(found)
+    encoded.append(value)
+    return bytes(encoded)
 
 
 def sized(data: bytes) -> bytes:
@@ -93,13 +95,15 @@ def sized(data: bytes) -> bytes:
 
 def flat(*fields: tuple[int, int | bytes]) -> bytes:
     """Encode (number, value) pairs as a message, omitting zero and empty values."""
-    return b"".join(
-        varint(field << 3) + varint(value & ALL_BITS)
-        if isinstance(value, int)
-        else varint(field << 3 | LENGTH) + sized(value)
-        for field, value in fields
-        if value
-    )
+    parts = []
+    for field, value in fields:
+        if not value:
+            continue
+        if isinstance(value, int):
+            parts.append(varint(field << 3 | VARINT) + varint(value & ALL_BITS))
+        else:
+            parts.append(varint(field << 3 | LENGTH) + sized(value))
+    return b"".join(parts)
 
 
 # Former names, kept for compatibility.

@@ -82,17 +82,17 @@ class _Pacer(QuicPacketPacer):
             self.bucket_time -= self.packet_time
 
 
-class _Ids(list[QuicConnectionId]):
-    """A list of connection IDs. Each ID that aioquic appends is first converted by the function ``named``."""
+class _ConnectionIds(list[QuicConnectionId]):
+    """A list of connection IDs. Each ID that aioquic appends is first converted by the function ``rewrite``."""
 
-    def __init__(self, named: Callable[[bytes], bytes], first: QuicConnectionId) -> None:
+    def __init__(self, rewrite: Callable[[bytes], bytes], first: QuicConnectionId) -> None:
         super().__init__((first,))
-        self._named = named
+        self._rewrite = rewrite
 
-    def append(self, each: QuicConnectionId) -> None:
+    def append(self, connection_id: QuicConnectionId) -> None:
         """Rewrite and append a connection ID."""
-        each.cid = self._named(each.cid)
-        super().append(each)
+        connection_id.cid = self._rewrite(connection_id.cid)
+        super().append(connection_id)
 
 
 class BoundedConnection(QuicConnection):
@@ -116,15 +116,19 @@ class BoundedConnection(QuicConnection):
         if named is not None:
             first = self._host_cids[0]
             first.cid = self.host_cid = self._local_initial_source_connection_id = named(first.cid)
-            self._host_cids = _Ids(named, first)
+            self._host_cids = _ConnectionIds(named, first)
+
         self.paused = False
         """While True, receive windows do not advance, so the peer soon stops sending."""
-        self._half_streams = max(1, streams_max // 2)
-        bidi, uni = self._local_max_streams_bidi, self._local_max_streams_uni
+
+        self._streams_update_threshold = max(1, streams_max // 2)
+        bidi = self._local_max_streams_bidi
+        uni = self._local_max_streams_uni
         bidi.value = bidi.sent = 0 if configuration.is_client else 1
         uni.value = uni.sent = streams_max
         self._local_max_stream_data_uni = stream_bytes_max
         self._local_max_data.value = self._local_max_data.sent = 2 * WINDOW_BYTES
+
         self._logger.logger = _SILENT
         self._loss._pacer = _Pacer(max_datagram_size=configuration.max_datagram_size)
 
@@ -224,6 +228,7 @@ class BoundedConnection(QuicConnection):
         new_limit = stream.receiver.starting_offset() + WINDOW_BYTES
         if new_limit - stream.max_stream_data_local >= WINDOW_BYTES // 2:
             stream.max_stream_data_local = new_limit
+
         if stream.max_stream_data_local_sent != stream.max_stream_data_local:
             frame = builder.start_frame(
                 QuicFrameType.MAX_STREAM_DATA,
@@ -237,14 +242,16 @@ class BoundedConnection(QuicConnection):
 
     def _write_connection_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace) -> None:
         # The connection window need never be the limit: streams have their own, and their number is bounded.
-        data, uni = self._local_max_data, self._local_max_streams_uni
-        new_limit = data.used + 2 * WINDOW_BYTES
-        if new_limit - data.value >= WINDOW_BYTES:
-            data.value = new_limit
-        if data.value != data.sent:
-            self._write_limit(builder, data)
-        if uni.value - uni.sent >= self._half_streams:
-            self._write_limit(builder, uni)
+        data_limit = self._local_max_data
+        new_limit = data_limit.used + 2 * WINDOW_BYTES
+        if new_limit - data_limit.value >= WINDOW_BYTES:
+            data_limit.value = new_limit
+        if data_limit.value != data_limit.sent:
+            self._write_limit(builder, data_limit)
+
+        streams_limit = self._local_max_streams_uni
+        if streams_limit.value - streams_limit.sent >= self._streams_update_threshold:
+            self._write_limit(builder, streams_limit)
 
     def _write_limit(self, builder: QuicPacketBuilder, limit: Limit) -> None:
         frame = builder.start_frame(

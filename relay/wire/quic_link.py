@@ -70,35 +70,37 @@ class QuicLink:
     ``dropped`` counts the unreliable and independent frames that were not sent.
     """
 
-    __slots__ = ("_early", "_keys", "_number", "_sink", "connection", "dropped")
+    __slots__ = ("_datagram_number", "_newest_by_key", "_partial_frames", "_sink", "connection", "dropped")
 
     def __init__(self, connection: BoundedConnection, sink: Sink) -> None:
         self.connection = connection
         self.dropped = 0
         self._sink = sink
-        self._keys: dict[int, int] = {}
-        self._number = 0
-        self._early: dict[int, bytes] = {}
+        self._newest_by_key: dict[int, int] = {}
+        self._datagram_number = 0
+        self._partial_frames: dict[int, bytes] = {}
 
     # --- in ---------------------------------------------------------------------------------------------------------
 
     def take(self) -> None:
         """Dispatch the connection's pending events to the sink."""
-        connection, sink = self.connection, self._sink
+        connection = self.connection
+        sink = self._sink
         while (event := connection.next_event()) is not None:
             kind = type(event)
             # Fast path: almost all events are of these two types.
             if kind is events.StreamDataReceived:
-                self._stream_data(event)
+                self._handle_stream_data(event)
             elif kind is events.DatagramFrameReceived:
-                self._datagram(event.data)  # type: ignore[attr-defined]  # by its type
+                self._handle_datagram(event.data)  # type: ignore[attr-defined]  # by its type
             else:
-                _OTHERS.get(kind, _ignored)(sink, event)
+                _EVENT_HANDLERS.get(kind, _ignore_event)(sink, event)
+
         if connection.over:
             # aioquic reports the close only after the closing period.
             sink.ended(*connection.outcome)
 
-    def _stream_data(self, event: Any) -> None:
+    def _handle_stream_data(self, event: Any) -> None:
         stream = event.stream_id
         if stream == SESSION_STREAM:
             if event.data:
@@ -106,13 +108,14 @@ class QuicLink:
             if event.end_stream:
                 self._sink.ended("the peer ended the session's stream", True)
             return
-        frame = self._early.pop(stream, b"") + event.data
+
+        frame = self._partial_frames.pop(stream, b"") + event.data
         if not event.end_stream:
-            self._early[stream] = frame  # bounded by the stream's window
+            self._partial_frames[stream] = frame  # bounded by the stream's window
         elif frame:
             self._receive_out_of_band(frame)
 
-    def _datagram(self, data: bytes) -> None:
+    def _handle_datagram(self, data: bytes) -> None:
         if len(data) < DATAGRAM_HEAD.size:
             self.fail("a DATAGRAM frame is too short for its header")
             return
@@ -122,7 +125,7 @@ class QuicLink:
         self._receive_out_of_band(data[DATAGRAM_HEAD.size :])
 
     def _is_latest(self, number: int, key: int) -> bool:
-        keys = self._keys
+        keys = self._newest_by_key
         newest = keys.get(key)
         if newest is not None and not 0 < (number - newest) & 0xFFFF < _HALF_U16:
             return False
@@ -158,6 +161,7 @@ class QuicLink:
         if connection.over:
             self.dropped += 1
             return
+
         size = len(frame) - LENGTH_BYTES
         flags = int.from_bytes(frame[LENGTH_BYTES + FLAGS_AT : LENGTH_BYTES + FLAGS_AT + 2])
         if flags & kinds.UNRELIABLE and size + DATAGRAM_HEAD.size <= connection.datagram_bytes_max:
@@ -165,9 +169,10 @@ class QuicLink:
             if len(waiting) >= DATAGRAMS_WAITING_MAX:
                 waiting.popleft()
                 self.dropped += 1
-            self._number = (self._number + 1) & 0xFFFF
-            head = DATAGRAM_HEAD.pack(self._number, 0 if key is None else zlib.crc32(key.encode()) % 0xFFFF + 1)
-            connection.send_datagram_frame(head + frame[LENGTH_BYTES:])
+            self._datagram_number = (self._datagram_number + 1) & 0xFFFF
+            key_hash = 0 if key is None else zlib.crc32(key.encode()) % 0xFFFF + 1
+            header = DATAGRAM_HEAD.pack(self._datagram_number, key_hash)
+            connection.send_datagram_frame(header + frame[LENGTH_BYTES:])
         elif size <= connection.stream_bytes_max and connection.may_open():
             stream = connection.get_next_available_stream_id(is_unidirectional=True)
             connection.send_stream_data(stream, frame[LENGTH_BYTES:], end_stream=True)
@@ -200,22 +205,24 @@ def first_frame_bytes(data: bytes) -> int:
         if len(data) < start + LENGTH_BYTES:
             return 0
         return start + LENGTH_BYTES + int.from_bytes(data[start : start + LENGTH_BYTES])
-    return data.find(b"\n") + 1 if data[:1] == b"{" else 0
+    if data[:1] == b"{":
+        return data.find(b"\n") + 1
+    return 0
 
 
-def _ignored(sink: Sink, event: Any) -> None:
+def _ignore_event(sink: Sink, event: Any) -> None:
     """Ignore an event, such as PingAcknowledged."""
 
 
-def _reset(sink: Sink, event: Any) -> None:
+def _handle_reset(sink: Sink, event: Any) -> None:
     if event.stream_id == SESSION_STREAM:
         sink.ended("the peer reset the session's stream", False)
 
 
-_OTHERS: Final[dict[type, Callable[[Sink, Any], None]]] = {
+_EVENT_HANDLERS: Final[dict[type, Callable[[Sink, Any], None]]] = {
     events.HandshakeCompleted: lambda sink, event: sink.confirmed(event.session_resumed, event.early_data_accepted),
-    events.StreamReset: _reset,
-    events.StopSendingReceived: _reset,
+    events.StreamReset: _handle_reset,
+    events.StopSendingReceived: _handle_reset,
     events.ConnectionIdIssued: lambda sink, event: sink.named(event.connection_id, True),
     events.ConnectionIdRetired: lambda sink, event: sink.named(event.connection_id, False),
 }

@@ -142,21 +142,24 @@ class RoomEvent(msgspec.Struct):
 
 def changes(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:
     """Return the delta from ``old`` to ``new``, comparing by equality. Paths of deleted keys are added to ``gone``."""
-    found = {}
+    delta = {}
     added = 0
     for key, value in new.items():
         if key not in old:
             added += 1
-            found[key] = value
-        elif (before := old[key]) != value:
-            if type(value) is dict and type(before) is dict:
-                value = changes(before, value, gone, (*path, key))
+            delta[key] = value
+            continue
+        old_value = old[key]
+        if old_value != value:
+            if type(value) is dict and type(old_value) is dict:
+                value = changes(old_value, value, gone, (*path, key))
                 if not value:
                     continue
-            found[key] = value
+            delta[key] = value
+
     if len(old) + added != len(new):
         gone += [(*path, key) for key in old if key not in new]
-    return found
+    return delta
 
 
 def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> State:
@@ -166,13 +169,15 @@ def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> Sta
     """
     new = dict(old)
     for key, value in found.items():
-        before = old.get(key)
-        new[key] = changed(before, value) if type(value) is dict and type(before) is dict else value
+        old_value = old.get(key)
+        new[key] = changed(old_value, value) if type(value) is dict and type(old_value) is dict else value
+
     for path in gone:
         parent = new
         for key in path[:-1]:
-            inner = dict(parent[key])
-            parent[key] = parent = inner
+            child = dict(parent[key])
+            parent[key] = child
+            parent = child
         del parent[path[-1]]
     return new
 
@@ -182,7 +187,8 @@ def pieces(body: bytes, picture: bool, size: int) -> Iterator[bytes]:
 
     ``picture`` is True for a state update and False for an event.
     """
-    checksum, count = zlib.crc32(body), -(-len(body) // size)
+    checksum = zlib.crc32(body)
+    count = (len(body) + size - 1) // size
     for index in range(count):
         yield PIECE_HEAD.pack(checksum, picture, index, count) + body[index * size : (index + 1) * size]
 
@@ -201,15 +207,19 @@ class Reassembler:
         """Add a piece. Return the name and body of the push if it is now complete, and otherwise None."""
         checksum, is_snapshot, index, count = PIECE_HEAD.unpack_from(piece)
         unfinished = self._snapshots if is_snapshot else self._events
-        found = unfinished.setdefault((checksum, count), {})
-        found[index] = piece[PIECE_HEAD.size :]
-        if len(found) < count:
+        parts = unfinished.setdefault((checksum, count), {})
+        parts[index] = piece[PIECE_HEAD.size :]
+        if len(parts) < count:
             if len(unfinished) > UNFINISHED_MAX:
                 del unfinished[next(iter(unfinished))]
             return None
+
         del unfinished[checksum, count]
-        body = b"".join(part for _, part in sorted(found.items()))
-        return (STATE if is_snapshot else EVENT, body) if zlib.crc32(body) == checksum else None
+        body = b"".join(part for _, part in sorted(parts.items()))
+        if zlib.crc32(body) != checksum:
+            return None
+        name = STATE if is_snapshot else EVENT
+        return name, body
 
 
 # Former names, kept for compatibility.

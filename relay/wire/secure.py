@@ -117,7 +117,7 @@ def agree(private: bytes, public: bytes, salt: bytes) -> bytes:
     return hmac.digest(salt, shared, "sha256")
 
 
-class _Schedule:
+class _KeySchedule:
     """The key schedule: tracks the transcript hash, and derives keys from it and the shared secret."""
 
     __slots__ = ("secret", "suite", "transcript")
@@ -130,7 +130,7 @@ class _Schedule:
     def seal(self, label: bytes, plain: bytes) -> bytes:
         """Encrypt ``plain`` with a single-use key bound to the transcript, and add the result to the transcript."""
         sealed = self._cipher(label).encrypt(_ZERO_NONCE, plain, self.transcript)
-        self._absorb(sealed)
+        self._add_to_transcript(sealed)
         return sealed
 
     def open(self, label: bytes, sealed: bytes) -> bytes:
@@ -139,16 +139,16 @@ class _Schedule:
             plain = self._cipher(label).decrypt(_ZERO_NONCE, sealed, self.transcript)
         except InvalidTag:
             raise RemoteProtocolError("secure channel: the handshake was modified in transit") from None
-        self._absorb(sealed)
+        self._add_to_transcript(sealed)
         return plain
 
     def _cipher(self, label: bytes) -> Suite:
         return SUITES[self.suite](expand(self.secret, label + self.transcript, KEY_BYTES))
 
-    def _absorb(self, sealed: bytes) -> None:
+    def _add_to_transcript(self, sealed: bytes) -> None:
         self.transcript = hashlib.sha256(self.transcript + sealed).digest()
 
-    def records(self, label: bytes) -> bytes:
+    def record_secret(self, label: bytes) -> bytes:
         """Derive the initial record secret for one direction."""
         return expand(self.secret, label + self.transcript, KEY_BYTES)
 
@@ -160,7 +160,8 @@ def _sign_identity(private: bytes, context: bytes, transcript: bytes) -> bytes:
 
 def _verify_identity(proof: bytes, context: bytes, transcript: bytes) -> bytes:
     """Verify an identity and its signature, and return the identity. Raises ``RemoteProtocolError``."""
-    identity, signature = proof[:KEY_BYTES], proof[KEY_BYTES:]
+    identity = proof[:KEY_BYTES]
+    signature = proof[KEY_BYTES:]
     try:
         Ed25519PublicKey.from_public_bytes(identity).verify(signature, context + transcript)
     except (InvalidSignature, ValueError):
@@ -177,14 +178,14 @@ class ClientHandshake:
         private: The client's private identity key, or b'' to stay anonymous.
     """
 
-    __slots__ = ("_ephemeral", "_private", "_suites", "_trust", "hello", "keys")
+    __slots__ = ("_ephemeral", "_private_key", "_suites", "_trust", "hello", "keys")
 
     def __init__(
         self, ephemeral: bytes, trust: Trust, private: bytes = b"", suites: Sequence[int] = tuple(SUITES)
     ) -> None:
         self._ephemeral = ephemeral
         self._trust = trust
-        self._private = private
+        self._private_key = private
         self._suites = suites
         self.hello = bytes((VERSION, len(suites), *suites)) + ephemeral_public(ephemeral)
         self.keys: ChannelKeys | None = None
@@ -196,18 +197,26 @@ class ClientHandshake:
         """
         if len(answer) != SERVER_HELLO_BYTES:
             raise RemoteProtocolError(f"secure channel: an answer of {len(answer)} bytes")
-        version, suite = answer[0], answer[1]
+        version, suite = answer[:2]
         if version != VERSION or suite not in self._suites:
             raise RemoteProtocolError(f"secure channel: version {version} and suite {suite} were not offered")
-        clear = 2 + KEY_BYTES
-        schedule = _Schedule(suite, self._ephemeral, answer[2:clear], self.hello, answer[:clear])
+
+        cleartext_end = 2 + KEY_BYTES
+        schedule = _KeySchedule(suite, self._ephemeral, answer[2:cleartext_end], self.hello, answer[:cleartext_end])
         transcript = schedule.transcript
-        peer = _verify_identity(schedule.open(b"server proof", answer[clear:]), _SERVER_PROOF, transcript)
+        server_proof = schedule.open(b"server proof", answer[cleartext_end:])
+        peer = _verify_identity(server_proof, _SERVER_PROOF, transcript)
         if not self._trust(peer):
             raise WrongIdentity(f"the server's key is {fingerprint(peer)}, which is not the one expected")
-        proof = _sign_identity(self._private, _CLIENT_PROOF, schedule.transcript) if self._private else b""
+
+        proof = _sign_identity(self._private_key, _CLIENT_PROOF, schedule.transcript) if self._private_key else b""
         finish = schedule.seal(b"client proof", proof)
-        self.keys = ChannelKeys(suite, schedule.records(b"client records"), schedule.records(b"server records"), peer)
+        self.keys = ChannelKeys(
+            suite=suite,
+            sending=schedule.record_secret(b"client records"),
+            receiving=schedule.record_secret(b"server records"),
+            peer=peer,
+        )
         return finish
 
 
@@ -220,28 +229,31 @@ class ServerHandshake:
         suites: The accepted cipher suites, in order of preference.
     """
 
-    __slots__ = ("_ephemeral", "_private", "_schedule", "_suites")
+    __slots__ = ("_ephemeral", "_private_key", "_schedule", "_suites")
 
     def __init__(self, private: bytes, ephemeral: bytes, suites: Sequence[int] = tuple(SUITES)) -> None:
-        self._private = private
+        self._private_key = private
         self._ephemeral = ephemeral
         self._suites = suites
-        self._schedule: _Schedule | None = None
+        self._schedule: _KeySchedule | None = None
 
     def receive(self, hello: bytes) -> bytes:
         """Return the reply to a client's hello. Raises ``RemoteProtocolError``."""
         if not 2 <= len(hello) <= MESSAGE_BYTES_MAX or hello[0] < VERSION:
             raise RemoteProtocolError("secure channel: invalid hello or unsupported version")
-        key_at = 2 + hello[1]
-        offered, public = hello[2:key_at], hello[key_at : key_at + KEY_BYTES]
+        key_start = 2 + hello[1]
+        offered = hello[2:key_start]
+        public = hello[key_start : key_start + KEY_BYTES]
         if len(public) != KEY_BYTES:
             raise RemoteProtocolError("secure channel: a hello without its key")
-        suite = next((each for each in self._suites if each in offered), 0)
+        suite = next((candidate for candidate in self._suites if candidate in offered), 0)
         if not suite:
             raise RemoteProtocolError("secure channel: none of the client's cipher suites is supported")
-        clear = bytes((VERSION, suite)) + ephemeral_public(self._ephemeral)
-        schedule = self._schedule = _Schedule(suite, self._ephemeral, public, hello, clear)
-        return clear + schedule.seal(b"server proof", _sign_identity(self._private, _SERVER_PROOF, schedule.transcript))
+
+        cleartext = bytes((VERSION, suite)) + ephemeral_public(self._ephemeral)
+        schedule = self._schedule = _KeySchedule(suite, self._ephemeral, public, hello, cleartext)
+        proof = _sign_identity(self._private_key, _SERVER_PROOF, schedule.transcript)
+        return cleartext + schedule.seal(b"server proof", proof)
 
     def finish(self, message: bytes) -> ChannelKeys:
         """Verify the client's final message and return the keys. Raises ``RemoteProtocolError``."""
@@ -253,5 +265,8 @@ class ServerHandshake:
             raise RemoteProtocolError(f"secure channel: an identity signature of {len(proof)} bytes")
         peer = _verify_identity(proof, _CLIENT_PROOF, transcript) if proof else b""
         return ChannelKeys(
-            schedule.suite, schedule.records(b"server records"), schedule.records(b"client records"), peer
+            suite=schedule.suite,
+            sending=schedule.record_secret(b"server records"),
+            receiving=schedule.record_secret(b"client records"),
+            peer=peer,
         )

@@ -78,23 +78,24 @@ class StreamSealer:
         if len(data) <= RECORD_BYTES_MAX and number < self.records_max - 1:
             self._number = number + 1
             keys = self._keys
-            head = (len(data) + TAG_BYTES).to_bytes(LENGTH_BYTES)
-            return head + keys.cipher.encrypt((keys.iv ^ number).to_bytes(IV_BYTES), data, head)
+            header = (len(data) + TAG_BYTES).to_bytes(LENGTH_BYTES)
+            return header + keys.cipher.encrypt((keys.iv ^ number).to_bytes(IV_BYTES), data, header)
+
         view = memoryview(data)  # avoids copying large data before the final join
         pieces: list[bytes] = []
-        for at in range(0, len(data) or 1, RECORD_BYTES_MAX):
+        for offset in range(0, len(data) or 1, RECORD_BYTES_MAX):
             # The last number is reserved for the rekey record.
             if self._number >= self.records_max - 1:
                 pieces.append(self.rekey())
-            pieces += self._sealed(view[at : at + RECORD_BYTES_MAX], 0)
+            pieces += self._sealed(view[offset : offset + RECORD_BYTES_MAX], 0)
         return b"".join(pieces)
 
     def rekey(self) -> bytes:
         """Switch to the next keys, and return the control record that announces the change."""
-        head, sealed = self._sealed(_REKEY, _CONTROL)
+        header, sealed = self._sealed(_REKEY, _CONTROL)
         self._keys = self._keys.next()
         self._number = 0
-        return head + sealed
+        return header + sealed
 
     def end(self) -> bytes:
         """Return the final record. A receiver that does not get it knows that the stream was truncated."""
@@ -104,10 +105,10 @@ class StreamSealer:
     def _sealed(self, data: bytes | memoryview, control: int) -> tuple[bytes, bytes]:
         """Encrypt one record, and return its header and ciphertext."""
         keys = self._keys
-        head = (len(data) + TAG_BYTES | control).to_bytes(LENGTH_BYTES)
+        header = (len(data) + TAG_BYTES | control).to_bytes(LENGTH_BYTES)
         nonce = (keys.iv ^ self._number).to_bytes(IV_BYTES)
         self._number += 1
-        return head, keys.cipher.encrypt(nonce, data, head)
+        return header, keys.cipher.encrypt(nonce, data, header)
 
 
 class StreamOpener:
@@ -126,32 +127,35 @@ class StreamOpener:
 
         Raises ``RemoteProtocolError`` at the first invalid record, after which it must not be called again.
         """
-        held = self._held + data if self._held else data
-        at, end = 0, len(held)
-        while end - at >= LENGTH_BYTES:
-            head = held[at : at + LENGTH_BYTES]
-            word = int.from_bytes(head)
-            length = word & ~_CONTROL
+        buffer = self._held + data if self._held else data
+        offset = 0
+        end = len(buffer)
+        while end - offset >= LENGTH_BYTES:
+            header = buffer[offset : offset + LENGTH_BYTES]
+            header_value = int.from_bytes(header)
+            length = header_value & ~_CONTROL
             if not TAG_BYTES <= length <= RECORD_BYTES_MAX + TAG_BYTES or self.ended:
                 raise RemoteProtocolError("secure channel: a record of a wrong length, or after the end")
-            next_at = at + LENGTH_BYTES + length
-            if next_at > end:
+            record_end = offset + LENGTH_BYTES + length
+            if record_end > end:
                 break
+
             keys = self._keys
             nonce = (keys.iv ^ self._number).to_bytes(IV_BYTES)
             try:
-                plain = keys.cipher.decrypt(nonce, held[at + LENGTH_BYTES : next_at], head)
+                plain = keys.cipher.decrypt(nonce, buffer[offset + LENGTH_BYTES : record_end], header)
             except InvalidTag:
                 raise RemoteProtocolError("secure channel: a record was modified in transit") from None
             self._number += 1
-            at = next_at
-            if word & _CONTROL:
-                self._control(plain)
+            offset = record_end
+
+            if header_value & _CONTROL:
+                self._handle_control(plain)
             else:
                 yield plain
-        self._held = held[at:]
+        self._held = buffer[offset:]
 
-    def _control(self, content: bytes) -> None:
+    def _handle_control(self, content: bytes) -> None:
         if content == _REKEY:
             self._keys = self._keys.next()
             self._number = 0
@@ -176,10 +180,11 @@ class DatagramSealer:
         """Encrypt one datagram. ``context`` is associated data, which is authenticated but not encrypted."""
         if self._number >= self.records_max:
             self.rekey()
-        keys, number = self._keys, self._number
-        head = (self._epoch << _NUMBER_BITS | number).to_bytes(DATAGRAM_HEAD_BYTES)
+        keys = self._keys
+        number = self._number
+        header = (self._epoch << _NUMBER_BITS | number).to_bytes(DATAGRAM_HEAD_BYTES)
         self._number = number + 1
-        return head + keys.cipher.encrypt((keys.iv ^ number).to_bytes(IV_BYTES), data, head + context)
+        return header + keys.cipher.encrypt((keys.iv ^ number).to_bytes(IV_BYTES), data, header + context)
 
     def rekey(self) -> None:
         """Switch to the next keys. The receiver detects the change from the epoch."""
@@ -188,7 +193,7 @@ class DatagramSealer:
         self._number = 0
 
 
-class _Window:
+class _ReplayWindow:
     """The keys and replay window of one epoch. Bit n of ``seen`` represents record ``newest - n``."""
 
     __slots__ = ("keys", "newest", "seen")
@@ -198,7 +203,7 @@ class _Window:
         self.newest = -1
         self.seen = 0
 
-    def fresh(self, number: int) -> bool:
+    def is_fresh(self, number: int) -> bool:
         """Return whether ``number`` is neither a duplicate nor older than the window."""
         distance = self.newest - number
         return distance < 0 or (distance < REPLAY_WINDOW and not self.seen >> distance & 1)
@@ -206,12 +211,15 @@ class _Window:
     def mark(self, number: int) -> None:
         """Record ``number`` as received."""
         ahead = number - self.newest
-        if ahead > 0:
-            # A jump past the whole window resets it, which keeps the shift bounded.
-            self.seen = (self.seen << ahead | 1) & (1 << REPLAY_WINDOW) - 1 if ahead < REPLAY_WINDOW else 1
-            self.newest = number
-        else:
+        if ahead <= 0:
             self.seen |= 1 << -ahead
+            return
+
+        if ahead < REPLAY_WINDOW:
+            self.seen = (self.seen << ahead | 1) & ((1 << REPLAY_WINDOW) - 1)
+        else:
+            self.seen = 1  # A jump past the whole window resets it, which keeps the shift bounded.
+        self.newest = number
 
 
 class DatagramOpener:
@@ -222,13 +230,13 @@ class DatagramOpener:
     ``refused`` counts forged, duplicate and outdated datagrams.
     """
 
-    __slots__ = ("_before", "_epoch", "_next", "_now", "refused")
+    __slots__ = ("_current", "_epoch", "_next", "_previous", "refused")
 
     def __init__(self, suite: int, secret: bytes) -> None:
         self._epoch = 0
-        self._before: _Window | None = None
-        self._now = _Window(_Keys(suite, secret))
-        self._next: _Window | None = None
+        self._previous: _ReplayWindow | None = None
+        self._current = _ReplayWindow(_Keys(suite, secret))
+        self._next: _ReplayWindow | None = None
         self.refused = 0
 
     def open(self, datagram: bytes, context: bytes = b"") -> bytes | None:
@@ -236,32 +244,37 @@ class DatagramOpener:
 
         This never raises an exception, because anyone can send an invalid datagram.
         """
-        head = datagram[:DATAGRAM_HEAD_BYTES]
-        word = int.from_bytes(head)
-        number = word & (1 << _NUMBER_BITS) - 1
-        window = self._window(word >> _NUMBER_BITS)
-        if len(datagram) < OVERHEAD_BYTES or window is None or not window.fresh(number):
+        header = datagram[:DATAGRAM_HEAD_BYTES]
+        header_value = int.from_bytes(header)
+        epoch = header_value >> _NUMBER_BITS
+        number = header_value & ((1 << _NUMBER_BITS) - 1)
+        window = self._window_for(epoch)
+        if len(datagram) < OVERHEAD_BYTES or window is None or not window.is_fresh(number):
             self.refused += 1
             return None
+
         keys = window.keys
         nonce = (keys.iv ^ number).to_bytes(IV_BYTES)
         try:
-            plain = keys.cipher.decrypt(nonce, datagram[DATAGRAM_HEAD_BYTES:], head + context)
+            plain = keys.cipher.decrypt(nonce, datagram[DATAGRAM_HEAD_BYTES:], header + context)
         except InvalidTag:
             self.refused += 1
             return None
+
         window.mark(number)
         if window is self._next:
-            self._before, self._now, self._next = self._now, window, None
+            self._previous = self._current
+            self._current = window
+            self._next = None
             self._epoch = (self._epoch + 1) % 256
         return plain
 
-    def _window(self, epoch: int) -> _Window | None:
+    def _window_for(self, epoch: int) -> _ReplayWindow | None:
         # Fast path: the current epoch.
         if epoch == self._epoch:
-            return self._now
+            return self._current
         if epoch == (self._epoch + 1) % 256:
             if self._next is None:
-                self._next = _Window(self._now.keys.next())
+                self._next = _ReplayWindow(self._current.keys.next())
             return self._next
-        return self._before if epoch == (self._epoch - 1) % 256 else None
+        return self._previous if epoch == (self._epoch - 1) % 256 else None

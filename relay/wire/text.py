@@ -37,16 +37,16 @@ VALUE_BYTES_MAX: Final = 65_535
 # msgspec's nesting limit depends on Python's recursion limit and the current stack depth. A body is inlined only if it
 # parses with this many levels to spare, so that a receiver with a deeper stack can still read it.
 DEPTH_SPARE: Final = 300
-_FROM: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
+_SENDER_FIELDS: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
 _to_json = msgspec.json.Encoder().encode
-_text = msgspec.json.Decoder(str).decode
-_integer = msgspec.json.Decoder(int).decode
-_bytes = msgspec.json.Decoder(bytes).decode
+_decode_text = msgspec.json.Decoder(str).decode
+_decode_integer = msgspec.json.Decoder(int).decode
+_decode_bytes = msgspec.json.Decoder(bytes).decode
 _decode_names = msgspec.json.Decoder(list[int | str]).decode
-_strings = msgspec.json.Decoder(dict[str, str]).decode
-_pairs = msgspec.json.Decoder(dict[str, Raw]).decode
-_anything = msgspec.json.Decoder(Raw).decode
+_decode_string_map = msgspec.json.Decoder(dict[str, str]).decode
+_decode_raw_object = msgspec.json.Decoder(dict[str, Raw]).decode
+_decode_raw = msgspec.json.Decoder(Raw).decode
 
 _MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -55,7 +55,7 @@ _MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 def _read_uint(raw: Raw) -> int:
-    value = _integer(raw)
+    value = _decode_integer(raw)
     if not 0 <= value <= UINT_MAX:
         raise RemoteProtocolError("an integer field is out of range")
     return value
@@ -90,7 +90,7 @@ def _write_present(value: bool) -> bytes:
 
 
 def _read_outcome(raw: Raw) -> str:
-    value = _text(raw)
+    value = _decode_text(raw)
     if value not in OUTCOMES:
         raise RemoteProtocolError("an unknown outcome")
     return value
@@ -103,32 +103,32 @@ def _write_outcome(value: str) -> bytes:
 
 
 def _read_map(raw: Raw) -> dict[str, str]:
-    value = _strings(raw)
+    value = _decode_string_map(raw)
     text = bytes(raw)
     if text.count(b":") != len(value):
-        _check_once(text)
+        _reject_duplicate_keys(text)
     if "" in value:
         raise RemoteProtocolError("a key of a map is empty")
     if len(text) > KEY_BYTES_MAX:
-        for key, each in value.items():
-            if len(key.encode()) > KEY_BYTES_MAX or len(each.encode()) > VALUE_BYTES_MAX:
+        for key, item in value.items():
+            if len(key.encode()) > KEY_BYTES_MAX or len(item.encode()) > VALUE_BYTES_MAX:
                 raise RemoteProtocolError("a key or a value of a map is too long")
     return value
 
 
 def _write_map(value: dict[str, str]) -> bytes:
-    for key, each in value.items():
-        if not 1 <= len(key.encode()) <= KEY_BYTES_MAX or len(each.encode()) > VALUE_BYTES_MAX:
+    for key, item in value.items():
+        if not 1 <= len(key.encode()) <= KEY_BYTES_MAX or len(item.encode()) > VALUE_BYTES_MAX:
             raise ValueError("a key is empty, or a key or value is too long")
     return _to_json(value)
 
 
 def _read_filters(raw: Raw) -> Any:
     numbers = []
-    for each in _decode_names(raw):
-        number = kinds.FILTER_NUMBERS.get(each) if isinstance(each, str) else each
+    for token in _decode_names(raw):
+        number = kinds.FILTER_NUMBERS.get(token) if isinstance(token, str) else token
         if number is None:
-            return f"filter {each} is not known here"
+            return f"filter {token} is not known here"
         if not 0 <= number <= 255:
             raise RemoteProtocolError("a filter's number is out of range")
         numbers.append(number)
@@ -140,13 +140,13 @@ def _read_filters(raw: Raw) -> Any:
 def _write_filters(value: tuple[int, ...]) -> bytes:
     if len(value) > kinds.FILTERS_MAX:
         raise ValueError("too many filters")
-    return _to_json([kinds.FILTER_NAMES.get(each, each) for each in bytes(value)])
+    return _to_json([kinds.FILTER_NAMES.get(number, number) for number in bytes(value)])
 
 
 _BY_TYPE: Final[dict[str, tuple[Callable[[Raw], Any], Callable[[Any], bytes]]]] = {
     "uint": (_read_uint, _write_uint),
-    "text": (_text, _write_text),
-    "bytes": (_bytes, _write_bytes),
+    "text": (_decode_text, _write_text),
+    "bytes": (_decode_bytes, _write_bytes),
     "present": (_read_present, _write_present),
     "outcome": (_read_outcome, _write_outcome),
     "filters": (_read_filters, _write_filters),
@@ -155,7 +155,7 @@ _BY_TYPE: Final[dict[str, tuple[Callable[[Raw], Any], Callable[[Any], bytes]]]] 
 _READERS: Final = {name: (number, _BY_TYPE[type_][0]) for number, (name, type_) in FIELDS.items()}
 _READERS.update({"!" + name: reader for name, reader in list(_READERS.items())})
 _WRITERS: Final = {number: (b',"%b":' % name.encode(), _BY_TYPE[type_][1]) for number, (name, type_) in FIELDS.items()}
-_KINDS: Final = {number: b'{"kind":"%b"' % name.encode() for number, name in kinds.KINDS.items()}
+_KIND_PREFIXES: Final = {number: b'{"kind":"%b"' % name.encode() for number, name in kinds.KINDS.items()}
 
 
 # --- encoding -----------------------------------------------------------------------------------------------------
@@ -180,36 +180,42 @@ def encode_line(message: Message) -> bytes:
 def _encode(message: Message, line_end: bytes) -> bytes:
     """Encode ``message`` and append ``line_end``. If a line ending is given, the JSON itself contains no newline."""
     kind = message.kind
-    head = _KINDS.get(kind) or b'{"kind":%d' % kind
+    header = _KIND_PREFIXES.get(kind) or b'{"kind":%d' % kind
     if message.seq:
-        head += b',"seq":%d' % message.seq
+        header += b',"seq":%d' % message.seq
     if message.name:
-        head += _name_json(message.name)
+        header += _name_json(message.name)
     if message.flags:
         flags = message.flags
-        head += b',"flags":' + _to_json([kinds.FLAGS.get(1 << bit, 1 << bit) for bit in range(16) if flags >> bit & 1])
+        header += b',"flags":' + _to_json(
+            [kinds.FLAGS.get(1 << bit, 1 << bit) for bit in range(16) if flags >> bit & 1]
+        )
     if message.sender is not None:
-        head += message.sender.json
+        header += message.sender.json
+
     fields = message.fields
-    filtered = False
+    is_filtered = False
     if fields is not None:
-        head += _fields_json(fields, message.sender is not None)
-        filtered = bool(fields.get(kinds.FILTERS))
-    body, codec = message.body, message.codec
+        header += _fields_json(fields, message.sender is not None)
+        is_filtered = bool(fields.get(kinds.FILTERS))
+
+    body = message.body
+    codec = message.codec
     if codec == kinds.RAW and not body:
-        return b"%b}%b" % (head, line_end)
-    if codec == kinds.JSON and not filtered:
-        inline = _inline(body, line_end)
+        return b"%b}%b" % (header, line_end)
+    if codec == kinds.JSON and not is_filtered:
+        inline = _prepare_inline_body(body, line_end)
         if inline:
-            return b'%b,"body":%b}%b' % (head, inline, line_end)
-    elif codec == kinds.TEXT and not filtered:
+            return b'%b,"body":%b}%b' % (header, inline, line_end)
+    elif codec == kinds.TEXT and not is_filtered:
         try:
-            return b'%b,"text":%b}%b' % (head, _to_json(body.decode()), line_end)
+            return b'%b,"text":%b}%b' % (header, _to_json(body.decode()), line_end)
         except UnicodeDecodeError:
             pass  # invalid UTF-8 is sent as base64
+
     if codec != kinds.RAW:
-        head += b',"codec":' + _to_json(kinds.CODECS.get(codec, codec))
-    return b'%b,"data":"%b"}%b' % (head, b64encode(body), line_end)
+        header += b',"codec":' + _to_json(kinds.CODECS.get(codec, codec))
+    return b'%b,"data":"%b"}%b' % (header, b64encode(body), line_end)
 
 
 def _name_json(name: str) -> bytes:
@@ -228,7 +234,7 @@ def _fields_json(fields: Fields, stamped: bool) -> bytes:
     try:
         for number, value in fields.items():
             # The server's stamp replaces any from_... fields that the client set.
-            if number in OFF_WIRE or (stamped and number in _FROM):
+            if number in OFF_WIRE or (stamped and number in _SENDER_FIELDS):
                 continue
             key, write = _WRITERS[number]
             parts.append(key)
@@ -240,14 +246,14 @@ def _fields_json(fields: Fields, stamped: bool) -> bytes:
     return b"".join(parts)
 
 
-def _inline(body: bytes, line_end: bytes) -> bytes:
+def _prepare_inline_body(body: bytes, line_end: bytes) -> bytes:
     """Return ``body`` ready for embedding, or b"" if it is not JSON or is nested too deeply for the receiver."""
     try:
         if not body.isascii():
             body.decode()
-        inline = bytes(_anything(body))
+        inline = bytes(_decode_raw(body))
         if inline.count(b"[") + inline.count(b"{") > DEPTH_SPARE:
-            _anything(b"[" * DEPTH_SPARE + inline + b"]" * DEPTH_SPARE)
+            _decode_raw(b"[" * DEPTH_SPARE + inline + b"]" * DEPTH_SPARE)
         if line_end and b"\n" in inline:
             return msgspec.json.format(inline, indent=-1)
     except _MALFORMED:
@@ -258,7 +264,7 @@ def _inline(body: bytes, line_end: bytes) -> bytes:
 # --- decoding -----------------------------------------------------------------------------------------------------
 
 
-class _Head(msgspec.Struct, gc=False):
+class _Header(msgspec.Struct, gc=False):
     """The header and body keys of a message. Field keys are skipped."""
 
     kind: int | str
@@ -271,8 +277,8 @@ class _Head(msgspec.Struct, gc=False):
     codec: int | str | UnsetType = UNSET
 
 
-_head = msgspec.json.Decoder(_Head).decode
-_NESTED: Final = ("body", *(name for name, type_ in FIELDS.values() if type_ == "map"))
+_decode_header = msgspec.json.Decoder(_Header).decode
+_NESTED_KEYS: Final = ("body", *(name for name, type_ in FIELDS.values() if type_ == "map"))
 
 
 def decode_json(data: bytes) -> Message:
@@ -291,28 +297,32 @@ def decode_json(data: bytes) -> Message:
         if not data.isascii():
             data.decode()
         try:
-            head = _head(data)
+            header = _decode_header(data)
         except msgspec.DecodeError:
             return _decode_repaired(data)
+
         # Fast path: no other keys than kind, seq, name, and body or text.
-        name, seq, codec = head.name, head.seq, kinds.RAW
-        colons = data.count(b":") - 1
+        name = header.name
+        seq = header.seq
+        codec = kinds.RAW
+        extra_colons = data.count(b":") - 1
         if name:
-            colons -= 1
+            extra_colons -= 1
         if seq:
-            colons -= 1
-        body = bytes(head.body)
+            extra_colons -= 1
+        body = bytes(header.body)
         if body:
-            colons -= 1 + body.count(b":")
+            extra_colons -= 1 + body.count(b":")
             codec = kinds.JSON
-        elif head.text is not UNSET:
-            colons -= 1
+        elif header.text is not UNSET:
+            extra_colons -= 1
             codec = kinds.TEXT
-            body = head.text.encode()
-        kind = kinds.KIND_NUMBERS.get(head.kind)  # type: ignore[arg-type]  # a number is no key of it
-        if kind and not colons and 0 <= seq <= SEQ_MAX and len(name) * 4 <= NAME_BYTES_MAX:
+            body = header.text.encode()
+
+        kind = kinds.KIND_NUMBERS.get(header.kind)  # type: ignore[arg-type]  # a number is no key of it
+        if kind and not extra_colons and 0 <= seq <= SEQ_MAX and len(name) * 4 <= NAME_BYTES_MAX:
             return Message(kind, name, body, codec, 0, seq)
-        return _decode_pairs(data, head)
+        return _decode_pairs(data, header)
     except _MALFORMED as error:
         raise RemoteProtocolError(f"not an object of the protocol: {error}") from None
 
@@ -320,29 +330,33 @@ def decode_json(data: bytes) -> Message:
 def _decode_repaired(original: bytes) -> Message:
     """Repair a message that is not strictly valid JSON, and then decode it."""
     data = repaired(original)
-    head = _head(data)
-    message = _decode_pairs(data, head)
+    header = _decode_header(data)
+    message = _decode_pairs(data, header)
     # A repaired name would address something else. The second repair tells it from a name that really has U+FFFD.
-    if "\ufffd" in head.name and _head(repaired(original, b"?")).name != head.name:
+    if "\ufffd" in header.name and _decode_header(repaired(original, b"?")).name != header.name:
         message.fields = (message.fields or {}) | {REFUSE: "the name contains half of a surrogate pair"}
     return message
 
 
-def _decode_pairs(data: bytes, head: _Head) -> Message:
+def _decode_pairs(data: bytes, header: _Header) -> Message:
     """Decode a message by examining every key (the slow path)."""
-    pairs = _pairs(data)
-    colons = data.count(b":") - len(pairs)
-    if colons:
+    pairs = _decode_raw_object(data)
+    extra_colons = data.count(b":") - len(pairs)
+    if extra_colons:
         # Extra colons are usually in the body and maps. Check other values only if some remain.
-        for key in _NESTED:
+        for key in _NESTED_KEYS:
             if key in pairs:
-                colons -= bytes(pairs[key]).count(b":")
-        if colons and colons != sum(bytes(raw).count(b":") for key, raw in pairs.items() if key not in _NESTED):
-            _check_once(data)
-    if not 0 <= head.seq <= SEQ_MAX:
+                extra_colons -= bytes(pairs[key]).count(b":")
+        if extra_colons and extra_colons != sum(
+            bytes(raw).count(b":") for key, raw in pairs.items() if key not in _NESTED_KEYS
+        ):
+            _reject_duplicate_keys(data)
+
+    if not 0 <= header.seq <= SEQ_MAX:
         raise RemoteProtocolError("seq is out of range")
-    if len(head.name.encode()) > NAME_BYTES_MAX:
+    if len(header.name.encode()) > NAME_BYTES_MAX:
         raise RemoteProtocolError(f"the name has more than {NAME_BYTES_MAX} bytes")
+
     fields: Fields = {}
     for key, raw in pairs.items():
         reader = _READERS.get(key)
@@ -358,17 +372,29 @@ def _decode_pairs(data: bytes, head: _Head) -> Message:
     if len(data) > FIELD_SECTION_BYTES_MAX:
         # The binary form is always shorter, so smaller input cannot exceed its limit.
         _check_section(fields)
-    kind = _number(head.kind, kinds.KIND_NUMBERS, 0xFF, "kind", fields)
+
+    kind = _resolve_number(header.kind, kinds.KIND_NUMBERS, 0xFF, "kind", fields)
+    flags = _read_flags(header.flags, fields) if header.flags else 0
+
+    body, codec = _read_body(pairs, header, fields)
+    return Message(kind, header.name, body, codec, flags, header.seq, fields or None)
+
+
+def _read_flags(tokens: tuple[int | str, ...], fields: Fields) -> int:
+    """Combine flag names and numbers into a bitmask. An unknown name or critical flag sets the ``REFUSE`` field."""
     flags = 0
-    for token in head.flags:
-        flag = _number(token, kinds.FLAG_NUMBERS, 0xFFFF, "flag", fields)
+    for token in tokens:
+        # A known name, which is the usual case, needs no call.
+        flag = kinds.FLAG_NUMBERS.get(token) if isinstance(token, str) else None
+        if flag is None:
+            flag = _resolve_number(token, kinds.FLAG_NUMBERS, 0xFFFF, "flag", fields)
         if flag == token and flag.bit_count() != 1:
             raise RemoteProtocolError(f"{flag} is not the value of one flag")
         flags |= flag
+
     if flags & kinds.CRITICAL_FLAGS:
         fields.setdefault(REFUSE, f"critical flags 0x{flags & kinds.CRITICAL_FLAGS:04x} are not known here")
-    body, codec = _body(pairs, head, fields)
-    return Message(kind, head.name, body, codec, flags, head.seq, fields or None)
+    return flags
 
 
 def _check_section(fields: Fields) -> None:
@@ -381,31 +407,34 @@ def _check_section(fields: Fields) -> None:
         raise RemoteProtocolError(f"the fields have more than {FIELD_SECTION_BYTES_MAX} bytes")
 
 
-def _body(pairs: dict[str, Raw], head: _Head, fields: Fields) -> tuple[bytes, int]:
+def _read_body(pairs: dict[str, Raw], header: _Header, fields: Fields) -> tuple[bytes, int]:
     """Return the body and codec from ``body``, ``text`` or ``data``, of which at most one may be present."""
     if ("body" in pairs) + ("text" in pairs) + ("data" in pairs) > 1:
         raise RemoteProtocolError("body, text and data exclude one another")
-    named = kinds.RAW
-    if head.codec is not UNSET:
-        named = _number(head.codec, kinds.CODEC_NUMBERS, 0xFF, "codec", fields)
+    declared_codec = kinds.RAW
+    if header.codec is not UNSET:
+        declared_codec = _resolve_number(header.codec, kinds.CODEC_NUMBERS, 0xFF, "codec", fields)
+
     if "body" in pairs:
-        body, codec = bytes(head.body), kinds.JSON
-    elif head.text is not UNSET:
-        body, codec = head.text.encode(), kinds.TEXT
+        body = bytes(header.body)
+        codec = kinds.JSON
+    elif header.text is not UNSET:
+        body = header.text.encode()
+        codec = kinds.TEXT
     else:
-        return head.data, named
-    if head.codec is not UNSET and named != codec:
+        return header.data, declared_codec
+    if header.codec is not UNSET and declared_codec != codec:
         raise RemoteProtocolError("codec does not fit the key of the body")
     return body, codec
 
 
-def _number(token: int | str, names: dict[str, int], largest: int, label: str, fields: Fields) -> int:
+def _resolve_number(token: int | str, names: dict[str, int], largest: int, label: str, fields: Fields) -> int:
     """Resolve a name or number to a number. An unknown name sets the ``REFUSE`` field and returns 0."""
     if isinstance(token, str):
         number = names.get(token)
         if number is None:
-            close = get_close_matches(token.lower(), names, 1)
-            hint = f"; did you mean {close[0]}?" if close else ""
+            suggestions = get_close_matches(token.lower(), names, 1)
+            hint = f"; did you mean {suggestions[0]}?" if suggestions else ""
             fields.setdefault(REFUSE, f"{label} {token!r} is not known here{hint}")
             return 0
         return number
@@ -414,7 +443,7 @@ def _number(token: int | str, names: dict[str, int], largest: int, label: str, f
     return token
 
 
-def _check_once(data: bytes) -> None:
+def _reject_duplicate_keys(data: bytes) -> None:
     """Reject an object with duplicate top-level keys. Nested objects are not checked."""
     outermost: list[tuple[str, Any]] = []
 
@@ -433,35 +462,36 @@ class LineDecoder:
     ``receive`` must not be called again.
     """
 
-    __slots__ = ("_held", "failed", "frame_bytes_max")
+    __slots__ = ("_partial_line", "failed", "frame_bytes_max")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.failed: RemoteProtocolError | None = None
-        self._held = bytearray()  # the beginning of a line
+        self._partial_line = bytearray()  # the beginning of a line
 
     def receive(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes, in order. See ``relay.wire.contracts.Dialect``."""
         lines = data.split(b"\n")
-        if self._held:
-            self._held += lines[0]
+        if self._partial_line:
+            self._partial_line += lines[0]
             if len(lines) > 1:
-                lines[0] = bytes(self._held)
-                self._held = bytearray()
+                lines[0] = bytes(self._partial_line)
+                self._partial_line = bytearray()
             else:
                 lines[0] = b""
+
         messages: list[Message] = []
         try:
-            if self._held:
-                self._check_length(len(self._held))
+            if self._partial_line:
+                self._check_length(len(self._partial_line))
                 return messages
-            rest = lines.pop()
+            unterminated = lines.pop()
             for line in filter(None, lines):
                 self._check_length(len(line))
                 if not line.isspace():
                     messages.append(decode_json(line))
-            self._check_length(len(rest))
-            self._held += rest
+            self._check_length(len(unterminated))
+            self._partial_line += unterminated
         except RemoteProtocolError as error:
             self.failed = error
         return messages

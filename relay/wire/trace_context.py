@@ -51,11 +51,11 @@ class TraceParent(msgspec.Struct, frozen=True, gc=False):
 
 def read_parent(text: str) -> TraceParent | None:
     """Parse a ``traceparent``. Return None if it is invalid."""
-    found = _PARENT.fullmatch(text)
-    if found is None:
+    match = _PARENT.fullmatch(text)
+    if match is None:
         return None
-    version, trace_id, span_id, flags, more = found.groups()
-    if version == INVALID_VERSION or (version == "00" and more is not None):
+    version, trace_id, span_id, flags, extension = match.groups()
+    if version == INVALID_VERSION or (version == "00" and extension is not None):
         return None
     if not trace_id.strip("0") or not span_id.strip("0"):
         return None
@@ -69,13 +69,14 @@ def write_parent(trace_id: int, span_id: int, flags: int = SAMPLED) -> str:
 
 def read_state(text: str) -> str:
     """Normalize and truncate a ``tracestate`` for propagation. Return '' if it is invalid."""
-    members = [each.strip(" \t") for each in text.split(",")]
-    members = [each for each in members if each]
-    keys = {each.partition("=")[0] for each in members}
+    members = [member.strip(" \t") for member in text.split(",")]
+    members = [member for member in members if member]
+    keys = {member.partition("=")[0] for member in members}
     if len(members) > STATE_MEMBERS_MAX or len(keys) < len(members):
         return ""
-    if not all(_MEMBER.fullmatch(each) for each in members):
+    if not all(_MEMBER.fullmatch(member) for member in members):
         return ""
+
     while members and sum(map(len, members)) + len(members) - 1 > STATE_LETTERS_MAX:
         members.pop()
     return ",".join(members)
@@ -85,8 +86,11 @@ def fields_of(parent: str, state: str) -> Fields:
     """Convert both values to message fields. The result is empty if ``parent`` is invalid."""
     if read_parent(parent) is None:
         return {}
-    known = read_state(state) if state else ""
-    return {kinds.TRACEPARENT: parent, kinds.TRACESTATE: known} if known else {kinds.TRACEPARENT: parent}
+    fields: Fields = {kinds.TRACEPARENT: parent}
+    valid_state = read_state(state) if state else ""
+    if valid_state:
+        fields[kinds.TRACESTATE] = valid_state
+    return fields
 
 
 def fields_of_headers(parent: bytes, state: bytes) -> Fields:

@@ -145,12 +145,15 @@ class ReceiveState:
     def mark(self, number: int) -> None:
         """Record packet ``number`` as received, so that it will be acknowledged."""
         ahead = number - self.newest
-        if ahead > 0:
-            # A jump past the whole bitmap resets it, which keeps the shift bounded.
-            self.acks = (self.acks << ahead | 1) & _ACKS_MASK if ahead <= ACKS_BITS else 1
-            self.newest = number
-        else:
+        if ahead <= 0:
             self.acks |= 1 << -ahead
+            return
+
+        if ahead <= ACKS_BITS:
+            self.acks = (self.acks << ahead | 1) & _ACKS_MASK
+        else:
+            self.acks = 1  # A jump past the whole bitmap resets it, which keeps the shift bounded.
+        self.newest = number
 
     def in_order(self, place: int, frame: bytes) -> list[bytes] | None:
         """Add a reliable frame with the sequence number ``place``, and return the frames that can now be delivered.
@@ -162,6 +165,7 @@ class ReceiveState:
         if place == expected and not self.early:
             self.next_place = place + 1
             return [frame]
+
         if place >= expected + WINDOW_MAX:
             return None
         if place >= expected and place not in self.early:
@@ -169,6 +173,7 @@ class ReceiveState:
                 return None
             self.early[place] = frame
             self.early_bytes += len(frame)
+
         ready = []
         while expected in self.early:
             ready.append(self.early.pop(expected))
@@ -179,7 +184,8 @@ class ReceiveState:
 
     def is_latest(self, place: int) -> bool:
         """Record a ``latest`` frame, and return whether it is the newest of its stream."""
-        stream, count = place >> 16, place & 0xFFFF
+        stream = place >> 16
+        count = place & 0xFFFF
         newest = self.streams.get(stream)
         if newest is not None and not 0 < (count - newest) & 0xFFFF < _HALF_U16:
             return False
@@ -201,15 +207,15 @@ class UdpLink:
         "_ack_due_at",
         "_acks_owed",
         "_earlier",
-        "_halved_at",
         "_highest_acked",
+        "_is_ack_urgent",
         "_last_position",
-        "_late_at",
         "_latest_sent",
-        "_number",
-        "_prepared",
+        "_loss_deadline",
+        "_packet_number",
+        "_pending_ack_packets",
+        "_recovery_number",
         "_unreliable_queue",
-        "_urgent",
         "content_bytes_max",
         "ended",
         "heard_at",
@@ -238,24 +244,26 @@ class UdpLink:
         """When the last packet arrived, or 0 if none has."""
         self.lost_packets = 0
         self.sent_again = 0
+
         # Send state. ``in_flight`` holds the frames in flight, in ascending order of packet number.
         self.waiting: deque[InflightFrame] = deque()
         self.waiting_bytes = 0
         self.in_flight: dict[int, InflightFrame] = {}
-        self._number = 0
+        self._packet_number = 0
         self._last_position = 0
         self._unreliable_queue: deque[tuple[int, int, bytes]] = deque()  # (kind, place, frame), never retransmitted
         self._latest_sent = 0
         self._earlier = RetransmitHistory()
-        self._halved_at = 0  # losses up to this packet number count as one congestion event
+        self._recovery_number = 0  # losses up to this packet number count as one congestion event
         self._highest_acked = 0  # the highest number acknowledged
-        self._late_at: float | None = None  # when the oldest earlier packet will count as lost
+        self._loss_deadline: float | None = None  # when the oldest earlier packet will count as lost
+
         # Receiving.
         self.received = ReceiveState()
         self._acks_owed = 0
         self._ack_due_at = 0.0
-        self._urgent = False
-        self._prepared: list[bytes] = []  # acknowledgements that could not wait for ``transmit``
+        self._is_ack_urgent = False
+        self._pending_ack_packets: list[bytes] = []  # acknowledgements that could not wait for ``transmit``
 
     @property
     def frame_bytes_max(self) -> int:
@@ -266,25 +274,25 @@ class UdpLink:
 
     def send(self, frame: bytes) -> None:
         """Queue a frame for reliable delivery. Raises ``FrameTooLarge``."""
-        self._check(frame)
+        self._check_size(frame)
         self._last_position += 1
         self.waiting.append(InflightFrame(self._last_position, frame))
         self.waiting_bytes += len(frame)
 
     def send_once(self, frame: bytes) -> None:
         """Queue a frame for unreliable delivery. Raises ``FrameTooLarge``."""
-        self._check(frame)
+        self._check_size(frame)
         self._unreliable_queue.append((UNRELIABLE, 0, frame))
 
     def send_latest(self, frame: bytes, stream: int) -> None:
         """Queue an unreliable frame that supersedes earlier ones of ``stream`` (16 bits). Raises ``FrameTooLarge``."""
-        self._check(frame)
+        self._check_size(frame)
         self._latest_sent = (self._latest_sent + 1) & 0xFFFF
         self._unreliable_queue.append((LATEST, stream << 16 | self._latest_sent, frame))
 
     def acknowledge_now(self, now: float) -> None:
         """Make the next ``transmit`` send an acknowledgement even if none is due."""
-        self._schedule_ack(now, True)
+        self._schedule_ack(now, urgent=True)
 
     def challenge(self, token: bytes, answer: bool = False) -> None:
         """Queue a challenge that validates the peer's address by asking it to echo the 8-byte ``token``.
@@ -295,44 +303,47 @@ class UdpLink:
 
     def end(self) -> bytes:
         """Return the payload that ends the connection. Send it immediately; it is not retransmitted."""
-        return self._content(END, 0, b"")
+        return self._build_packet(END, 0, b"")
 
-    def _check(self, frame: bytes) -> None:
+    def _check_size(self, frame: bytes) -> None:
         if len(frame) > self.content_bytes_max - CONTENT_BYTES:
             raise FrameTooLarge(f"a frame of {len(frame)} bytes; over UDP {self.frame_bytes_max} fit")
 
     def transmit(self, now: float) -> list[bytes]:
         """Return the datagram payloads to send now: frames that the window allows, and due acknowledgements."""
-        out, self._prepared = self._prepared, []
-        small = self._unreliable_queue
-        while small:
-            out.append(self._content(*small.popleft()))
-        waiting, in_flight = self.waiting, self.in_flight
+        packets = self._pending_ack_packets
+        self._pending_ack_packets = []
+        unreliable = self._unreliable_queue
+        while unreliable:
+            packets.append(self._build_packet(*unreliable.popleft()))
+
+        waiting = self.waiting
+        in_flight = self.in_flight
         while waiting and len(in_flight) < self.window:
             sent = waiting.popleft()
             self.waiting_bytes -= len(sent.frame)
-            out.append(self._content(RELIABLE, sent.place, sent.frame))
-            sent.number = self._number
+            packets.append(self._build_packet(RELIABLE, sent.place, sent.frame))
+            sent.number = self._packet_number
             sent.at = now
             sent.first_at = sent.first_at or now
             sent.tries += 1
             in_flight[sent.number] = sent
-        if self._acks_owed and (
-            self._urgent or self._acks_owed >= ACK_EVERY or now >= self._ack_due_at - TIMER_SLACK_S
-        ):
-            out.append(self._content(NOTHING, 0, b""))
-        return out
 
-    def _content(self, kind: int, position: int, frame: bytes) -> bytes:
-        if self._number >= NUMBER_MAX:
+        if self._acks_owed and (
+            self._is_ack_urgent or self._acks_owed >= ACK_EVERY or now >= self._ack_due_at - TIMER_SLACK_S
+        ):
+            packets.append(self._build_packet(NOTHING, 0, b""))
+        return packets
+
+    def _build_packet(self, kind: int, position: int, frame: bytes) -> bytes:
+        if self._packet_number >= NUMBER_MAX:
             self.ended = True
-        self._number += 1
+        self._packet_number += 1
         self._acks_owed = 0
-        self._urgent = False
-        return (
-            CONTENT.pack(self._number & NUMBER_MAX, self.received.newest, self.received.acks >> 1, kind, position)
-            + frame
-        )
+        self._is_ack_urgent = False
+        received = self.received
+        header = CONTENT.pack(self._packet_number & NUMBER_MAX, received.newest, received.acks >> 1, kind, position)
+        return header + frame
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -345,21 +356,24 @@ class UdpLink:
         received = self.received
         if not received.fresh(number):
             # Acknowledge again, in case the first acknowledgement was lost.
-            self._schedule_ack(now, True)
+            self._schedule_ack(now, urgent=True)
             return []
+
         frame = content[CONTENT_BYTES:]
         if kind == RELIABLE:
             in_order = received.in_order(position, frame)
             if in_order is None:
                 return []  # not acknowledged, so the peer will resend it
             received.mark(number)
-            self._schedule_ack(now, not in_order or len(in_order) > 1)
-            return [(each, True) for each in in_order]
+            is_out_of_order = len(in_order) != 1
+            self._schedule_ack(now, is_out_of_order)
+            return [(ready_frame, True) for ready_frame in in_order]
+
         received.mark(number)
         if kind == UNRELIABLE or (kind == LATEST and received.is_latest(position)):
             return [(frame, False)]
         if kind == CHALLENGE:
-            self.challenge(frame[:TOKEN_BYTES], True)
+            self.challenge(frame[:TOKEN_BYTES], answer=True)
         elif kind == RESPONSE:
             self.proved = frame
         elif kind == END:
@@ -375,65 +389,74 @@ class UdpLink:
         if len(content) < CONTENT_BYTES:
             raise RemoteProtocolError("a packet that is cut off")
         number, ack, acks, kind, position = CONTENT.unpack_from(content)
-        if kind > END or not number or ack > self._number:
+        if kind > END or not number or ack > self._packet_number:
             raise RemoteProtocolError("a packet has an unknown kind or acknowledges a packet that was never sent")
+
         self.heard_at = now
         if self.in_flight or self._earlier.by_number:
-            self._acknowledged(ack, acks, now)
+            self._process_acks(ack, acks, now)
         return number, kind, position
 
     def _schedule_ack(self, now: float, urgent: bool) -> None:
         if not self._acks_owed:
             self._ack_due_at = now + ACK_DELAY_S
         self._acks_owed += 1
-        self._urgent = self._urgent or urgent
+        self._is_ack_urgent = self._is_ack_urgent or urgent
         if self._acks_owed >= ACK_BITS_USED:
-            self._prepared.append(self._content(NOTHING, 0, b""))
+            self._pending_ack_packets.append(self._build_packet(NOTHING, 0, b""))
 
-    def _acknowledged(self, ack: int, acks: int, now: float) -> None:
+    def _process_acks(self, ack: int, acks: int, now: float) -> None:
         in_flight = self.in_flight
         newest: InflightFrame | None = in_flight.pop(ack, None)
-        count = 0 if newest is None else 1
+        acked_count = 0 if newest is None else 1
         if newest is not None and newest.earlier:
             self._earlier.was_lost(newest)
         if acks:
             # The low bits are the newest packets. Stop at the oldest packet in flight.
-            for distance in range(min(acks.bit_length(), ack - next(iter(in_flight), ack))):
+            oldest_number = next(iter(in_flight), ack)
+            for distance in range(min(acks.bit_length(), ack - oldest_number)):
                 if acks >> distance & 1:
                     sent = in_flight.pop(ack - 1 - distance, None)
                     if sent is not None:
-                        count += 1
+                        acked_count += 1
                         newest = newest or sent
                         if sent.earlier:
                             self._earlier.was_lost(sent)
+
         if newest is not None:
             # Retransmissions get new packet numbers, so every sample is valid (no Karn ambiguity).
             self.round_trip.sample(max(now - newest.at, 0.0))
-            grown = self.window + (count / self.window if self._halved_at else count)
-            self.window = min(grown, float(self.window_max))
+            is_slow_start = not self._recovery_number
+            increase = acked_count if is_slow_start else acked_count / self.window
+            self.window = min(self.window + increase, float(self.window_max))
+
         if self._earlier.by_number:
             # If the round trip exceeds the timeout, a frame is always resent before its ack arrives.
-            for late, at in self._earlier.arrived(ack, acks << 1 | 1):
-                self.round_trip.sample(max(now - at, 0.0))
-                if in_flight.pop(late.number, None) is None:
-                    self.waiting.remove(late)
-                    self.waiting_bytes -= len(late.frame)
+            for delayed, sent_at in self._earlier.arrived(ack, acks << 1 | 1):
+                self.round_trip.sample(max(now - sent_at, 0.0))
+                if in_flight.pop(delayed.number, None) is None:
+                    self.waiting.remove(delayed)
+                    self.waiting_bytes -= len(delayed.frame)
                 # The retransmission was spurious, so restore the window.
                 self.window = max(self.window, self._earlier.window)
+
         if ack > self._highest_acked:
             self._highest_acked = ack
         if in_flight:
             self._find_lost(now)
 
     def _find_lost(self, now: float) -> None:
-        highest_acked, late_s = self._highest_acked, self.round_trip.late_s
-        self._late_at = None
+        highest_acked = self._highest_acked
+        late_s = self.round_trip.late_s
+        self._loss_deadline = None
         lost = []
         # Packet number order is also send time order.
         for number, sent in self.in_flight.items():
-            if number > highest_acked - REORDER and (number > highest_acked or sent.at + late_s > now + TIMER_SLACK_S):
+            is_lost_by_count = number <= highest_acked - REORDER
+            is_lost_by_time = number <= highest_acked and sent.at + late_s <= now + TIMER_SLACK_S
+            if not is_lost_by_count and not is_lost_by_time:
                 if number < highest_acked:
-                    self._late_at = sent.at + late_s
+                    self._loss_deadline = sent.at + late_s
                 break
             lost.append(number)
         if lost:
@@ -441,10 +464,11 @@ class UdpLink:
 
     def _retransmit(self, numbers: list[int]) -> None:
         """Mark packets as lost, and put their frames at the front of the send queue in order."""
-        if numbers[-1] > self._halved_at:
+        if numbers[-1] > self._recovery_number:
             self._earlier.window = max(self.window, self._earlier.window)
             self.window = max(self.window / 2, float(WINDOW_MIN))
-            self._halved_at = self._number
+            self._recovery_number = self._packet_number
+
         self.lost_packets += len(numbers)
         self.sent_again += len(numbers)
         for number in reversed(numbers):
@@ -457,19 +481,19 @@ class UdpLink:
 
     def next_timer(self) -> float | None:
         """Return when ``timer`` is next due, or None if no timer is needed."""
-        at: float | None = None
+        wake_at: float | None = None
         if self.in_flight:
-            at = next(iter(self.in_flight.values())).at + self.round_trip.rto_s
-            if self._late_at is not None and self._late_at < at:
-                at = self._late_at
-        if self._acks_owed and (at is None or self._ack_due_at < at):
-            at = self._ack_due_at
-        return at
+            wake_at = next(iter(self.in_flight.values())).at + self.round_trip.rto_s
+            if self._loss_deadline is not None and self._loss_deadline < wake_at:
+                wake_at = self._loss_deadline
+        if self._acks_owed and (wake_at is None or self._ack_due_at < wake_at):
+            wake_at = self._ack_due_at
+        return wake_at
 
     def timer(self, now: float) -> None:
         """Detect lost packets and handle timeouts. Call ``transmit`` afterwards."""
         in_flight = self.in_flight
-        if in_flight and self._late_at is not None and now >= self._late_at - TIMER_SLACK_S:
+        if in_flight and self._loss_deadline is not None and now >= self._loss_deadline - TIMER_SLACK_S:
             self._find_lost(now)
         if in_flight and now >= next(iter(in_flight.values())).at + self.round_trip.rto_s - TIMER_SLACK_S:
             # Resend only the packets that have timed out; newer ones may still be acknowledged.
@@ -480,7 +504,7 @@ class UdpLink:
 
     def oldest_s(self, now: float) -> float:
         """Return the time since the oldest unacknowledged frame was first sent, or 0 if there is none."""
-        oldest = _oldest(self)
+        oldest = _oldest_unacked(self)
         return 0.0 if oldest is None else now - oldest.first_at
 
 
@@ -490,22 +514,24 @@ def is_lost(link: UdpLink, now: float, silence_s: float) -> bool:
     The peer is gone if it has been silent for ``silence_s`` while frames are unacknowledged. A peer that keeps sending
     is gone if it leaves a frame unacknowledged for ``FRAME_PATIENCE`` times ``silence_s``.
     """
-    oldest = _oldest(link)
+    oldest = _oldest_unacked(link)
     if oldest is None or oldest.tries < TRIES_MIN:
         return False
     silent_s = now - max(oldest.first_at, link.heard_at)
     return silent_s > silence_s or now - oldest.first_at > silence_s * FRAME_PATIENCE
 
 
-def _oldest(link: UdpLink) -> InflightFrame | None:
+def _oldest_unacked(link: UdpLink) -> InflightFrame | None:
     """Return the unacknowledged frame that was sent first."""
     # Frames awaiting retransmission are at the front of the queue.
     retransmit = link.waiting[0] if link.waiting and link.waiting[0].tries else None
-    sent = min(link.in_flight.values(), key=_first_at, default=None)
-    return min(retransmit, sent, key=_first_at) if retransmit is not None and sent is not None else retransmit or sent
+    sent = min(link.in_flight.values(), key=_first_sent_at, default=None)
+    if retransmit is None or sent is None:
+        return retransmit or sent
+    return min(retransmit, sent, key=_first_sent_at)
 
 
-def _first_at(sent: InflightFrame) -> float:
+def _first_sent_at(sent: InflightFrame) -> float:
     return sent.first_at
 
 

@@ -71,21 +71,21 @@ class Accept(msgspec.Struct, frozen=True):
 
 def encode_hello(hello: Hello, mtu_bytes: int = MTU_BYTES_DEFAULT) -> bytes:
     """Encode a hello, padded to the MTU so that a path with a smaller MTU is detected immediately."""
-    head = bytes((HELLO, VERSION)) + hello.nonce + hello.cookie + len(hello.secure).to_bytes(2) + hello.secure
-    return head.ljust(max(mtu_bytes, HELLO_BYTES_MIN), b"\0")
+    unpadded = bytes((HELLO, VERSION)) + hello.nonce + hello.cookie + len(hello.secure).to_bytes(2) + hello.secure
+    return unpadded.ljust(max(mtu_bytes, HELLO_BYTES_MIN), b"\0")
 
 
 def decode_hello(data: bytes) -> Hello:
     """Decode a hello. Raises ``RemoteProtocolError`` if it is invalid, too short or of an unsupported version."""
-    at = 2 + NONCE_BYTES
-    length_at = at + COOKIE_BYTES
+    cookie_start = 2 + NONCE_BYTES
+    length_start = cookie_start + COOKIE_BYTES
     if len(data) < HELLO_BYTES_MIN or data[0] != HELLO or data[1] < VERSION:
         raise RemoteProtocolError("no hello")
-    secure_at = length_at + 2
-    end = secure_at + int.from_bytes(data[length_at:secure_at])
+    secure_start = length_start + 2
+    end = secure_start + int.from_bytes(data[length_start:secure_start])
     if end > len(data):
         raise RemoteProtocolError("a hello that is cut off")
-    return Hello(data[2:at], data[at:length_at], data[secure_at:end])
+    return Hello(data[2:cookie_start], data[cookie_start:length_start], data[secure_start:end])
 
 
 def encode_retry(nonce: bytes, cookie: bytes) -> bytes:
@@ -107,13 +107,13 @@ def encode_accept(accept: Accept) -> bytes:
 
 def decode_accept(data: bytes) -> Accept:
     """Decode an accept datagram. Raises ``RemoteProtocolError``."""
-    at = 1 + NONCE_BYTES
-    length_at = at + CONNECTION_BYTES
-    secure_at = length_at + 2
-    secure = data[secure_at:]
-    if len(data) < secure_at or len(secure) != int.from_bytes(data[length_at:secure_at]):
+    connection_start = 1 + NONCE_BYTES
+    length_start = connection_start + CONNECTION_BYTES
+    secure_start = length_start + 2
+    secure = data[secure_start:]
+    if len(data) < secure_start or len(secure) != int.from_bytes(data[length_start:secure_start]):
         raise RemoteProtocolError("no accept")
-    return Accept(data[1:at], data[at:length_at], secure)
+    return Accept(data[1:connection_start], data[connection_start:length_start], secure)
 
 
 class Cookies:
@@ -130,14 +130,15 @@ class Cookies:
 
     def make(self, address: bytes, nonce: bytes, now: float) -> bytes:
         """Return a cookie for the client that sent ``nonce`` from ``address``."""
-        at = int(now * 1000).to_bytes(8)
-        return self._mac(address, nonce, at) + at
+        timestamp = int(now * 1000).to_bytes(8)
+        return self._mac(address, nonce, timestamp) + timestamp
 
     def good(self, cookie: bytes, address: bytes, nonce: bytes, now: float) -> bool:
         """Return whether ``cookie`` was issued for this address and nonce within the last ``COOKIE_S`` seconds."""
-        mac, at = cookie[:COOKIE_MAC_BYTES], cookie[COOKIE_MAC_BYTES:]
-        age_s = now - int.from_bytes(at) / 1000
-        return -1 <= age_s <= COOKIE_S and hmac.compare_digest(mac, self._mac(address, nonce, at))
+        mac = cookie[:COOKIE_MAC_BYTES]
+        timestamp = cookie[COOKIE_MAC_BYTES:]
+        age_s = now - int.from_bytes(timestamp) / 1000
+        return -1 <= age_s <= COOKIE_S and hmac.compare_digest(mac, self._mac(address, nonce, timestamp))
 
-    def _mac(self, address: bytes, nonce: bytes, at: bytes) -> bytes:
-        return hmac.digest(self._secret, nonce + at + address, "sha256")[:COOKIE_MAC_BYTES]
+    def _mac(self, address: bytes, nonce: bytes, timestamp: bytes) -> bytes:
+        return hmac.digest(self._secret, nonce + timestamp + address, "sha256")[:COOKIE_MAC_BYTES]

@@ -52,11 +52,11 @@ class RetransmitHistory:
 
     def add(self, sent: InflightFrame) -> None:
         """Record the last transmission of a frame that is about to be resent."""
-        numbers = sent.earlier = sent.earlier or {}
-        if len(numbers) >= EARLIER_MAX:
-            oldest = next(iter(numbers))
-            del numbers[oldest], self.by_number[oldest]
-        numbers[sent.number] = sent.at
+        send_times = sent.earlier = sent.earlier or {}
+        if len(send_times) >= EARLIER_MAX:
+            oldest = next(iter(send_times))
+            del send_times[oldest], self.by_number[oldest]
+        send_times[sent.number] = sent.at
         self.by_number[sent.number] = sent
 
     def forget(self, sent: InflightFrame) -> None:
@@ -79,15 +79,15 @@ class RetransmitHistory:
         Remove those frames, and return each together with the time at which its acknowledged packet was sent. Bit n of
         ``acks`` represents packet ``ack - n``.
         """
-        found = []
+        acknowledged = []
         while acks:
             distance = acks.bit_length() - 1
             acks ^= 1 << distance
             sent = self.by_number.get(ack - distance)
             if sent is not None and sent.earlier is not None:
-                found.append((sent, sent.earlier[ack - distance]))
+                acknowledged.append((sent, sent.earlier[ack - distance]))
                 self.forget(sent)
-        return found
+        return acknowledged
 
 
 # Former names, kept for compatibility.

@@ -30,7 +30,7 @@ import attrs
 KEY_SUFFIX: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 PORT_MAX: Final = 65_535
 
-_HEAD: Final = re.compile(
+_REQUEST: Final = re.compile(
     rb"GET (/(?!/)[\w.~/%-]*)(?:\?([!-\"$-~]*))? HTTP/1\.1\r\n((?:[\w!#$%&'*+.^`|~-]+:[\t -~]*\r\n)+)\r\n", re.ASCII
 )
 _HOST: Final = re.compile(r"(?:[a-z\d.-]+|\[[a-f\d:.]+\])(?::(\d{1,5}))?", re.ASCII | re.IGNORECASE)
@@ -64,19 +64,24 @@ class Request:
 
 def read(head: bytes) -> Request | None:
     """Parse request headers that end with an empty line. Return None if the fast path does not support them."""
-    match = _HEAD.fullmatch(head)
+    match = _REQUEST.fullmatch(head)
     if match is None:
         return None
-    lines = match[3].decode("ascii").split("\r\n")
+
+    path, raw_query, header_block = match.groups()
+    lines = header_block.decode("ascii").split("\r\n")
     fields = {}
     for line in lines[:-1]:
         name, _, value = line.partition(":")
         fields[name.lower()] = value.strip(" \t")
     if len(fields) != len(lines) - 1:
-        return None
+        return None  # A header is repeated.
+
     get = fields.get
-    host, key, origin = get("host", ""), get("sec-websocket-key", ""), get("origin")
-    protocols = [each.strip(" \t") for each in get("sec-websocket-protocol", "").split(",")]
+    host = get("host", "")
+    key = get("sec-websocket-key", "")
+    origin = get("origin")
+    protocols = [protocol.strip(" \t") for protocol in get("sec-websocket-protocol", "").split(",")]
     extensions = get("sec-websocket-extensions")
     if (
         get("upgrade", "").lower() != "websocket"
@@ -89,9 +94,17 @@ def read(head: bytes) -> Request | None:
         or len(set(protocols)) != len(protocols)
     ):
         return None
-    headers = [(name.encode(), value.encode()) for name, value in fields.items()]
-    query = match[2].decode("ascii").split("&") if match[2] else []
-    return Request(match[1].decode("ascii"), host, origin or "", protocols, key, extensions is not None, headers, query)
+
+    return Request(
+        path=path.decode("ascii"),
+        host=host,
+        origin=origin or "",
+        protocols=protocols,
+        key=key,
+        deflate=extensions is not None,
+        headers=[(name.encode(), value.encode()) for name, value in fields.items()],
+        query=raw_query.decode("ascii").split("&") if raw_query else [],
+    )
 
 
 def without_star_origin(head: bytes) -> bytes:

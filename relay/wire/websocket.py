@@ -35,11 +35,19 @@ CLOSE_CODES: Final = frozenset((1000, 1001, 1002, 1003, 1007, 1008, 1009, 1010, 
 
 CONTROL_BYTES_MAX: Final = 125
 
+_FIN: Final = 0x80
+_RESERVED_BITS: Final = 0x70
+_OPCODE_BITS: Final = 0x0F
+_MASKED: Final = 0x80
+_LENGTH_BITS: Final = 0x7F
+_FINAL_TEXT: Final = _FIN | TEXT
+_FINAL_BINARY: Final = _FIN | BINARY
+
 _U16: Final = Struct(">H")
 _U64: Final = Struct(">Q")
-_SHORT: Final = Struct(">BB")
-_MIDDLE: Final = Struct(">BBH")
-_LONG: Final = Struct(">BBQ")
+_SHORT_HEADER: Final = Struct(">BB")
+_MEDIUM_HEADER: Final = Struct(">BBH")
+_LONG_HEADER: Final = Struct(">BBQ")
 
 # From this size on the tables are faster than one large integer.
 _BY_TABLE_BYTES_MIN: Final = 1024
@@ -54,34 +62,37 @@ Event = tuple[int, bytes]
 
 def _header(opcode: int, size: int, mask_bit: int) -> bytes:
     if size < 126:
-        return _SHORT.pack(0x80 | opcode, mask_bit | size)
+        return _SHORT_HEADER.pack(_FIN | opcode, mask_bit | size)
     if size < 65_536:
-        return _MIDDLE.pack(0x80 | opcode, mask_bit | 126, size)
-    return _LONG.pack(0x80 | opcode, mask_bit | 127, size)
+        return _MEDIUM_HEADER.pack(_FIN | opcode, mask_bit | 126, size)
+    return _LONG_HEADER.pack(_FIN | opcode, mask_bit | 127, size)
 
 
 def server_head(opcode: int, size: int) -> bytes:
     """Return the header of a final, unmasked frame with a payload of ``size`` bytes."""
-    return _SHORT.pack(0x80 | opcode, size) if size < 126 else _header(opcode, size, 0)
+    return _SHORT_HEADER.pack(_FIN | opcode, size) if size < 126 else _header(opcode, size, 0)
 
 
 def server_frame(opcode: int, payload: bytes) -> bytes:
     """Build a final, unmasked frame."""
     size = len(payload)
     if size < 126:
-        return _SHORT.pack(0x80 | opcode, size) + payload
+        return _SHORT_HEADER.pack(_FIN | opcode, size) + payload
     return _header(opcode, size, 0) + payload
 
 
 def client_frame(opcode: int, payload: bytes, mask: bytes) -> bytes:
     """Build a final, masked frame. The four ``mask`` bytes must be unpredictable (RFC 6455 section 5.3)."""
-    return _header(opcode, len(payload), 0x80) + mask + apply_mask(payload, mask)
+    return _header(opcode, len(payload), _MASKED) + mask + apply_mask(payload, mask)
 
 
 def apply_mask(payload: bytes, mask: bytes) -> bytes:
     """Mask or unmask ``payload`` with the four-byte ``mask`` (RFC 6455 section 5.3)."""
-    if compiled_mask is not None and (masked := compiled_mask(payload, mask)) is not None:
-        return masked
+    if compiled_mask is not None:
+        masked = compiled_mask(payload, mask)
+        if masked is not None:
+            return masked
+
     size = len(payload)
     if size < _BY_TABLE_BYTES_MIN:
         # XOR as one large integer. Multiplying by 0x…00000001_00000001 repeats the mask.
@@ -91,6 +102,7 @@ def apply_mask(payload: bytes, mask: bytes) -> bytes:
         else:
             key = int.from_bytes(mask) * _REPEATS[size >> 2]
         return (int.from_bytes(payload) ^ key).to_bytes(size)
+
     # Every fourth byte uses the same mask byte, so four calls to translate() do the work in C.
     plain = bytearray(size)
     for index in range(4):
@@ -117,7 +129,7 @@ def whole_size(data: bytes | bytearray) -> int:
     """Return the size of the masked frame that ``data`` starts with, or a lower bound if its header is incomplete."""
     if len(data) < 2:
         return 2
-    length = data[1] & 0x7F
+    length = data[1] & _LENGTH_BITS
     if length <= CONTROL_BYTES_MAX:
         return 6 + length
     end = 4 if length == 126 else 10
@@ -132,14 +144,14 @@ class WebSocketMachine:
     """
 
     __slots__ = (
-        "_fin",
-        "_held",
-        "_left",
+        "_is_final_frame",
+        "_is_server",
         "_mask",
         "_message",
-        "_server",
-        "_tail",
-        "_type",
+        "_message_opcode",
+        "_partial_frame",
+        "_payload_left",
+        "_utf8_tail",
         "close_code",
         "failed",
         "message_bytes_max",
@@ -149,25 +161,26 @@ class WebSocketMachine:
         self.message_bytes_max = message_bytes_max
         self.failed: RemoteProtocolError | None = None
         self.close_code = 0
-        self._server = server
-        self._held = b""  # an incomplete frame header or control frame: less than 140 bytes
+        self._is_server = server
+        self._partial_frame = b""  # an incomplete frame header or control frame: less than 140 bytes
         self._message: bytes | bytearray = b""  # the incomplete message received so far
-        self._type = 0  # TEXT or BINARY inside a message, else 0
-        self._tail = b""  # an incomplete UTF-8 sequence at the end of a partial TEXT message
-        self._left = 0  # payload bytes remaining in the current data frame
+        self._message_opcode = 0  # TEXT or BINARY inside a message, else 0
+        self._utf8_tail = b""  # an incomplete UTF-8 sequence at the end of a partial TEXT message
+        self._payload_left = 0  # payload bytes remaining in the current data frame
         self._mask = b""  # its mask, rotated to the next byte; empty if unmasked
-        self._fin = False  # whether it is the last of its message
+        self._is_final_frame = False  # whether it is the last of its message
 
     def receive(self, data: bytes) -> list[Event]:
         """Return the events that ``data`` completes, in order."""
         events: list[Event] = []
-        if self._held:
-            data = self._held + data
-            self._held = b""
+        if self._partial_frame:
+            data = self._partial_frame + data
+            self._partial_frame = b""
+
         try:
-            at = self._payload(data, 0, events) if self._left else 0
-            if not self._left:
-                self._frames(data, at, events)
+            offset = self._consume_payload(data, 0, events) if self._payload_left else 0
+            if not self._payload_left:
+                self._parse_frames(data, offset, events)
         except UnicodeDecodeError:
             self._fail(RemoteProtocolError("text that is not UTF-8"), INVALID_PAYLOAD)
         except FrameTooLarge as error:
@@ -178,70 +191,81 @@ class WebSocketMachine:
 
     def owed(self) -> int:
         """Return the number of bytes remaining before the next message can start, or -1 if it is not yet known."""
-        if self._left:
-            return self._left if self._fin else -1
-        return -1 if self._held or self._type else 0
+        if self._payload_left:
+            return self._payload_left if self._is_final_frame else -1
+        return -1 if self._partial_frame or self._message_opcode else 0
 
     def _fail(self, error: RemoteProtocolError, close_code: int) -> None:
         self.failed = error
         self.close_code = close_code
         self._message = b""
 
-    def _frames(self, data: bytes, at: int, events: list[Event]) -> None:
-        """Parse as many frames as possible from ``data[at:]``."""
+    def _parse_frames(self, data: bytes, offset: int, events: list[Event]) -> None:
+        """Parse as many frames as possible from ``data[offset:]``."""
         size = len(data)
-        mask_bit = 0x80 if self._server else 0
+        mask_bit = _MASKED if self._is_server else 0
         short_max = min(CONTROL_BYTES_MAX, self.message_bytes_max)
-        while at < size:
-            if compiled_messages is not None and mask_bit and not self._type:
-                at = compiled_messages(data, at, self.message_bytes_max, events)
-                if at == size:
+        while offset < size:
+            if compiled_messages is not None and mask_bit and not self._message_opcode:
+                offset = compiled_messages(data, offset, self.message_bytes_max, events)
+                if offset == size:
                     return
+
             # Fast path: a short, unfragmented data frame that has arrived in full.
-            first = data[at]
-            if (first == 0x82 or first == 0x81) and at + 6 <= size and not self._type:
-                length = data[at + 1] - mask_bit
-                start = at + 6 if mask_bit else at + 2
+            first = data[offset]
+            is_unfragmented = _FINAL_TEXT <= first <= _FINAL_BINARY
+            if is_unfragmented and offset + 6 <= size and not self._message_opcode:
+                length = data[offset + 1] - mask_bit
+                start = offset + 6 if mask_bit else offset + 2
                 end = start + length
                 if 0 <= length <= short_max and end <= size:
                     payload = data[start:end]
                     if mask_bit:
-                        payload = apply_mask(payload, data[at + 2 : start])
-                    if first == 0x81 and not payload.isascii():
-                        payload.decode()
-                    events.append((first & 0x0F, payload))
-                    at = end
+                        payload = apply_mask(payload, data[offset + 2 : start])
+                    if first == _FINAL_TEXT and not payload.isascii():
+                        payload.decode()  # Raises unless it is valid UTF-8.
+                    events.append((first & _OPCODE_BITS, payload))
+                    offset = end
                     continue
-            following = self._frame(data, at, events)
-            if following == at:
-                self._held = data[at:]
-                return
-            if self._left or (events and events[-1][0] == CLOSE):
-                return
-            at = following
 
-    def _frame(self, data: bytes, at: int, events: list[Event]) -> int:
-        """Parse one frame of any type at offset ``at``, or the start of a data frame.
+            next_offset = self._parse_frame(data, offset, events)
+            if next_offset == offset:
+                self._partial_frame = data[offset:]
+                return
+            if self._payload_left or (events and events[-1][0] == CLOSE):
+                return
+            offset = next_offset
 
-        Return the offset after the consumed bytes, which is ``at`` if more data is needed.
+    def _parse_frame(self, data: bytes, offset: int, events: list[Event]) -> int:
+        """Parse one frame of any type at ``offset``, or the start of a data frame.
+
+        Return the offset after the consumed bytes, which is unchanged if more data is needed.
         """
         size = len(data)
-        if size - at < 2:
-            return at
-        first, second = data[at], data[at + 1]
+        if size - offset < 2:
+            return offset
+        first = data[offset]
+        second = data[offset + 1]
         self._check_header(first, second)
-        length = second & 0x7F
-        mask_at = at + (2 if length < 126 else 4 if length == 126 else 10)
-        start = mask_at + 4 if self._server else mask_at
+
+        length = second & _LENGTH_BITS
+        if length < 126:
+            mask_start = offset + 2
+        elif length == 126:
+            mask_start = offset + 4
+        else:
+            mask_start = offset + 10
+        start = mask_start + 4 if self._is_server else mask_start
         if start > size:
-            return at
+            return offset
         if length > CONTROL_BYTES_MAX:
-            length = self._long_length(data, at + 2, length)
-        mask = data[mask_at:start]
-        opcode = first & 0x0F
+            length = self._read_extended_length(data, offset + 2, length)
+        mask = data[mask_start:start]
+
+        opcode = first & _OPCODE_BITS
         if opcode >= CLOSE:
             if start + length > size:
-                return at
+                return offset
             payload = data[start : start + length]
             if mask:
                 payload = apply_mask(payload, mask)
@@ -249,45 +273,49 @@ class WebSocketMachine:
                 self._check_close(payload)
             events.append((opcode, payload))
             return start + length
+
         if len(self._message) + length > self.message_bytes_max:
             raise FrameTooLarge(f"the message has more than {self.message_bytes_max} bytes, the limit")
         if opcode:
-            self._type = opcode
-        self._fin = first >= 0x80
+            self._message_opcode = opcode
+        self._is_final_frame = first & _FIN != 0
         self._mask = mask
-        self._left = length
-        return self._payload(data, start, events)
+        self._payload_left = length
+        return self._consume_payload(data, start, events)
 
     def _check_header(self, first: int, second: int) -> None:
-        if first & 0x70:
+        if first & _RESERVED_BITS:
             raise RemoteProtocolError("reserved bits are set and no extension was negotiated")
-        if (second >= 0x80) is not self._server:
+        is_masked = second & _MASKED != 0
+        if is_masked is not self._is_server:
             raise RemoteProtocolError("a client's frames must be masked, a server's must not")
-        opcode = first & 0x0F
+
+        opcode = first & _OPCODE_BITS
         if opcode >= CLOSE:
             if opcode > PONG:
                 raise RemoteProtocolError(f"the reserved opcode {opcode}")
-            if first < 0x80:
+            if not first & _FIN:
                 raise RemoteProtocolError("a control frame in fragments")
-            if second & 0x7F > CONTROL_BYTES_MAX:
+            length = second & _LENGTH_BITS
+            if length > CONTROL_BYTES_MAX:
                 raise RemoteProtocolError(f"a control frame of more than {CONTROL_BYTES_MAX} bytes")
-            if opcode == CLOSE and second & 0x7F == 1:
+            if opcode == CLOSE and length == 1:
                 raise RemoteProtocolError("a close frame of one byte")
         elif opcode > BINARY:
             raise RemoteProtocolError(f"the reserved opcode {opcode}")
-        elif (opcode == CONTINUATION) is not (self._type != 0):
+        elif (opcode == CONTINUATION) is not (self._message_opcode != 0):
             raise RemoteProtocolError("unexpected continuation frame, or a new message before the previous one ended")
 
-    def _long_length(self, data: bytes, at: int, length_code: int) -> int:
+    def _read_extended_length(self, data: bytes, offset: int, length_code: int) -> int:
         """Read an extended payload length. It has two bytes if ``length_code`` is 126, and eight if it is 127."""
         length: int
         if length_code == 126:
-            (length,) = _U16.unpack_from(data, at)
-            shorter = length < 126
+            (length,) = _U16.unpack_from(data, offset)
+            has_shorter_form = length < 126
         else:
-            (length,) = _U64.unpack_from(data, at)
-            shorter = length < 65_536
-        if shorter or length >> 63:
+            (length,) = _U64.unpack_from(data, offset)
+            has_shorter_form = length < 65_536
+        if has_shorter_form or length >> 63:
             raise RemoteProtocolError("a length over 2^63, or not in its shortest form")
         return length
 
@@ -298,34 +326,35 @@ class WebSocketMachine:
                 raise RemoteProtocolError(f"the close code {code}")
             payload[2:].decode()
 
-    def _payload(self, data: bytes, at: int, events: list[Event]) -> int:
-        """Consume payload bytes of the current data frame from ``data[at:]``, and return the offset after them."""
-        piece = data[at : at + self._left]
+    def _consume_payload(self, data: bytes, offset: int, events: list[Event]) -> int:
+        """Consume payload bytes of the current data frame from ``data[offset:]``, and return the offset after them."""
+        piece = data[offset : offset + self._payload_left]
         size = len(piece)
-        at += size
+        offset += size
         mask = self._mask
         if mask:
             piece = apply_mask(piece, mask)
             rotation = size & 3
             if rotation:
                 self._mask = mask[rotation:] + mask[:rotation]
-        self._left -= size
-        whole = self._fin and not self._left
-        if self._type == TEXT:
-            self._tail = _check_utf8(self._tail + piece, whole)
-        if not whole:
+
+        self._payload_left -= size
+        is_complete = self._is_final_frame and not self._payload_left
+        if self._message_opcode == TEXT:
+            self._utf8_tail = _check_utf8(self._utf8_tail + piece, is_complete)
+        if not is_complete:
             self._message = self._message or bytearray()
             self._message += piece
         else:
-            events.append((self._type, bytes(self._message + piece) if self._message else piece))
+            events.append((self._message_opcode, bytes(self._message + piece) if self._message else piece))
             self._message = b""
-            self._type = 0
-        return at
+            self._message_opcode = 0
+        return offset
 
 
-def _check_utf8(data: bytes, whole: bool) -> bytes:
+def _check_utf8(data: bytes, is_complete: bool) -> bytes:
     """Validate UTF-8 and return any incomplete trailing sequence. Raises ``UnicodeDecodeError``."""
-    _, size = codecs.utf_8_decode(data, "strict", whole)
+    _, size = codecs.utf_8_decode(data, "strict", is_complete)
     tail = data[size:]
     if tail[:1] == b"\xed" and tail[1:] >= b"\xa0":
         # The start of a surrogate. Python waits for the third byte, but no byte could make it valid.

@@ -84,7 +84,7 @@ def key_of(secret: str) -> bytes:
     if not secret.startswith("hex:"):
         return key_of_password(secret)
     try:
-        key = bytes.fromhex(secret[4:])
+        key = bytes.fromhex(secret.removeprefix("hex:"))
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:
@@ -101,6 +101,7 @@ def cipher_of(name: str, key: bytes) -> DatagramCipher:
         return Null()
     if name == "none":
         return CrcCipher()
+
     if len(key) != KEY_BYTES:
         raise ConfigError(f"cipher {name} needs a key")
     if name in AUTHENTICATED:
@@ -109,10 +110,11 @@ def cipher_of(name: str, key: bytes) -> DatagramCipher:
         return Salsa(key)
     if name == "xor":
         return Xor(key)
-    sizes = {"aes": 32, "aes-256": 32, "aes-192": 24, "aes-128": 16}
-    if name not in sizes:
+
+    key_sizes = {"aes": 32, "aes-256": 32, "aes-192": 24, "aes-128": 16}
+    if name not in key_sizes:
         raise ConfigError(f"there is no cipher {name!r}")
-    return AesCfb(key[: sizes[name]])
+    return AesCfb(key[: key_sizes[name]])
 
 
 class Null:
@@ -213,8 +215,9 @@ class Salsa(CrcCipher):
 
     def encrypted(self, plain: bytes) -> bytes:
         """XOR the datagram with the key stream."""
-        nonce, rest = plain[:8], plain[8:]
-        return nonce + _xored(rest, self._salsa.stream(nonce, len(rest)))
+        nonce = plain[:8]
+        rest = plain[8:]
+        return nonce + _xor(rest, self._salsa.stream(nonce, len(rest)))
 
     def decrypted(self, wire: bytes) -> bytes:
         """Decrypt, which is the same operation as encrypting."""
@@ -229,14 +232,14 @@ class Xor(CrcCipher):
 
     def encrypted(self, plain: bytes) -> bytes:
         """XOR with the table, which is as long as the largest datagram."""
-        return _xored(plain, self._table[: len(plain)])
+        return _xor(plain, self._table[: len(plain)])
 
     def decrypted(self, wire: bytes) -> bytes:
         """Decrypt, which is the same operation as encrypting."""
         return self.encrypted(wire)
 
 
-def _xored(left: bytes, right: bytes) -> bytes:
+def _xor(left: bytes, right: bytes) -> bytes:
     size = min(len(left), len(right))
     return (int.from_bytes(left[:size], "little") ^ int.from_bytes(right, "little")).to_bytes(size, "little")
 

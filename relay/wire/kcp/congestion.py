@@ -35,12 +35,12 @@ class RoundTrip:
     ``nodelay`` lowers the minimum timeout. ``interval_ms`` is the minimum margin above the round-trip time.
     """
 
-    __slots__ = ("_interval_ms", "_least_ms", "_rtt_ms", "_variation_ms", "rto_ms")
+    __slots__ = ("_interval_ms", "_rto_ms_min", "_rtt_ms", "_variation_ms", "rto_ms")
 
     def __init__(self, nodelay: bool, interval_ms: int) -> None:
         self.rto_ms = RTO_MS_DEFAULT
         self._interval_ms = interval_ms
-        self._least_ms = RTO_MS_MIN_NODELAY if nodelay else RTO_MS_MIN
+        self._rto_ms_min = RTO_MS_MIN_NODELAY if nodelay else RTO_MS_MIN
         self._rtt_ms = 0
         self._variation_ms = 0
 
@@ -55,8 +55,9 @@ class RoundTrip:
             # Adapt more slowly to a sample below the usual range, which does not indicate more variance.
             shift = 5 if rtt_ms < self._rtt_ms - self._variation_ms else 2
             self._variation_ms += (abs(delta) - self._variation_ms) >> shift
+
         rto_ms = self._rtt_ms + max(self._interval_ms, 4 * self._variation_ms)
-        self.rto_ms = min(max(self._least_ms, rto_ms), RTO_MS_MAX)
+        self.rto_ms = min(max(self._rto_ms_min, rto_ms), RTO_MS_MAX)
 
 
 class Congestion:
@@ -70,74 +71,75 @@ class Congestion:
             segment does not reduce the window again.
     """
 
-    __slots__ = ("_before", "_bytes", "_mss", "_threshold", "recover", "window")
+    __slots__ = ("_before_timeout", "_mss", "_threshold", "_window_bytes", "recover", "window")
 
     def __init__(self, mss: int) -> None:
         self.window = WINDOW_START
         self.recover = 0
         self._mss = mss
-        self._bytes = mss * WINDOW_START  # the window in bytes, for gradual growth in congestion avoidance
+        self._window_bytes = mss * WINDOW_START  # the window in bytes, for gradual growth in congestion avoidance
         self._threshold = WINDOW_MAX
-        self._before: tuple[int, int, int] | None = None  # window, threshold and bytes before a time-out
+        self._before_timeout: tuple[int, int, int] | None = None  # window, threshold and window in bytes
 
     def grow(self, count: int, peer_window: int) -> None:
         """Grow the window after ``count`` segments were acknowledged."""
         if self.window >= peer_window:
             return
+
         mss = self._mss
         if self.window < self._threshold:
             self.window += count
-            self._bytes = self.window * mss
+            self._window_bytes = self.window * mss
         else:
-            self._bytes = max(self._bytes, mss)
-            self._bytes += count * (mss * mss // self._bytes + mss // 16)
-            self.window = max(self.window, self._bytes // mss)
+            self._window_bytes = max(self._window_bytes, mss)
+            self._window_bytes += count * (mss * mss // self._window_bytes + mss // 16)
+            self.window = max(self.window, self._window_bytes // mss)
         if self.window > peer_window:
-            self._set(peer_window)
+            self._set_window(peer_window)
 
     def passed_over(self, in_flight: int, resend: int, next_sn: int) -> None:
         """Reduce the window after a fast retransmit."""
         self.recover = next_sn
         self._threshold = max(in_flight // 2, THRESHOLD_MIN)
-        self._set(self._threshold + resend)
+        self._set_window(self._threshold + resend)
 
     def timed_out(self, window: int, next_sn: int) -> None:
         """Collapse the window after a retransmission timeout. ``window`` is the effective window at the time."""
         self.recover = next_sn
-        if self._before is None or self.window > 1:
-            self._before = self.window, self._threshold, self._bytes
+        if self._before_timeout is None or self.window > 1:
+            self._before_timeout = self.window, self._threshold, self._window_bytes
         self._threshold = max(window // 2, THRESHOLD_MIN)
-        self._set(1)
+        self._set_window(1)
 
     def judge(self, needless: bool) -> None:
         """Handle the first ack of a retransmitted segment. Restore the window if the retransmission was needless."""
-        if self._before is not None:
+        if self._before_timeout is not None:
             if needless:
-                self.window, self._threshold, self._bytes = self._before
-            self._before = None
+                self.window, self._threshold, self._window_bytes = self._before_timeout
+            self._before_timeout = None
 
-    def _set(self, window: int) -> None:
+    def _set_window(self, window: int) -> None:
         self.window = window
-        self._bytes = window * self._mss
+        self._window_bytes = window * self._mss
 
 
 class Pacer:
     """A token bucket of ``rate`` bytes per second. ``budget`` is the bytes available, and is negative after a burst."""
 
-    __slots__ = ("_at", "_burst", "_rate", "budget")
+    __slots__ = ("_burst", "_rate", "_refilled_at", "budget")
 
     def __init__(self, rate: int) -> None:
         assert rate > 0
         self._rate = rate
         self._burst = max(BURST_BYTES_MIN, rate * BURST_MS // 1000)
-        self._at = -1
+        self._refilled_at = -1
         self.budget = self._burst
 
     def refilled(self, now: int) -> int:
         """Refill the bucket up to ``now`` and return the budget."""
-        if self._at >= 0:
-            self.budget = min(self._burst, self.budget + (now - self._at) * self._rate // 1000)
-        self._at = now
+        if self._refilled_at >= 0:
+            self.budget = min(self._burst, self.budget + (now - self._refilled_at) * self._rate // 1000)
+        self._refilled_at = now
         return self.budget
 
     def again_at(self, now: int, budget: int) -> int:

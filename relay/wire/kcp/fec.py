@@ -53,6 +53,9 @@ It is three times the size of the largest group.
 """
 
 _HEADER: Final = Struct("<IHH")
+_SHARD_OFFSET: Final = 6
+_SIZE_BYTES: Final = 2
+"""The length of the size field, with which a data shard starts."""
 
 
 def is_fec(payload: bytes) -> bool:
@@ -63,34 +66,37 @@ def is_fec(payload: bytes) -> bool:
 class FecEncoder:
     """Adds an FEC header to each payload, and emits m parity packets after every k payloads."""
 
-    __slots__ = ("_at", "_code", "_limit", "_next", "_shards")
+    __slots__ = ("_code", "_last_packet_at", "_next", "_number_limit", "_shards")
 
     def __init__(self, data: int, parity: int) -> None:
         self._code = ReedSolomon(data, parity)
-        self._limit = NUMBER_MAX // (data + parity) * (data + parity)
+        self._number_limit = NUMBER_MAX // (data + parity) * (data + parity)
         self._next = 0
         self._shards: list[bytes] = []
-        self._at = 0
+        self._last_packet_at = 0
 
     def packets(self, payload: bytes, now: int) -> list[bytes]:
         """Return the packets to send for ``payload``."""
-        code, shards = self._code, self._shards
+        code = self._code
+        shards = self._shards
         number = self._next
-        packet = _HEADER.pack(number, DATA, len(payload) + 2) + payload
-        if shards and now - self._at > GAP_MS_MAX:
+        packet = _HEADER.pack(number, DATA, len(payload) + _SIZE_BYTES) + payload
+        if shards and now - self._last_packet_at > GAP_MS_MAX:
             shards[0] = b""  # An empty first shard means that this group gets no parity.
-        self._at = now
-        shards.append(packet[6:])
+        self._last_packet_at = now
+        shards.append(packet[_SHARD_OFFSET:])
         number += 1
-        out = [packet]
+
+        packets = [packet]
         if len(shards) == code.data:
             if shards[0]:
                 for index, parity in enumerate(code.encode(shards)):
-                    out.append(_HEADER.pack(number + index, PARITY, 0)[:6] + parity)
+                    header = _HEADER.pack(number + index, PARITY, 0)[:_SHARD_OFFSET]
+                    packets.append(header + parity)
             number += code.parity
             self._shards = []
-        self._next = number if number < self._limit else 0
-        return out
+        self._next = number if number < self._number_limit else 0
+        return packets
 
 
 class FecDecoder:
@@ -99,7 +105,16 @@ class FecDecoder:
     ``data`` and ``parity`` are 0 until they are known. ``recovered`` counts the recovered packets.
     """
 
-    __slots__ = ("_code", "_done", "_groups", "_held", "_pulses", "data", "parity", "recovered")
+    __slots__ = (
+        "_buffered_shards",
+        "_code",
+        "_completed_groups",
+        "_groups",
+        "_packet_kinds",
+        "data",
+        "parity",
+        "recovered",
+    )
 
     def __init__(self, data: int = 0, parity: int = 0) -> None:
         self.data = data
@@ -107,9 +122,9 @@ class FecDecoder:
         self.recovered = 0
         self._code = ReedSolomon(data, parity) if data else None
         self._groups: dict[int, dict[int, bytes]] = {}
-        self._done: dict[int, None] = {}
-        self._held = 0
-        self._pulses: dict[int, int] | None = {}
+        self._completed_groups: dict[int, None] = {}
+        self._buffered_shards = 0
+        self._packet_kinds: dict[int, int] | None = {}
 
     def receive(self, packet: bytes) -> tuple[bytes, list[bytes]]:
         """Return the packet's own payload (empty for parity) and any payloads that it helped recover.
@@ -121,93 +136,104 @@ class FecDecoder:
         number, kind, size = _HEADER.unpack_from(packet)
         if kind == OUT_OF_BAND:
             return b"", []
+
         payload = b""
         if kind == DATA:
-            if not 2 <= size <= len(packet) - 6:
+            if not _SIZE_BYTES <= size <= len(packet) - _SHARD_OFFSET:
                 raise RemoteProtocolError("a packet of error correction with a wrong size")
-            payload = packet[FEC_BYTES : size + 6]
+            payload = packet[FEC_BYTES : _SHARD_OFFSET + size]
         elif kind != PARITY:
             raise RemoteProtocolError(f"the unknown type {kind} of a packet of error correction")
-        if not self._fits(number, kind):
-            self._pulses = {} if self._pulses is None else self._pulses
-        if self._pulses is not None:
-            self._learn(number, kind)
-        code = self._code
-        if code is None or not self._fits(number, kind):
-            return payload, []
-        return payload, self._collect(code, number, packet)
 
-    def _fits(self, number: int, kind: int) -> bool:
+        if self._packet_kinds is None and not self._matches_layout(number, kind):
+            self._packet_kinds = {}  # The sender has changed its layout.
+        if self._packet_kinds is not None:
+            self._infer_layout(number, kind)
+        code = self._code
+        if code is None or not self._matches_layout(number, kind):
+            return payload, []
+        return payload, self._add_shard(code, number, packet)
+
+    def _matches_layout(self, number: int, kind: int) -> bool:
         """Return whether this packet number and type are consistent with the current k and m."""
         if self._code is None:
             return False
         return (number % self._code.shards < self._code.data) == (kind == DATA)
 
-    def _collect(self, code: ReedSolomon, number: int, packet: bytes) -> list[bytes]:
+    def _add_shard(self, code: ReedSolomon, number: int, packet: bytes) -> list[bytes]:
         group, index = divmod(number, code.shards)
-        if group in self._done:
+        if group in self._completed_groups:
             return []
+
         groups = self._groups
         shards = groups.get(group)
         if shards is None:
             shards = groups[group] = {}
         if index not in shards:
-            shards[index] = packet[6:]
-            self._held += 1
+            shards[index] = packet[_SHARD_OFFSET:]
+            self._buffered_shards += 1
         if len(shards) < code.data:
-            while self._held > SHARDS_HELD_MAX:
+            while self._buffered_shards > SHARDS_HELD_MAX:
                 # Evict the oldest group. KCP will retransmit its missing packets.
-                self._held -= len(groups.pop(next(iter(groups))))
+                self._buffered_shards -= len(groups.pop(next(iter(groups))))
             return []
-        self._held -= len(groups.pop(group))
-        self._done[group] = None
-        if len(self._done) > DONE_MAX:
-            del self._done[next(iter(self._done))]
-        missing = [each for each in range(code.data) if each not in shards]
+
+        self._buffered_shards -= len(groups.pop(group))
+        self._completed_groups[group] = None
+        if len(self._completed_groups) > DONE_MAX:
+            del self._completed_groups[next(iter(self._completed_groups))]
+
+        missing = [position for position in range(code.data) if position not in shards]
         if not missing:
             return []
-        out = []
+        payloads = []
         for shard in code.recover(shards, missing):
-            size = int.from_bytes(shard[:2], "little")
-            if 2 <= size <= len(shard):
-                out.append(shard[2:size])
+            size = int.from_bytes(shard[:_SIZE_BYTES], "little")
+            if _SIZE_BYTES <= size <= len(shard):
+                payloads.append(shard[_SIZE_BYTES:size])
                 self.recovered += 1
-        return out
+        return payloads
 
-    def _learn(self, number: int, kind: int) -> None:
+    def _infer_layout(self, number: int, kind: int) -> None:
         """Infer k and m, the numbers of data and parity packets per group, from the packets seen so far.
 
         This needs one complete group, together with the parity packet before it and the data packet after it. A sender
         may omit a group's parity packets, so that the data packets of two groups follow each other directly. They are
         not mistaken for one large group, because the omitted packets leave a gap in the packet numbers.
         """
-        pulses = self._pulses
-        assert pulses is not None
-        pulses[number] = kind
-        if len(pulses) > PULSES_MAX:
-            del pulses[next(iter(pulses))]
-        if kind != PARITY and pulses.get(number - 1) != PARITY:
+        packet_kinds = self._packet_kinds
+        assert packet_kinds is not None
+        packet_kinds[number] = kind
+        if len(packet_kinds) > PULSES_MAX:
+            del packet_kinds[next(iter(packet_kinds))]
+
+        if kind != PARITY and packet_kinds.get(number - 1) != PARITY:
             return
         # A boundary: walk back from the parity before it.
-        last = number if kind == PARITY else number - 1
-        if pulses.get(last + 1) != DATA:
+        last_parity = number if kind == PARITY else number - 1
+        if packet_kinds.get(last_parity + 1) != DATA:
             return
-        at = last
-        while pulses.get(at) == PARITY:
-            at -= 1
-        parity = last - at
-        first = at
-        while pulses.get(at) == DATA:
-            at -= 1
-        data = first - at
+
+        cursor = last_parity
+        while packet_kinds.get(cursor) == PARITY:
+            cursor -= 1
+        parity = last_parity - cursor
+        last_data = cursor
+        while packet_kinds.get(cursor) == DATA:
+            cursor -= 1
+        data = last_data - cursor
+
         shards = data + parity
-        start = at + 1
-        if not data or (start and pulses.get(at) != PARITY) or start % shards or shards > SHARDS_MAX:
+        start = cursor + 1
+        follows_parity = start == 0 or packet_kinds.get(cursor) == PARITY
+        if not data or not follows_parity or start % shards or shards > SHARDS_MAX:
             return
-        self._pulses = None
+
+        self._packet_kinds = None
         if (data, parity) != (self.data, self.parity):
-            self.data, self.parity = data, parity
+            self.data = data
+            self.parity = parity
             self._code = ReedSolomon(data, parity)
             self._groups = {}
-            self._done = {}
-            self._held = 0
+            self._completed_groups = {}
+            self._buffered_shards = 0

@@ -69,12 +69,12 @@ class Kcp:
         "_acks",
         "_congestion",
         "_early",
-        "_fast",
+        "_has_ack_gap",
         "_mss",
         "_mtu",
         "_options",
-        "_pace",
         "_pace_at",
+        "_pacer",
         "_peer_window",
         "_probe_at",
         "_probe_wait_ms",
@@ -104,7 +104,8 @@ class Kcp:
         self._options = options
         self._mtu = mtu
         self._mss = mtu - HEADER_BYTES
-        # out
+
+        # Sending.
         self._queue: list[tuple[int, bytes]] = []
         self.in_flight: dict[int, Segment] = {}
         self.una = 0
@@ -112,15 +113,16 @@ class Kcp:
         self._peer_window = WINDOW_PEER_DEFAULT
         self._round_trip = RoundTrip(options.nodelay, options.interval_ms)
         self._congestion = None if options.nc else Congestion(self._mss)
-        self._pace = Pacer(options.rate_bytes_max) if options.rate_bytes_max else None
+        self._pacer = Pacer(options.rate_bytes_max) if options.rate_bytes_max else None
         self._pace_at = NEVER
         self._resend_at = NEVER  # no later than the earliest timeout of a segment in flight
-        self._fast = False  # whether a segment was acknowledged ahead of an earlier one
+        self._has_ack_gap = False  # whether a segment was acknowledged ahead of an earlier one
         self._probe_at = NEVER
         self._probe_wait_ms = 0
         self._window_probe_due = False
         self._window_update_due = False
-        # in
+
+        # Receiving.
         self.expected = 0
         self._early: dict[int, tuple[int, bytes]] = {}
         self._ready: list[tuple[int, bytes]] = []
@@ -133,19 +135,21 @@ class Kcp:
 
         Raises ``ValueError`` if a message needs more fragments than the protocol or the send window allows.
         """
-        size, mss = len(data), self._mss
+        size = len(data)
+        mss = self._mss
         if not size:
             return
+
         queue = self._queue
         if self._options.stream:
-            at = 0
+            offset = 0
             if queue:
                 _, last = queue[-1]
-                room = mss - len(last)
-                if room > 0:
-                    queue[-1] = (0, last + data[:room])
-                    at = room
-            for start in range(at, size, mss):
+                free_bytes = mss - len(last)
+                if free_bytes > 0:
+                    queue[-1] = (0, last + data[:free_bytes])
+                    offset = free_bytes
+            for start in range(offset, size, mss):
                 queue.append((0, data[start : start + mss]))
         else:
             count = (size + mss - 1) // mss
@@ -161,58 +165,67 @@ class Kcp:
         Until the peer's address is validated (``proven``), at most ``bytes_max`` bytes may be sent, including headers.
         This method applies the limit only to new segments, so the caller must drop any excess.
         """
-        out: list[bytes] = []
-        options, mtu = self._options, self._mtu
-        head = max(0, options.receive_window - len(self._ready))
-        parts = self._control(now, head)
+        payloads: list[bytes] = []
+        options = self._options
+        mtu = self._mtu
+        receive_window = max(0, options.receive_window - len(self._ready))
+        parts = self._control_segments(now, receive_window)
         if len(parts) * HEADER_BYTES > mtu:
-            step = mtu // HEADER_BYTES
-            while len(parts) > step:
-                out.append(b"".join(parts[:step]))
-                del parts[:step]
+            segments_per_payload = mtu // HEADER_BYTES
+            while len(parts) > segments_per_payload:
+                payloads.append(b"".join(parts[:segments_per_payload]))
+                del parts[:segments_per_payload]
         size = HEADER_BYTES * len(parts)
+
         window = min(options.send_window, self._peer_window)
         if self._congestion is not None:
             window = min(window, self._congestion.window)
-        room = self.una + window - self.next_sn
+        free_slots = self.una + window - self.next_sn
         if bytes_max is not None and size + HEADER_BYTES + self.queued_bytes + options.mtu - mtu > bytes_max:
-            room = min(room, self._room_for_validation())
-        budget = self._pace.refilled(now) if self._pace is not None else NEVER
+            free_slots = min(free_slots, self._allow_validation_segment())
+
+        budget = self._pacer.refilled(now) if self._pacer is not None else NEVER
         self._pace_at = NEVER
         due: list[Segment] = []
-        if self.in_flight and (self._fast or now >= self._resend_at):
-            due, budget = self._overdue(now, not (self._queue and room > 0), window, budget)
-        if self._queue and room > 0:
-            budget = self._moved(due, room, now, budget)
-        if self._pace is not None:
-            self._pace.budget = budget
-        conv, una, ts = self.conv, self.expected & MASK, now & MASK
+        if self.in_flight and (self._has_ack_gap or now >= self._resend_at):
+            has_new_data = bool(self._queue) and free_slots > 0
+            due, budget = self._select_retransmissions(now, has_new_data, window, budget)
+        if self._queue and free_slots > 0:
+            budget = self._dequeue_segments(due, free_slots, now, budget)
+        if self._pacer is not None:
+            self._pacer.budget = budget
+
+        conv = self.conv
+        una = self.expected & MASK
+        ts = now & MASK
         for segment in due:
             segment.ts = ts
             segment.resend_at = now + segment.rto
             data = segment.data
             length = len(data) + HEADER_BYTES
             if size + length > mtu and parts:
-                out.append(b"".join(parts))
+                payloads.append(b"".join(parts))
                 parts = []
                 size = 0
-            parts.append(_pack(conv, PUSH, segment.frg, head, ts, segment.sn & MASK, una, length - HEADER_BYTES))
+            parts.append(
+                _pack(conv, PUSH, segment.frg, receive_window, ts, segment.sn & MASK, una, length - HEADER_BYTES)
+            )
             parts.append(data)
             size += length
         if parts:
-            out.append(b"".join(parts))
-        return out
+            payloads.append(b"".join(parts))
+        return payloads
 
     def next_timer(self) -> int | None:
         """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""
         if self._acks or self._window_probe_due or self._window_update_due:
             return 0
-        at = self._pace_at
+        wake_at = self._pace_at
         if self.in_flight:
-            at = min(at, self._resend_at)
+            wake_at = min(wake_at, self._resend_at)
         elif self._queue and self._peer_window == 0:
-            at = min(at, self._probe_at)
-        return at if at < NEVER else None
+            wake_at = min(wake_at, self._probe_at)
+        return wake_at if wake_at < NEVER else None
 
     # --- in -------------------------------------------------------------------------------------------------------
 
@@ -224,20 +237,21 @@ class Kcp:
         processed.
         """
         size = len(payload)
-        at = 0
+        offset = 0
         una_before = self.una
-        acked = -1
-        acked_ts = 0
-        while at < size:
-            if at + HEADER_BYTES > size:
+        highest_acked = -1
+        highest_acked_ts = 0
+        while offset < size:
+            if offset + HEADER_BYTES > size:
                 raise RemoteProtocolError("the rest of a datagram is shorter than a segment")
-            conv, cmd, frg, window, ts, sn, una, length = _unpack(payload, at)
-            at += HEADER_BYTES
-            end = at + length
+            conv, cmd, frg, window, ts, sn, una, length = _unpack(payload, offset)
+            offset += HEADER_BYTES
+            end = offset + length
             if conv != self.conv:
                 raise RemoteProtocolError("a segment of another conversation")
             if end > size or length > DATAGRAM_BYTES_MAX:
                 raise RemoteProtocolError("a segment longer than its datagram")
+
             if regular:
                 self._peer_window = window
             if cmd == ACK:
@@ -247,27 +261,30 @@ class Kcp:
                     if segment.ts == ts:
                         self.proven = True
                     if segment.again and self._congestion is not None:
-                        self._congestion.judge((ts - segment.ts) & MASK >= HALF)
+                        is_for_earlier_transmission = (ts - segment.ts) & MASK >= HALF
+                        self._congestion.judge(is_for_earlier_transmission)
                     del self.in_flight[sn]
                     self.queued_bytes -= len(segment.data)
-                if acked < sn < self.next_sn:
-                    acked = sn
-                    acked_ts = ts
+                if highest_acked < sn < self.next_sn:
+                    highest_acked = sn
+                    highest_acked_ts = ts
             elif cmd == PUSH:
                 sn = near(sn, self.expected)
                 if frg >= self._options.receive_window:
                     raise RemoteProtocolError("a message of more fragments than the receive window")
-                self._arrived(sn, ts, frg, payload, at, end)
+                self._receive_segment(sn, ts, frg, payload, offset, end)
             elif cmd == ASK:
                 self._window_update_due = True
             elif cmd != TELL:
                 raise RemoteProtocolError(f"the unknown command {cmd}")
+
             una = near(una, self.next_sn)
             if self.una < una <= self.next_sn:
-                self._acknowledged(una)
-            at = end
-        if acked >= 0:
-            self._process_ack(acked, acked_ts, now, regular)
+                self._process_cumulative_ack(una)
+            offset = end
+
+        if highest_acked >= 0:
+            self._process_ack(highest_acked, highest_acked_ts, now, regular)
         if self.una > una_before and self._congestion is not None:
             self._congestion.grow(self.una - una_before, self._peer_window)
 
@@ -276,19 +293,22 @@ class Kcp:
         ready = self._ready
         if not ready:
             return None
-        full = len(ready) >= self._options.receive_window
+
+        was_full = len(ready) >= self._options.receive_window
         if self._options.stream:
-            data = ready[0][1] if len(ready) == 1 else b"".join([each for _, each in ready])
+            data = ready[0][1] if len(ready) == 1 else b"".join([fragment for _, fragment in ready])
             self._ready = []
         else:
-            count = ready[0][0] + 1
+            fragments_following, _ = ready[0]
+            count = fragments_following + 1
             if len(ready) < count:
                 return None
-            data = b"".join([each for _, each in ready[:count]])
+            data = b"".join([fragment for _, fragment in ready[:count]])
             del ready[:count]
-        if full or self._early:
-            self._advance()
-            self._window_update_due = self._window_update_due or full
+
+        if was_full or self._early:
+            self._move_to_ready()
+            self._window_update_due = self._window_update_due or was_full
         return data
 
     def readable(self) -> bool:
@@ -298,13 +318,15 @@ class Kcp:
 
     def fresh(self, cmd: int, sn: int, una: int) -> bool:
         """Return whether a segment with these header values would carry new data or a new acknowledgement."""
-        sn, una = near(sn, self.expected), near(una, self.next_sn)
-        within = self.expected <= sn < self.expected + self._options.receive_window
-        return (cmd == PUSH and within and sn not in self._early) or self.una < una <= self.next_sn
+        sn = near(sn, self.expected)
+        is_in_window = self.expected <= sn < self.expected + self._options.receive_window
+        has_new_data = cmd == PUSH and is_in_window and sn not in self._early
+        has_new_ack = self.una < near(una, self.next_sn) <= self.next_sn
+        return has_new_data or has_new_ack
 
     # --- inside: in -----------------------------------------------------------------------------------------------
 
-    def _arrived(self, sn: int, ts: int, frg: int, payload: bytes, at: int, end: int) -> None:
+    def _receive_segment(self, sn: int, ts: int, frg: int, payload: bytes, start: int, end: int) -> None:
         window = self._options.receive_window
         expected = self.expected
         if sn >= expected + window:
@@ -312,25 +334,27 @@ class Kcp:
         acks = self._acks
         if len(acks) < window * 2:
             acks.append((sn, ts))
+
         # Fast path: this is the next segment in order, and the receive window has space for it.
         if sn == expected and len(self._ready) < window:
-            self._ready.append((frg, payload[at:end]))
+            self._ready.append((frg, payload[start:end]))
             self.expected = expected + 1
             if self._early:
-                self._advance()
+                self._move_to_ready()
         elif sn >= expected and sn not in self._early:
-            self._early[sn] = (frg, payload[at:end])
+            self._early[sn] = (frg, payload[start:end])
 
-    def _advance(self) -> None:
+    def _move_to_ready(self) -> None:
         """Move segments that are now in order from ``early`` to ``ready``, as far as the receive window allows."""
-        early, ready = self._early, self._ready
+        early = self._early
+        ready = self._ready
         sn = self.expected
         while sn in early and len(ready) < self._options.receive_window:
             ready.append(early.pop(sn))
             sn += 1
         self.expected = sn
 
-    def _acknowledged(self, una: int) -> None:
+    def _process_cumulative_ack(self, una: int) -> None:
         in_flight = self.in_flight
         for sn in range(self.una, una):
             segment = in_flight.pop(sn, None)
@@ -349,35 +373,39 @@ class Kcp:
         while una < self.next_sn and una not in in_flight:
             una += 1
         self.una = una
+
         if una < acked:
             for sn, segment in in_flight.items():
                 if sn >= acked:
                     break
                 # Acks of segments sent before a retransmission do not show that the retransmission was lost.
-                passed = (ts - segment.ts) & MASK
-                if passed < HALF and (passed or not segment.again):
+                sent_later_ms = (ts - segment.ts) & MASK
+                if sent_later_ms < HALF and (sent_later_ms or not segment.again):
                     segment.fast += 1
-            self._fast = True
+            self._has_ack_gap = True
+
         rtt = (now - ts) & MASK
         if regular and rtt <= RTO_MS_MAX:
             self._round_trip.measured(rtt)
 
     # --- inside: out ----------------------------------------------------------------------------------------------
 
-    def _control(self, now: int, head: int) -> list[bytes]:
+    def _control_segments(self, now: int, receive_window: int) -> list[bytes]:
         """Return the pending control segments: acks, window probes and window updates."""
         parts: list[bytes] = []
-        conv, una = self.conv, self.expected & MASK
+        conv = self.conv
+        una = self.expected & MASK
         acks = self._acks
         if acks:
             expected = self.expected
-            last = acks[-1]
             for sn, ts in acks:
                 if sn >= expected:
-                    parts.append(_pack(conv, ACK, 0, head, ts, sn & MASK, una, 0))
-            if last[0] < expected:
-                parts.append(_pack(conv, ACK, 0, head, last[1], last[0] & MASK, una, 0))
+                    parts.append(_pack(conv, ACK, 0, receive_window, ts, sn & MASK, una, 0))
+            last_sn, last_ts = acks[-1]
+            if last_sn < expected:
+                parts.append(_pack(conv, ACK, 0, receive_window, last_ts, last_sn & MASK, una, 0))
             self._acks = []
+
         if self._peer_window == 0 and self._queue:
             if not self._probe_wait_ms:
                 self._probe_wait_ms = PROBE_MS_MIN
@@ -389,15 +417,16 @@ class Kcp:
         elif self._probe_wait_ms:
             self._probe_wait_ms = 0
             self._probe_at = NEVER
+
         if self._window_probe_due:
-            parts.append(_pack(conv, ASK, 0, head, 0, 0, una, 0))
+            parts.append(_pack(conv, ASK, 0, receive_window, 0, 0, una, 0))
             self._window_probe_due = False
         if self._window_update_due:
-            parts.append(_pack(conv, TELL, 0, head, 0, 0, una, 0))
+            parts.append(_pack(conv, TELL, 0, receive_window, 0, 0, una, 0))
             self._window_update_due = False
         return parts
 
-    def _room_for_validation(self) -> int:
+    def _allow_validation_segment(self) -> int:
         """If nothing is in flight, allow a one-byte segment to be sent. Its ack validates the peer's address.
 
         Until its address is validated, the amount of data sent to a peer is limited by the amount received from it. A
@@ -411,7 +440,9 @@ class Kcp:
             self._queue[:1] = (0, data[:1]), (0, data[1:])
         return 1
 
-    def _overdue(self, now: int, nothing_new: bool, window: int, budget: int) -> tuple[list[Segment], int]:
+    def _select_retransmissions(
+        self, now: int, has_new_data: bool, window: int, budget: int
+    ) -> tuple[list[Segment], int]:
         """Return the segments to retransmit within ``budget`` bytes, and the remaining budget.
 
         With few segments in flight and nothing new to send, too few acks will arrive for a fast retransmit. In that
@@ -420,28 +451,31 @@ class Kcp:
         """
         options = self._options
         due: list[Segment] = []
-        after = options.resend
-        early = nothing_new and len(self.in_flight) < EARLY_MAX
-        congestion, rto_ms = self._congestion, self._round_trip.rto_ms
+        fast_threshold = options.resend
+        allows_early = not has_new_data and len(self.in_flight) < EARLY_MAX
+        congestion = self._congestion
+        rto_ms = self._round_trip.rto_ms
         recover = congestion.recover if congestion is not None else NEVER
-        passed = lost = held = False
-        first = NEVER
+        had_fast_retransmit = had_timeout = is_out_of_budget = False
+        next_resend_at = NEVER
+
         for segment in self.in_flight.values():
-            fast = after and segment.fast and (segment.fast >= after or early)
-            if not fast and now < segment.resend_at:
-                first = min(first, segment.resend_at)
+            is_fast = fast_threshold and segment.fast and (segment.fast >= fast_threshold or allows_early)
+            if not is_fast and now < segment.resend_at:
+                next_resend_at = min(next_resend_at, segment.resend_at)
                 continue
             if budget <= 0:
-                held = True
-                assert self._pace is not None
-                first = min(first, self._pace.again_at(now, budget))
+                is_out_of_budget = True
+                assert self._pacer is not None
+                next_resend_at = min(next_resend_at, self._pacer.again_at(now, budget))
                 break
-            if fast:
+
+            if is_fast:
                 segment.rto = rto_ms
-                passed = passed or segment.sn >= recover
+                had_fast_retransmit = had_fast_retransmit or segment.sn >= recover
             else:
                 segment.rto = min(RTO_MS_MAX, segment.rto + (rto_ms // 2 if options.nodelay else rto_ms))
-                lost = lost or segment.sn >= recover
+                had_timeout = had_timeout or segment.sn >= recover
                 segment.late += 1
                 if segment.late >= options.dead_after:
                     self.dead = True
@@ -449,26 +483,29 @@ class Kcp:
             segment.again = True
             due.append(segment)
             budget -= len(segment.data) + HEADER_BYTES
-            first = min(first, now + segment.rto)
-        self._fast = held
-        self._resend_at = first
+            next_resend_at = min(next_resend_at, now + segment.rto)
+
+        self._has_ack_gap = is_out_of_budget
+        self._resend_at = next_resend_at
         self.resent += len(due)
         if congestion is not None:
-            if passed:
-                congestion.passed_over(self.next_sn - self.una, after, self.next_sn)
-            if lost:
+            if had_fast_retransmit:
+                congestion.passed_over(self.next_sn - self.una, fast_threshold, self.next_sn)
+            if had_timeout:
                 congestion.timed_out(window, self.next_sn)
         return due, budget
 
-    def _moved(self, due: list[Segment], room: int, now: int, budget: int) -> int:
-        """Move up to ``room`` segments and ``budget`` bytes from the queue into flight. Return the remaining budget."""
-        queue, in_flight = self._queue, self.in_flight
-        sn, rto = self.next_sn, self._round_trip.rto_ms
+    def _dequeue_segments(self, due: list[Segment], slots: int, now: int, budget: int) -> int:
+        """Move up to ``slots`` queued segments and ``budget`` bytes into flight. Return the remaining budget."""
+        queue = self._queue
+        in_flight = self.in_flight
+        sn = self.next_sn
+        rto = self._round_trip.rto_ms
         count = 0
-        for frg, data in queue[:room]:
+        for frg, data in queue[:slots]:
             if budget <= 0:
-                assert self._pace is not None
-                self._pace_at = self._pace.again_at(now, budget)
+                assert self._pacer is not None
+                self._pace_at = self._pacer.again_at(now, budget)
                 break
             segment = in_flight[sn] = Segment(sn, frg, data)
             segment.rto = rto
@@ -476,6 +513,7 @@ class Kcp:
             budget -= len(data) + HEADER_BYTES
             sn += 1
             count += 1
+
         if count:
             del queue[:count]
             self.next_sn = sn

@@ -67,24 +67,26 @@ class KcpOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def segment_mtu(self, cipher_bytes: int) -> int:
         """Return how many bytes of a datagram remain for segments after the FEC header and the cipher's overhead."""
-        left = self.mtu - cipher_bytes - (8 if self.data_shards else 0)
-        assert left > HEADER_BYTES
-        return left
+        fec_bytes = 8 if self.data_shards else 0
+        remaining = self.mtu - cipher_bytes - fec_bytes
+        assert remaining > HEADER_BYTES
+        return remaining
 
 
 def options_for(profile: str, error_correction: str, mtu: int) -> KcpOptions:
     """Return a profile's options. ``error_correction`` is ``profile``, ``off`` or ``K/M``. Raises ``ConfigError``."""
     if profile not in PROFILES:
         raise ConfigError(f"there is no profile {profile!r}; there are {', '.join(PROFILES)}")
-    changed = {"mtu": mtu}
+
+    overrides = {"mtu": mtu}
     if error_correction == "off":
-        changed |= {"data_shards": 0, "parity_shards": 0}
+        overrides |= {"data_shards": 0, "parity_shards": 0}
     elif error_correction != "profile":
         data, slash, parity = error_correction.partition("/")
         if not (slash and data.isdecimal() and parity.isdecimal()):
             raise ConfigError(f"error correction: expected profile, off or K/M, got {error_correction!r}")
-        changed |= {"data_shards": int(data), "parity_shards": int(parity)}
-    return msgspec.structs.replace(PROFILES[profile], **changed)
+        overrides |= {"data_shards": int(data), "parity_shards": int(parity)}
+    return msgspec.structs.replace(PROFILES[profile], **overrides)
 
 
 PROFILES: Final = {

@@ -22,8 +22,9 @@ Matrix = list[bytes]
 """A matrix, as a list of rows."""
 
 
-def _tables() -> tuple[list[int], list[int]]:
-    powers, logs = [0] * 510, [0] * 256
+def _build_log_tables() -> tuple[list[int], list[int]]:
+    powers = [0] * 510
+    logs = [0] * 256
     value = 1
     for exponent in range(255):
         powers[exponent] = powers[exponent + 255] = value
@@ -34,7 +35,7 @@ def _tables() -> tuple[list[int], list[int]]:
     return powers, logs
 
 
-_POWERS, _LOGS = _tables()
+_POWERS, _LOGS = _build_log_tables()
 
 
 def times(a: int, b: int) -> int:
@@ -55,45 +56,46 @@ def inverse(a: int) -> int:
 
 
 @functools.cache
-def _table(factor: int) -> bytes:
+def _multiplication_table(factor: int) -> bytes:
     """Return the ``bytes.translate`` table that multiplies by ``factor``. All 256 tables take 70 KB."""
     return bytes(times(factor, byte) for byte in range(256))
 
 
-def _product(left: Matrix, right: Matrix) -> Matrix:
-    return [_combined(row, right, len(right[0])) for row in left]
+def _multiply_matrices(left: Matrix, right: Matrix) -> Matrix:
+    return [_linear_combination(row, right, len(right[0])) for row in left]
 
 
-def _inverted(matrix: Matrix) -> Matrix:
+def _invert_matrix(matrix: Matrix) -> Matrix:
     """Invert a matrix by Gauss-Jordan elimination.
 
     The inverse exists because the rows of a Vandermonde matrix with distinct points are independent. Identity rows,
     which correspond to data shards, cost nothing.
     """
     size = len(matrix)
-    work = [row + _unit(at, size) for at, row in enumerate(matrix)]
+    augmented = [row + _unit_row(index, size) for index, row in enumerate(matrix)]
     for column in range(size):
-        pivot = next(row for row in range(column, size) if work[row][column])
-        work[column], work[pivot] = work[pivot], work[column]
-        found = work[column]
-        if found[column] != 1:
-            found = work[column] = found.translate(_table(inverse(found[column])))
+        pivot = next(row for row in range(column, size) if augmented[row][column])
+        augmented[column], augmented[pivot] = augmented[pivot], augmented[column]
+        pivot_row = augmented[column]
+        if pivot_row[column] != 1:
+            pivot_row = augmented[column] = pivot_row.translate(_multiplication_table(inverse(pivot_row[column])))
+
         for row in range(size):
-            factor = work[row][column]
+            factor = augmented[row][column]
             if row != column and factor:
-                work[row] = _combined((1, factor), (work[row], found), size * 2)
-    return [row[size:] for row in work]
+                augmented[row] = _linear_combination((1, factor), (augmented[row], pivot_row), size * 2)
+    return [row[size:] for row in augmented]
 
 
-def _unit(at: int, size: int) -> bytes:
-    return bytes(at) + b"\1" + bytes(size - at - 1)
+def _unit_row(index: int, size: int) -> bytes:
+    return bytes(index) + b"\1" + bytes(size - index - 1)
 
 
 @functools.lru_cache(maxsize=64)
 def matrix_of(data: int, parity: int) -> tuple[bytes, ...]:
     """Return the parity rows of the coding matrix."""
-    whole = [bytes(power(row, column) for column in range(data)) for row in range(data + parity)]
-    return tuple(_product(whole[data:], _inverted(whole[:data])))
+    vandermonde = [bytes(power(row, column) for column in range(data)) for row in range(data + parity)]
+    return tuple(_multiply_matrices(vandermonde[data:], _invert_matrix(vandermonde[:data])))
 
 
 class ReedSolomon:
@@ -112,7 +114,7 @@ class ReedSolomon:
         """Yield the parity shards for a full set of data shards. Each is as long as the longest data shard."""
         size = max(map(len, shards))
         for row in self._rows:
-            yield _combined(row, shards, size)
+            yield _linear_combination(row, shards, size)
 
     def recover(self, shards: dict[int, bytes], missing: Sequence[int]) -> list[bytes]:
         """Reconstruct the data shards whose indexes are listed in ``missing``.
@@ -124,15 +126,15 @@ class ReedSolomon:
         data = self.data
         indexes = sorted(shards)[:data]
         size = max(len(shards[index]) for index in indexes)
-        matrix = [_unit(index, data) if index < data else self._rows[index - data] for index in indexes]
-        solved = _inverted(matrix)
+        matrix = [_unit_row(index, data) if index < data else self._rows[index - data] for index in indexes]
+        decoding_matrix = _invert_matrix(matrix)
         available = [shards[index] for index in indexes]
-        return [_combined(solved[each], available, size) for each in missing]
+        return [_linear_combination(decoding_matrix[index], available, size) for index in missing]
 
 
-def _combined(factors: Sequence[int], shards: Sequence[bytes], size: int) -> bytes:
+def _linear_combination(factors: Sequence[int], shards: Sequence[bytes], size: int) -> bytes:
     total = 0
     for factor, shard in zip(factors, shards, strict=True):
         if factor:
-            total ^= int.from_bytes(shard if factor == 1 else shard.translate(_table(factor)), "little")
+            total ^= int.from_bytes(shard if factor == 1 else shard.translate(_multiplication_table(factor)), "little")
     return total.to_bytes(size, "little")

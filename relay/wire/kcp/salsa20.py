@@ -36,11 +36,13 @@ class Salsa20:
         blocks = (size + BLOCK_BYTES - 1) // BLOCK_BYTES
         masks = self._masks.get(blocks)
         if masks is None:
-            every = int.from_bytes(b"\1\0\0\0\0\0\0\0" * blocks, "little")
-            counter = int.from_bytes(b"".join(each.to_bytes(8, "little") for each in range(blocks)), "little")
-            masks = self._masks[blocks] = every, counter
-        every, counter = masks
-        key, (low, high) = self._key, _NONCE.unpack(nonce)
+            repeat_per_block = int.from_bytes(b"\1\0\0\0\0\0\0\0" * blocks, "little")
+            counter = int.from_bytes(b"".join(block.to_bytes(8, "little") for block in range(blocks)), "little")
+            masks = self._masks[blocks] = repeat_per_block, counter
+        repeat_per_block, counter = masks
+
+        key = self._key
+        low, high = _NONCE.unpack(nonce)
         words = (
             _CONSTANTS[0],
             *key[:4],
@@ -53,46 +55,53 @@ class Salsa20:
             *key[4:],
             _CONSTANTS[3],
         )
+
         span = blocks * 64  # bits of one word of all blocks
-        start = []
+        initial_state = []
         for diagonal in _DIAGONALS:
             total = 0
             for lane, word in enumerate(diagonal):
                 # There are fewer than 2^32 blocks, so the counter fits in word 8.
-                total |= (counter if word == 8 else words[word] * every) << span * lane
-            start.append(total)
-        lanes = (every | every << span | every << span * 2 | every << span * 3) * 0xFFFF_FFFF
-        return _joined(_rounds(start, span, lanes), start, lanes, blocks)[:size]
+                total |= (counter if word == 8 else words[word] * repeat_per_block) << span * lane
+            initial_state.append(total)
+
+        word_mask = (
+            repeat_per_block | repeat_per_block << span | repeat_per_block << span * 2 | repeat_per_block << span * 3
+        ) * 0xFFFF_FFFF
+        final_state = _apply_rounds(initial_state, span, word_mask)
+        return _serialize_blocks(final_state, initial_state, word_mask, blocks)[:size]
 
 
-def _rounds(start: list[int], span: int, lanes: int) -> list[int]:
-    a, b, c, d = start
-    one, two, three = span, span * 2, span * 3
-    whole = (1 << span * 4) - 1
+def _apply_rounds(state: list[int], span: int, word_mask: int) -> list[int]:
+    a, b, c, d = state
+    one_word = span
+    two_words = span * 2
+    three_words = span * 3
+    diagonal_mask = (1 << span * 4) - 1
     for _ in range(20):
-        t = a + d & lanes
-        b ^= (t << 7 | t >> 25) & lanes
-        t = b + a & lanes
-        c ^= (t << 9 | t >> 23) & lanes
-        t = c + b & lanes
-        d ^= (t << 13 | t >> 19) & lanes
-        t = d + c & lanes
-        a ^= (t << 18 | t >> 14) & lanes
+        t = a + d & word_mask
+        b ^= (t << 7 | t >> 25) & word_mask
+        t = b + a & word_mask
+        c ^= (t << 9 | t >> 23) & word_mask
+        t = c + b & word_mask
+        d ^= (t << 13 | t >> 19) & word_mask
+        t = d + c & word_mask
+        a ^= (t << 18 | t >> 14) & word_mask
         # Rows become columns, and the other way round.
-        b, d = (d >> one | d << three) & whole, (b >> three | b << one) & whole
-        c = (c >> two | c << two) & whole
+        b, d = (d >> one_word | d << three_words) & diagonal_mask, (b >> three_words | b << one_word) & diagonal_mask
+        c = (c >> two_words | c << two_words) & diagonal_mask
     return [a, b, c, d]
 
 
-def _joined(worked: list[int], start: list[int], lanes: int, blocks: int) -> bytes:
+def _serialize_blocks(final_state: list[int], initial_state: list[int], word_mask: int, blocks: int) -> bytes:
     """Add the initial state to the final state, and serialize the words in key stream order."""
-    out = array("I", bytes(BLOCK_BYTES * blocks))
-    for diagonal, after, before in zip(_DIAGONALS, worked, start, strict=True):
-        halves = array("I", (after + before & lanes).to_bytes(blocks * 32, "little"))
+    key_stream = array("I", bytes(BLOCK_BYTES * blocks))
+    for diagonal, after, before in zip(_DIAGONALS, final_state, initial_state, strict=True):
+        halves = array("I", (after + before & word_mask).to_bytes(blocks * 32, "little"))
         if sys.byteorder == "big":
             halves.byteswap()
         for lane, word in enumerate(diagonal):
-            out[word::16] = halves[lane * blocks * 2 : (lane + 1) * blocks * 2 : 2]
+            key_stream[word::16] = halves[lane * blocks * 2 : (lane + 1) * blocks * 2 : 2]
     if sys.byteorder == "big":
-        out.byteswap()
-    return out.tobytes()
+        key_stream.byteswap()
+    return key_stream.tobytes()

@@ -79,15 +79,15 @@ def first_of(payload: bytes) -> tuple[int, int, int, int] | None:
     In a well-formed payload all lengths fit, all commands are known, and all segments have the same conversation ID.
     """
     size = len(payload)
-    at = 0
-    found: tuple[int, int, int, int] | None = None
-    while at + HEADER_BYTES <= size:
-        conv, cmd, _, _, _, sn, una, length = HEADER.unpack_from(payload, at)
+    offset = 0
+    first: tuple[int, int, int, int] | None = None
+    while offset + HEADER_BYTES <= size:
+        conv, cmd, _, _, _, sn, una, length = HEADER.unpack_from(payload, offset)
         if not PUSH <= cmd <= TELL:
             return None
-        if found is None:
-            found = conv, cmd, sn, una
-        elif found[0] != conv:
+        if first is None:
+            first = conv, cmd, sn, una
+        elif first[0] != conv:
             return None
-        at += HEADER_BYTES + length
-    return found if at == size else None
+        offset += HEADER_BYTES + length
+    return first if offset == size else None

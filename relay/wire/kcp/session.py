@@ -52,14 +52,15 @@ class KcpSession:
             if not is_fec(payload):
                 kcp.input(payload, now)
                 return
+
             decoder = self._decoder
             if decoder is None:
                 decoder = self._decoder = FecDecoder(self.options.data_shards, self.options.parity_shards)
             plain, recovered = decoder.receive(payload)
             if plain:
                 kcp.input(plain, now)
-            for each in recovered:
-                kcp.input(each, now, False)
+            for recovered_payload in recovered:
+                kcp.input(recovered_payload, now, regular=False)
         except RemoteProtocolError:
             self.wrong += 1
 
@@ -81,16 +82,18 @@ class KcpSession:
         encoder = self._encoder
         if encoder is not None and payloads:
             payloads = [packet for payload in payloads for packet in encoder.packets(payload, now)]
+
         cipher = self._cipher
         size = cipher.nonce_bytes
         if not size:
             return payloads
         if len(payloads) == 1:
             return [cipher.seal(payloads[0], self._random_bytes(size))]
+
         # Generate all nonces in one call, because each call costs as much as encrypting half a packet.
         nonces = self._random_bytes(size * len(payloads))
         seal = cipher.seal
-        return [seal(each, nonces[at * size : at * size + size]) for at, each in enumerate(payloads)]
+        return [seal(payload, nonces[index * size : index * size + size]) for index, payload in enumerate(payloads)]
 
     def next_timer(self) -> int | None:
         """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""

@@ -62,7 +62,7 @@ class _Stream:
 
     __slots__ = (
         "consumed",
-        "fin_waits",
+        "is_fin_pending",
         "local_ended",
         "peer_consumed",
         "peer_window",
@@ -85,7 +85,7 @@ class _Stream:
         self.waiting_bytes = 0
         self.local_ended = False
         self.remote_ended = False
-        self.fin_waits = False
+        self.is_fin_pending = False
 
 
 class Smux:
@@ -97,7 +97,17 @@ class Smux:
         heard: Set on any input. The caller clears it to detect idle sessions.
     """
 
-    __slots__ = ("_client", "_input", "_next", "_version", "heard", "held_bytes", "output", "streams", "streams_max")
+    __slots__ = (
+        "_is_client",
+        "_last_stream_id",
+        "_partial_frame",
+        "_version",
+        "heard",
+        "held_bytes",
+        "output",
+        "streams",
+        "streams_max",
+    )
 
     def __init__(self, client: bool, version: int, streams_max: int = STREAMS_MAX) -> None:
         assert version in (1, 2)
@@ -106,10 +116,10 @@ class Smux:
         self.output: list[bytes] = []
         self.held_bytes = 0
         self.heard = False
-        self._client = client
+        self._is_client = client
         self._version = version
-        self._next = 1 if client else 0
-        self._input = b""
+        self._last_stream_id = 1 if client else 0
+        self._partial_frame = b""
 
     # --- in -------------------------------------------------------------------------------------------------------
 
@@ -117,26 +127,29 @@ class Smux:
         """Return the events that ``data`` completes. Raises ``RemoteProtocolError``, which ends the session."""
         events: list[Event] = []
         self.heard = True
-        if self._input:
-            data = self._input + data
-        at, size = 0, len(data)
-        while at + HEADER_BYTES <= size:
-            version, command, length, sid = _HEADER.unpack_from(data, at)
+        if self._partial_frame:
+            data = self._partial_frame + data
+
+        offset = 0
+        size = len(data)
+        while offset + HEADER_BYTES <= size:
+            version, command, length, sid = _HEADER.unpack_from(data, offset)
             if version != self._version:
                 raise RemoteProtocolError(f"smux version {version}, expected {self._version}")
             if command > UPD or (command == UPD and (version != 2 or length != 8)):
                 raise RemoteProtocolError(f"the smux command {command} of {length} bytes in version {version}")
             if command not in (PSH, UPD) and length:
                 raise RemoteProtocolError(f"the smux command {command} with data")
-            end = at + HEADER_BYTES + length
+
+            end = offset + HEADER_BYTES + length
             if end > size:
                 break
-            self._frame(command, sid, data, at + HEADER_BYTES, end, events)
-            at = end
-        self._input = data[at:]
+            self._handle_frame(command, sid, data, offset + HEADER_BYTES, end, events)
+            offset = end
+        self._partial_frame = data[offset:]
         return events
 
-    def _frame(self, command: int, sid: int, data: bytes, at: int, end: int, events: list[Event]) -> None:
+    def _handle_frame(self, command: int, sid: int, data: bytes, start: int, end: int, events: list[Event]) -> None:
         stream = self.streams.get(sid)
         if command == SYN:
             if stream is None:
@@ -144,22 +157,22 @@ class Smux:
         elif stream is None:
             return  # The stream is closed or was never opened. smux also ignores such frames.
         elif command == PSH:
-            self._pushed(stream, sid, data[at:end], events)
+            self._handle_data(stream, sid, data[start:end], events)
         elif command == FIN:
             if not stream.remote_ended:
                 stream.remote_ended = True
                 events.append((ENDED, sid, b""))
-                self._forget_ended(sid, stream)
+                self._remove_if_ended(sid, stream)
         elif command == UPD:
-            stream.peer_consumed = int.from_bytes(data[at : at + 4], "little")
-            stream.peer_window = int.from_bytes(data[at + 4 : end], "little")
-            if stream.waiting or stream.fin_waits:
-                self._push(sid, stream)
+            stream.peer_consumed = int.from_bytes(data[start : start + 4], "little")
+            stream.peer_window = int.from_bytes(data[start + 4 : end], "little")
+            if stream.waiting or stream.is_fin_pending:
+                self._flush_stream(sid, stream)
                 if not stream.waiting and sid in self.streams:
                     events.append((WRITABLE, sid, b""))
 
     def _accept(self, sid: int, events: list[Event]) -> None:
-        if sid & 1 == self._client or not sid:
+        if sid & 1 == self._is_client or not sid:
             raise RemoteProtocolError(f"a stream with the number {sid} is not the peer's to open")
         if len(self.streams) >= self.streams_max:
             # Reject the stream by ending it immediately.
@@ -168,14 +181,14 @@ class Smux:
         self.streams[sid] = _Stream()
         events.append((OPENED, sid, b""))
 
-    def _pushed(self, stream: _Stream, sid: int, data: bytes, events: list[Event]) -> None:
+    def _handle_data(self, stream: _Stream, sid: int, data: bytes, events: list[Event]) -> None:
         if stream.remote_ended or not data:
             return
         stream.received += len(data)
         if self._version == 2:
-            held = stream.received - stream.consumed
+            unconsumed = stream.received - stream.consumed
             # Until it receives our window, the peer may use the initial one.
-            if held > max(WINDOW_BYTES, PEER_WINDOW_START) + FRAME_BYTES_MAX:
+            if unconsumed > max(WINDOW_BYTES, PEER_WINDOW_START) + FRAME_BYTES_MAX:
                 raise RemoteProtocolError("a stream sent more than its window")
         self.held_bytes += len(data)
         events.append((DATA, sid, data))
@@ -196,8 +209,8 @@ class Smux:
 
     def open(self) -> int:
         """Open a stream and return its ID."""
-        self._next += 2
-        sid = self._next
+        self._last_stream_id += 2
+        sid = self._last_stream_id
         self.streams[sid] = _Stream()
         self.output.append(_HEADER.pack(self._version, SYN, 0, sid))
         return sid
@@ -205,19 +218,19 @@ class Smux:
     def send(self, sid: int, data: bytes) -> int:
         """Send as much of ``data`` as the window allows and queue the rest. Return the number of queued bytes."""
         stream = self.streams.get(sid)
-        if stream is None or stream.local_ended or stream.fin_waits or not data:
+        if stream is None or stream.local_ended or stream.is_fin_pending or not data:
             return 0
         stream.waiting.append(data)
         stream.waiting_bytes += len(data)
-        self._push(sid, stream)
+        self._flush_stream(sid, stream)
         return stream.waiting_bytes
 
     def finish(self, sid: int) -> None:
         """Half-close a stream after its queued data has been sent."""
         stream = self.streams.get(sid)
         if stream is not None and not stream.local_ended:
-            stream.fin_waits = True
-            self._push(sid, stream)
+            stream.is_fin_pending = True
+            self._flush_stream(sid, stream)
 
     def reset(self, sid: int) -> None:
         """Abort a stream, discarding queued data and ignoring further input."""
@@ -229,30 +242,33 @@ class Smux:
         """Send a keep-alive (NOP) frame."""
         self.output.append(_HEADER.pack(self._version, NOP, 0, 0))
 
-    def _push(self, sid: int, stream: _Stream) -> None:
+    def _flush_stream(self, sid: int, stream: _Stream) -> None:
         """Send as much queued data as the window allows."""
-        version, output = self._version, self.output
+        version = self._version
+        output = self.output
         waiting = stream.waiting
-        room = stream.waiting_bytes
+        sendable = stream.waiting_bytes
         if version == 2:
             # Wire counters wrap at 32 bits, but the amount in flight is always smaller.
             in_flight = (stream.sent - stream.peer_consumed) & MASK
-            room = min(room, stream.peer_window - in_flight)
-        if room > 0:
+            sendable = min(sendable, stream.peer_window - in_flight)
+
+        if sendable > 0:
             data = waiting[0] if len(waiting) == 1 else b"".join(waiting)
-            for start in range(0, room, FRAME_BYTES_MAX):
-                piece = data[start : min(start + FRAME_BYTES_MAX, room)]
+            for start in range(0, sendable, FRAME_BYTES_MAX):
+                piece = data[start : min(start + FRAME_BYTES_MAX, sendable)]
                 output.append(_HEADER.pack(version, PSH, len(piece), sid))
                 output.append(piece)
-            stream.sent += room
-            stream.waiting_bytes -= room
-            stream.waiting = [data[room:]] if stream.waiting_bytes else []
-        if stream.fin_waits and not stream.waiting_bytes:
-            stream.fin_waits = False
+            stream.sent += sendable
+            stream.waiting_bytes -= sendable
+            stream.waiting = [data[sendable:]] if stream.waiting_bytes else []
+
+        if stream.is_fin_pending and not stream.waiting_bytes:
+            stream.is_fin_pending = False
             stream.local_ended = True
             output.append(_HEADER.pack(version, FIN, 0, sid))
-            self._forget_ended(sid, stream)
+            self._remove_if_ended(sid, stream)
 
-    def _forget_ended(self, sid: int, stream: _Stream) -> None:
+    def _remove_if_ended(self, sid: int, stream: _Stream) -> None:
         if stream.local_ended and stream.remote_ended:
             self.streams.pop(sid, None)

@@ -41,7 +41,7 @@ PROBE_S: Final = 2.0
 SILENCE_S: Final = 5.0
 """The direct path is abandoned after this long without a probe or a reply to one."""
 
-_HEAD: Final = Struct("!IIBB")
+_HEADER: Final = Struct("!IIBB")
 _SUITE: Final = min(SUITES)
 _PIECES_MAX: Final = -(-DATAGRAM_BYTES_MAX // PIECE_BYTES)
 
@@ -54,20 +54,22 @@ class DatagramPath:
 
     def __init__(self, secret: bytes, at_node: bool) -> None:
         self.mark = secret[:MARK_BYTES]
-        keys = secret[MARK_BYTES : MARK_BYTES + KEY_BYTES], secret[MARK_BYTES + KEY_BYTES :]
-        self._sealer = DatagramSealer(_SUITE, keys[at_node])
-        self._opener = DatagramOpener(_SUITE, keys[not at_node])
+        client_key = secret[MARK_BYTES : MARK_BYTES + KEY_BYTES]
+        node_key = secret[MARK_BYTES + KEY_BYTES :]
+        self._sealer = DatagramSealer(_SUITE, node_key if at_node else client_key)
+        self._opener = DatagramOpener(_SUITE, client_key if at_node else node_key)
         self._number = 0
-        self._partial: dict[int, dict[int, bytes]] = {}
+        self._incomplete: dict[int, dict[int, bytes]] = {}
 
     def pack(self, flow: int, data: bytes) -> list[bytes]:
         """Split and encrypt a datagram, and return the packets to send."""
         self._number = number = (self._number + 1) % 2**32
         starts = range(0, len(data) or 1, PIECE_BYTES)
-        return [
-            self.mark + self._sealer.seal(_HEAD.pack(flow, number, index, len(starts)) + data[at : at + PIECE_BYTES])
-            for index, at in enumerate(starts)
-        ]
+        packets = []
+        for index, start in enumerate(starts):
+            header = _HEADER.pack(flow, number, index, len(starts))
+            packets.append(self.mark + self._sealer.seal(header + data[start : start + PIECE_BYTES]))
+        return packets
 
     def unpack(self, packet: bytes) -> tuple[int, bytes] | None:
         """Process a packet, and return the flow and the datagram that it completes.
@@ -75,18 +77,19 @@ class DatagramPath:
         Return None if pieces are still missing, or if the packet is forged or replayed.
         """
         plain = self._opener.open(packet[MARK_BYTES:])
-        if plain is None or not _HEAD.size <= len(plain) <= _HEAD.size + PIECE_BYTES:
+        if plain is None or not _HEADER.size <= len(plain) <= _HEADER.size + PIECE_BYTES:
             return None
-        flow, number, index, count = _HEAD.unpack_from(plain)
+        flow, number, index, count = _HEADER.unpack_from(plain)
         if not index < count <= _PIECES_MAX:
             return None
         if count == 1:
-            return flow, plain[_HEAD.size :]
-        pieces = self._partial.setdefault(number, {})
-        pieces[index] = plain[_HEAD.size :]
+            return flow, plain[_HEADER.size :]
+
+        pieces = self._incomplete.setdefault(number, {})
+        pieces[index] = plain[_HEADER.size :]
         if len(pieces) >= count:
-            del self._partial[number]
-            return flow, b"".join([pieces[each] for each in sorted(pieces)])
-        if len(self._partial) > PARTIAL_MAX:
-            del self._partial[next(iter(self._partial))]
+            del self._incomplete[number]
+            return flow, b"".join([pieces[position] for position in sorted(pieces)])
+        if len(self._incomplete) > PARTIAL_MAX:
+            del self._incomplete[next(iter(self._incomplete))]
         return None

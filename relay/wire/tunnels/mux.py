@@ -87,12 +87,12 @@ class Mux:
         self._now = now
         self._growth_budget = windows.carrier_bytes_max
         self._last_id = 0
-        self._confirmed = 0
+        self._last_ack_sent = 0
         self._pinged_at: float | None = None
-        self._round_trip_until = -1.0
-        self._pumping = False
-        self._partial = b""
-        self._data_id = self._data_left = 0
+        self._round_trip_expires_at = -1.0
+        self._is_pumping = False
+        self._partial_frame = b""
+        self._data_stream_id = self._data_bytes_left = 0
         """The stream ID of a partly received DATA frame. Such a frame's payload is delivered as it arrives."""
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
@@ -101,7 +101,8 @@ class Mux:
         Raises ``RemoteProtocolError``.
         """
         self.pipe.attach(write, received)
-        self.heard_at, self._round_trip_until = self._now(), -1.0
+        self.heard_at = self._now()
+        self._round_trip_expires_at = -1.0
         if self._pinged_at is not None:
             self._pinged_at = self.heard_at  # exclude the outage from the round trip
         self.ping()
@@ -118,9 +119,11 @@ class Mux:
             raise Full(f"the client has {len(self.streams)} connections, its limit (tunnels.streams_max)")
         if self.over or self.pipe.kept_bytes > self._unacked_bytes_max + CONTROL_BYTES_MAX // 2:
             raise Full("the tunnel's client is not accepting connections; try again later")
+
         self._last_id = self._last_id % IDS + 1
         while self._last_id in self.streams:
             self._last_id = self._last_id % IDS + 1
+
         stream = self.streams[self._last_id] = Stream(self, self._last_id, sink)
         payload = frames.write_opening(opening)
         self.pipe.put(HEAD.pack(frames.OPEN, stream.id, len(payload)), payload)
@@ -135,8 +138,8 @@ class Mux:
 
     def ping(self) -> None:
         """Send a keep-alive, and measure the round trip."""
-        self._confirm()
-        self._measure()
+        self._send_ack()
+        self._measure_round_trip()
 
     def close(self, why: str, tell: bool = True) -> None:
         """Close all streams permanently, optionally notifying the peer if it is connected."""
@@ -155,37 +158,45 @@ class Mux:
         """Process received bytes. Raises ``RemoteProtocolError``, after which the carrier is unusable."""
         self.received += len(data)
         self.heard_at = self._now()
-        if self._partial:
-            data, self._partial = self._partial + data, b""
-        at, size = 0, len(data)
-        while at < size and not self.over:
-            if self._data_left:
-                piece = data[at : at + self._data_left]
-                at += len(piece)
-                self._data_left -= len(piece)
-                stream = self.streams.get(self._data_id)
+        if self._partial_frame:
+            data = self._partial_frame + data
+            self._partial_frame = b""
+
+        offset = 0
+        size = len(data)
+        while offset < size and not self.over:
+            if self._data_bytes_left:
+                piece = data[offset : offset + self._data_bytes_left]
+                offset += len(piece)
+                self._data_bytes_left -= len(piece)
+                stream = self.streams.get(self._data_stream_id)
                 if stream is not None:
                     stream.take(piece)
                 continue
-            if size - at < HEAD_BYTES:
+
+            if size - offset < HEAD_BYTES:
                 break
-            kind, id_, value = HEAD.unpack_from(data, at)
-            end = at + HEAD_BYTES
-            if kind <= frames.BYE and value > PAYLOAD_BYTES_MAX:
+            kind, stream_id, value = HEAD.unpack_from(data, offset)
+            header_end = offset + HEAD_BYTES
+            has_payload = kind <= frames.BYE
+            if has_payload and value > PAYLOAD_BYTES_MAX:
                 raise RemoteProtocolError(f"a frame of {value} bytes; at most {PAYLOAD_BYTES_MAX} are allowed")
             if kind == DATA:
-                at, self._data_id, self._data_left = end, id_, value
-            elif kind > frames.BYE:
-                at = end
-                self._control(kind, id_, value)
-            elif end + value <= size:
-                at = end + value
-                self._payload(kind, id_, data[end:at])
+                offset = header_end
+                self._data_stream_id = stream_id
+                self._data_bytes_left = value
+            elif not has_payload:
+                offset = header_end
+                self._handle_control_frame(kind, stream_id, value)
+            elif header_end + value <= size:
+                offset = header_end + value
+                self._handle_payload_frame(kind, stream_id, data[header_end:offset])
             else:
                 break
-        self._partial = data[at:]
-        if self.received - self._confirmed >= CONFIRM_BYTES:
-            self._confirm()
+        self._partial_frame = data[offset:]
+
+        if self.received - self._last_ack_sent >= CONFIRM_BYTES:
+            self._send_ack()
         if self.pipe.kept_bytes > self._unacked_bytes_max + CONTROL_BYTES_MAX:
             raise RemoteProtocolError("the peer keeps sending requests without acknowledging the replies")
         # Acknowledgements can be forged, so they do not show that the connection's buffer is draining.
@@ -196,16 +207,16 @@ class Mux:
 
     def pump(self) -> None:
         """Send the streams' queued data until the connection can accept no more."""
-        if self._pumping:
+        if self._is_pumping:
             return
-        self._pumping = True
+        self._is_pumping = True
         try:
             while self.turns and self.pipe.ready:
                 stream = next(iter(self.turns))
                 del self.turns[stream]
                 stream.send_some()
         finally:
-            self._pumping = False
+            self._is_pumping = False
 
     def growth(self, window: int, since: float) -> tuple[int, float]:
         """Return the number of bytes by which a stream's window should grow, and the current time.
@@ -214,78 +225,82 @@ class Mux:
         call returned, so it shows how quickly that half was consumed.
         """
         now = self._now()
-        more = min(window, self._windows.stream_bytes_max - window, self._growth_budget)
-        if more <= 0:
+        increase = min(window, self._windows.stream_bytes_max - window, self._growth_budget)
+        if increase <= 0:
             return 0, now
-        self._measure()
+        self._measure_round_trip()
         if now - since >= ROUND_TRIPS * self.round_trip_s:
             return 0, now
-        self._growth_budget -= more
-        return more, now
+        self._growth_budget -= increase
+        return increase, now
 
     def forget(self, stream: Stream) -> None:
         """Remove a finished stream. If its window had grown, the extra bytes become available to other streams."""
         del self.streams[stream.id]
         self._growth_budget += stream.window - WINDOW_BYTES
 
-    def _control(self, kind: int, id_: int, value: int) -> None:
+    def _handle_control_frame(self, kind: int, stream_id: int, value: int) -> None:
         if kind in (frames.END, frames.CLOSE, frames.CREDIT):
-            stream = self.streams.get(id_)
+            stream = self.streams.get(stream_id)
             if stream is not None and kind == frames.CREDIT:
                 stream.take_credit(value)
             elif stream is not None:
                 stream.take_last(kind)
         elif kind == frames.RECEIVED:
-            self.pipe.confirm(id_ << 32 | value)
+            self.pipe.confirm(stream_id << 32 | value)
             self.pump()
         elif kind == frames.PING:
             self.pipe.put(HEAD.pack(frames.PONG, 0, 0))
         elif kind != frames.PONG:
             raise RemoteProtocolError(f"a frame of the unknown kind {kind}")
         elif self._pinged_at is not None:
-            took_s, self._pinged_at = self.heard_at - self._pinged_at, None
-            if took_s < self.round_trip_s or self.heard_at > self._round_trip_until:
-                self.round_trip_s, self._round_trip_until = took_s, self.heard_at + ROUND_TRIP_KEPT_S
+            sample_s = self.heard_at - self._pinged_at
+            self._pinged_at = None
+            if sample_s < self.round_trip_s or self.heard_at > self._round_trip_expires_at:
+                self.round_trip_s = sample_s
+                self._round_trip_expires_at = self.heard_at + ROUND_TRIP_KEPT_S
 
-    def _payload(self, kind: int, id_: int, payload: bytes) -> None:
+    def _handle_payload_frame(self, kind: int, stream_id: int, payload: bytes) -> None:
         if kind == frames.OPEN:
-            self._opened(id_, payload)
+            self._accept_stream(stream_id, payload)
         elif kind == frames.RESET:
-            if id_ in self.streams:
-                self.streams[id_].finish(_text(payload))
+            if stream_id in self.streams:
+                self.streams[stream_id].finish(_decode_reason(payload))
         elif kind == frames.DATAGRAM and len(payload) >= NUMBER.size:
-            self._acceptor.datagram(NUMBER.unpack_from(payload)[0], id_, payload[NUMBER.size :])
+            (tunnel_number,) = NUMBER.unpack_from(payload)
+            self._acceptor.datagram(tunnel_number, stream_id, payload[NUMBER.size :])
         elif kind == frames.BYE:
-            self.close(_text(payload), tell=False)
-            self._acceptor.left(_text(payload))
+            self.close(_decode_reason(payload), tell=False)
+            self._acceptor.left(_decode_reason(payload))
         else:
             raise RemoteProtocolError("a frame that cannot be read")
 
-    def _opened(self, id_: int, payload: bytes) -> None:
+    def _accept_stream(self, stream_id: int, payload: bytes) -> None:
         try:
             opening = frames.read_opening(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise RemoteProtocolError(f"the opening of a stream cannot be read: {error}") from None
-        if id_ in self.streams:
+        if stream_id in self.streams:
             raise RemoteProtocolError("a stream is opened twice")
-        stream = self.streams[id_] = Stream(self, id_)
+
+        stream = self.streams[stream_id] = Stream(self, stream_id)
         # Allow twice the limit, because streams that the opener has closed may still be draining here.
         if len(self.streams) > 2 * self._windows.streams_max:
             stream.reset("too many connections at once")
         else:
             self._acceptor.opened(stream, opening)
 
-    def _confirm(self) -> None:
-        self._confirmed = self.received
+    def _send_ack(self) -> None:
+        self._last_ack_sent = self.received
         self.pipe.put(HEAD.pack(frames.RECEIVED, self.received >> 32, self.received & IDS))
 
-    def _measure(self) -> None:
+    def _measure_round_trip(self) -> None:
         if self._pinged_at is None:
             self._pinged_at = self._now()
             self.pipe.put(HEAD.pack(frames.PING, 0, 0))
 
 
-def _text(payload: bytes) -> str:
+def _decode_reason(payload: bytes) -> str:
     """Decode the peer's close reason. The result is never empty."""
     return payload[: frames.WHY_BYTES_MAX].decode("utf-8", "replace") or "the other side gave no reason"
 

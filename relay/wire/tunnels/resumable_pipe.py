@@ -31,12 +31,12 @@ class ResumablePipe:
     """
 
     __slots__ = (
+        "_acked_offset",
+        "_batch",
+        "_batch_bytes",
         "_call_soon",
-        "_confirmed",
         "_flush_scheduled",
-        "_full",
-        "_out",
-        "_out_bytes",
+        "_is_connection_full",
         "_unacked",
         "_unacked_bytes_max",
         "_write",
@@ -51,12 +51,12 @@ class ResumablePipe:
         self._call_soon = soon
         self._unacked_bytes_max = kept_bytes_max
         self._write: Callable[[bytes], object] | None = None
-        self._full = False
+        self._is_connection_full = False
         self._flush_scheduled = False
-        self._out: list[bytes | memoryview] = []
-        self._out_bytes = 0
+        self._batch: list[bytes | memoryview] = []
+        self._batch_bytes = 0
         self._unacked: deque[bytes] = deque()
-        self._confirmed = 0
+        self._acked_offset = 0
         """The stream offset at which the retransmission buffer starts."""
 
     @property
@@ -66,9 +66,9 @@ class ResumablePipe:
 
     def put(self, head: bytes, payload: bytes | memoryview = b"") -> None:
         """Queue a header and payload, to be written with the rest of this reactor iteration's output."""
-        self._out += (head, payload)
-        self._out_bytes += len(head) + len(payload)
-        if self._out_bytes >= FLUSH_BYTES:
+        self._batch += (head, payload)
+        self._batch_bytes += len(head) + len(payload)
+        if self._batch_bytes >= FLUSH_BYTES:
             self.flush()
         elif not self._flush_scheduled:
             self._flush_scheduled = True
@@ -76,40 +76,47 @@ class ResumablePipe:
 
     def flush(self) -> None:
         """Write the queued data."""
-        if not self._out:
+        if not self._batch:
             return
-        data = b"".join(self._out)
-        self._out, self._out_bytes = [], 0
+        data = b"".join(self._batch)
+        self._batch = []
+        self._batch_bytes = 0
+
         self._unacked.append(data)
         self.kept_bytes += len(data)
         if self.kept_bytes >= self._unacked_bytes_max:
             self.ready = False
+
         if self._write is not None:
-            if self._full:
+            if self._is_connection_full:
                 self.surplus_bytes += len(data)
             self._write(data)
 
     def confirm(self, received: int) -> None:
         """Release data up to offset ``received``. Raises ``RemoteProtocolError`` if fewer bytes were sent."""
-        count = received - self._confirmed
-        if count > self.kept_bytes:
+        newly_acked = received - self._acked_offset
+        if newly_acked > self.kept_bytes:
             raise RemoteProtocolError("the other side confirms more than was sent")
+
         unacked = self._unacked
-        while unacked and len(unacked[0]) <= count:
+        while unacked and len(unacked[0]) <= newly_acked:
             size = len(unacked.popleft())
-            count -= size
+            newly_acked -= size
             self.kept_bytes -= size
-            self._confirmed += size
+            self._acked_offset += size
         self._update_ready()
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
         """Attach a connection and resend from offset ``received``. Raises ``RemoteProtocolError``."""
         self.detach()
-        if received < self._confirmed:
+        if received < self._acked_offset:
             raise RemoteProtocolError("the peer requested bytes that it has already acknowledged")
         self.confirm(received)
-        self._write, self._full, self.surplus_bytes = write, False, 0
-        resend = b"".join(self._unacked)[received - self._confirmed :]
+
+        self._write = write
+        self._is_connection_full = False
+        self.surplus_bytes = 0
+        resend = b"".join(self._unacked)[received - self._acked_offset :]
         if resend:
             write(resend)
         self._update_ready()
@@ -121,13 +128,15 @@ class ResumablePipe:
 
     def writable(self, yes: bool) -> None:
         """Record whether the connection can accept more data."""
-        self._full = not yes
+        self._is_connection_full = not yes
         if yes:
             self.surplus_bytes = 0
         self._update_ready()
 
     def _update_ready(self) -> None:
-        self.ready = self._write is not None and not self._full and self.kept_bytes < self._unacked_bytes_max
+        self.ready = (
+            self._write is not None and not self._is_connection_full and self.kept_bytes < self._unacked_bytes_max
+        )
 
     def _scheduled_flush(self) -> None:
         self._flush_scheduled = False

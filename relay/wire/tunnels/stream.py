@@ -97,20 +97,20 @@ class Stream:
     """
 
     __slots__ = (
-        "_allowed",
         "_consumed",
         "_credit",
         "_credited_at",
         "_end_delivered",
-        "_held",
-        "_last",
-        "_last_sent",
+        "_final_kind",
+        "_final_kind_sent",
+        "_is_reader_paused",
+        "_is_writer_paused",
         "_owner",
-        "_paused",
+        "_peer_credit",
         "_queue",
-        "_queued",
+        "_queued_bytes",
         "_remote_final_kind",
-        "_stopped",
+        "_undelivered",
         "id",
         "over",
         "sink",
@@ -125,51 +125,56 @@ class Stream:
         self._owner = owner
         self._credit = WINDOW_BYTES
         self._queue: deque[memoryview] = deque()
-        self._queued = 0
-        self._stopped = False
-        self._last = self._last_sent = 0
+        self._queued_bytes = 0
+        self._is_writer_paused = False
+        self._final_kind = self._final_kind_sent = 0
         """The kind of final frame (END or CLOSE) to send once the queue is empty.
 
-        ``_last_sent`` is the kind of final frame that has already been sent.
+        ``_final_kind_sent`` is the kind of final frame that has already been sent.
         """
-        self._allowed = WINDOW_BYTES
+        self._peer_credit = WINDOW_BYTES
         self._consumed = 0
         self._credited_at = 0.0
-        self._held: deque[bytes] = deque()
-        self._paused = False
+        self._undelivered: deque[bytes] = deque()
+        self._is_reader_paused = False
         self._remote_final_kind = 0
         self._end_delivered = False
 
     def write(self, data: bytes) -> None:
         """Send ``data``; after ``end`` or ``close`` it is dropped."""
-        size, owner = len(data), self._owner
-        if self._last or not size:
+        size = len(data)
+        owner = self._owner
+        if self._final_kind or not size:
             return
+
         # Fast path: no stream has queued data.
         if size <= self._credit and size <= PAYLOAD_BYTES_MAX and owner.pipe.ready and not (self._queue or owner.turns):
             self._credit -= size
             owner.pipe.put(HEAD.pack(DATA, self.id, size), data)
             return
+
         view = memoryview(data)
-        self._queue += [view[at : at + PAYLOAD_BYTES_MAX] for at in range(0, size, PAYLOAD_BYTES_MAX)]
-        self._queued += size
+        self._queue += [view[start : start + PAYLOAD_BYTES_MAX] for start in range(0, size, PAYLOAD_BYTES_MAX)]
+        self._queued_bytes += size
         if self._credit:
             owner.turns[self] = None
             owner.pump()
-        if self._queued >= QUEUE_BYTES and not self._stopped:
-            self._stopped = True
+
+        if self._queued_bytes >= QUEUE_BYTES and not self._is_writer_paused:
+            self._is_writer_paused = True
             self.sink.writable(False)
 
     def end(self) -> None:
         """Half-close the stream: stop writing but continue reading."""
-        if not self._last:
-            self._last = END
-            self._settle()
+        if not self._final_kind:
+            self._final_kind = END
+            self._advance_shutdown()
 
     def close(self) -> None:
         """Close the stream after sending queued data. The sink receives no further calls."""
         if not self.over:
-            self._last, self.sink = CLOSE, NOBODY
+            self._final_kind = CLOSE
+            self.sink = NOBODY
             self.resume()
 
     def reset(self, why: str) -> None:
@@ -182,38 +187,39 @@ class Stream:
 
     def pause(self) -> None:
         """Stop delivering data to the sink until ``resume``."""
-        self._paused = True
+        self._is_reader_paused = True
 
     def resume(self) -> None:
         """Resume delivery, starting with any buffered data."""
-        self._paused = False
-        held = self._held
-        while held and not self._paused and not self.over:
-            self._deliver(held.popleft())
-        self._settle()
+        self._is_reader_paused = False
+        undelivered = self._undelivered
+        while undelivered and not self._is_reader_paused and not self.over:
+            self._deliver(undelivered.popleft())
+        self._advance_shutdown()
 
     # --- for the multiplexer ----------------------------------------------------------------------------------------
 
     def take(self, data: bytes) -> None:
         """Handle part of a DATA frame. Raises ``RemoteProtocolError``."""
-        self._allowed -= len(data)
-        if self._allowed < 0 or self._remote_final_kind:
+        self._peer_credit -= len(data)
+        if self._peer_credit < 0 or self._remote_final_kind:
             raise RemoteProtocolError("a stream received data beyond its window or after its end")
-        held = self._held
-        if not (self._paused or held):
+
+        undelivered = self._undelivered
+        if not (self._is_reader_paused or undelivered):
             self._deliver(data)
-        elif held and len(held[-1]) < SMALL_BYTES:
-            held[-1] += data
+        elif undelivered and len(undelivered[-1]) < SMALL_BYTES:
+            undelivered[-1] += data
         else:
-            held.append(data)
+            undelivered.append(data)
 
     def take_last(self, kind: int) -> None:
         """Handle an END or CLOSE frame."""
         self._remote_final_kind = max(kind, self._remote_final_kind)
         if kind == CLOSE:
             self._drop_queue()
-            self._last_sent = END
-        self._settle()
+            self._final_kind_sent = END
+        self._advance_shutdown()
 
     def take_credit(self, amount: int) -> None:
         """Handle a CREDIT frame."""
@@ -229,22 +235,23 @@ class Stream:
             self._queue.appendleft(data[self._credit :])
             data = data[: self._credit]
         self._credit -= len(data)
-        self._queued -= len(data)
+        self._queued_bytes -= len(data)
         if self._queue and self._credit:
             self._owner.turns[self] = None
         self._owner.pipe.put(HEAD.pack(DATA, self.id, len(data)), data)
-        if self._stopped and self._queued < QUEUE_BYTES:
-            self._stopped = False
+
+        if self._is_writer_paused and self._queued_bytes < QUEUE_BYTES:
+            self._is_writer_paused = False
             self.sink.writable(True)
-        if self._last:
-            self._settle()
+        if self._final_kind:
+            self._advance_shutdown()
 
     def abandon(self, why: str) -> None:
         """Handle the permanent loss of the multiplexed connection.
 
         A stream that has already ended in both directions may still deliver its buffered data.
         """
-        if not (self._remote_final_kind and self._last_sent):
+        if not (self._remote_final_kind and self._final_kind_sent):
             self.finish(why)
 
     def finish(self, why: str) -> None:
@@ -253,38 +260,40 @@ class Stream:
             return
         self.over = True
         self._drop_queue()
-        self._held.clear()
+        self._undelivered.clear()
         self._owner.forget(self)
-        sink, self.sink = self.sink, NOBODY
+        sink = self.sink
+        self.sink = NOBODY
         sink.closed(why)
 
     def _deliver(self, data: bytes) -> None:
         self._consumed += len(data)
         if self._consumed >= self.window >> 1:
-            more, self._credited_at = self._owner.growth(self.window, self._credited_at)
-            amount, self._consumed = self._consumed + more, 0
-            self.window += more
-            self._allowed += amount
-            self._owner.pipe.put(HEAD.pack(CREDIT, self.id, amount))
+            increase, self._credited_at = self._owner.growth(self.window, self._credited_at)
+            credit = self._consumed + increase
+            self._consumed = 0
+            self.window += increase
+            self._peer_credit += credit
+            self._owner.pipe.put(HEAD.pack(CREDIT, self.id, credit))
         self.sink.data(data)
 
     def _drop_queue(self) -> None:
-        self._last = self._last or END
+        self._final_kind = self._final_kind or END
         self._queue.clear()
-        self._queued = 0
+        self._queued_bytes = 0
         self._owner.turns.pop(self, None)
 
-    def _settle(self) -> None:
+    def _advance_shutdown(self) -> None:
         """Send or deliver a pending END or CLOSE once the data before it has drained."""
         if self.over:
             return
-        if self._last > self._last_sent and not self._queue:
-            self._last_sent = self._last
-            self._owner.pipe.put(HEAD.pack(self._last, self.id, 0))
-        if self._remote_final_kind and not (self._held or self._paused or self._end_delivered):
+        if self._final_kind > self._final_kind_sent and not self._queue:
+            self._final_kind_sent = self._final_kind
+            self._owner.pipe.put(HEAD.pack(self._final_kind, self.id, 0))
+        if self._remote_final_kind and not (self._undelivered or self._is_reader_paused or self._end_delivered):
             self._end_delivered = True
             self.sink.ended()
-        if self._last_sent == CLOSE or (self._last_sent and self._end_delivered):
+        if self._final_kind_sent == CLOSE or (self._final_kind_sent and self._end_delivered):
             self.finish("")
 
 

@@ -85,7 +85,7 @@ class TakenTests(LaneCase):
         """It is answered, and reported."""
         self.assertEqual(self.ann.send(self.pull("own.slow")), 0)
         self.assertEqual([each.body for each in self.ann.take()], [b"1"])
-        self.assertEqual([side.application._operations.slow for side in self.twins.sides], [1, 1])
+        self.assertEqual([side.application._timer.slow for side in self.twins.sides], [1, 1])
 
     def test_python_path_frame_keeps_its_place(self) -> None:
         """A frame that goes the long way takes none with it, and keeps its place."""

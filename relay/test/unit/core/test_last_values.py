@@ -377,4 +377,4 @@ class Table(SynchronousTestCase):
             self.assertEqual(sorted(table.find(asked_for)), sorted(each for each in held if matches(asked_for, each)))
         for name in held:
             table.remove(name)
-        self.assertEqual((len(table), table._root.below, table._root.values), (0, {}, {}))
+        self.assertEqual((len(table), table._root.children, table._root.values), (0, {}, {}))
