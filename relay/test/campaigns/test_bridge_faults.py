@@ -8,8 +8,6 @@ from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, r
 
 
 class BridgeCampaigns(SynchronousTestCase):
-    """Tests against real Redis and NATS servers."""
-
     def test_redis_faults_lose_nothing(self):
         """Every acknowledged publication is stored once, and no client is disconnected."""
         rows = redis_campaign(len(FAULTS), list(FAULTS), seed=2, pace=0.3)
@@ -20,13 +18,11 @@ class BridgeCampaigns(SynchronousTestCase):
             self.assertGreaterEqual(row["delivered"], 2 * row["acknowledged"])  # a subscriber on each node
 
     def test_nats_faults_lose_nothing(self):
-        """Bridges and the bus lose no acknowledged message when the broker is killed."""
         rows = broker_campaign("nats", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])
         self.assertTrue(is_ok(rows), rows)
 
     def test_publications_survive_redis_bus_outage(self):
-        """Messages that are published while Redis is down still arrive."""
         rows = broker_campaign("redis", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([(row["way"], row["acknowledged"] > 0) for row in rows], [("bus", True)])
         self.assertTrue(is_ok(rows), rows)

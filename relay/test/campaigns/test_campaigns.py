@@ -20,10 +20,7 @@ from relay.test.support.servers.node_process import NodeProcess, running
 
 
 class Campaigns(SynchronousTestCase):
-    """Runs the soak and garbage campaigns for a few seconds each."""
-
     def test_soak_loses_and_duplicates_nothing(self):
-        """Sessions whose connections keep breaking get every message once and in order."""
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)
         ways = list(every_transport(node).values())
@@ -37,7 +34,6 @@ class Campaigns(SynchronousTestCase):
         self.assertGreater(figures["delivered"], 500)
 
     def test_garbage_harms_only_its_sender(self):
-        """Malformed input affects only its sender: the node logs no error, and other clients lose nothing."""
         node = NodeProcess(GARBAGE_CONFIG)
         self.addCleanup(node.close)
         ways = every_transport(node)
@@ -53,7 +49,6 @@ class Overload(SynchronousTestCase):
     """Tests for a node that receives more calls than it can handle."""
 
     def test_overload_closes_no_connection(self):
-        """No connection is closed, even over datagram transports, and every call gets the correct reply."""
         node = NodeProcess(overload.CONFIG)
         self.addCleanup(node.close)
         ways = every_transport(node)
@@ -67,8 +62,6 @@ class Overload(SynchronousTestCase):
 
 
 class Clocks(SynchronousTestCase):
-    """Tests for changes to a running node's clock."""
-
     def check(self, reactor: str) -> None:
         """Step the clock an hour ahead and an hour behind, and check that nothing goes wrong."""
         run = clock_jumps.Run(reactor, sessions=14, seconds=1)
@@ -78,19 +71,14 @@ class Clocks(SynchronousTestCase):
         self.assertGreater(figures["done"]["published"], 20)
 
     def test_clock_jumps_are_harmless_on_uv(self):
-        """No connection closes, and no timer fires early or late, on the uvloop reactor."""
         self.check("uv")
 
     def test_clock_jumps_are_harmless_on_epoll(self):
-        """No connection closes, and no timer fires early or late, on Twisted's epoll reactor."""
         self.check("epoll")
 
 
 class Running(SynchronousTestCase):
-    """Tests for a node that runs under twistd."""
-
     def test_signals_stop_node_cleanly(self):
-        """SIGTERM and SIGINT stop the node with status 0, and it keeps its ID across a restart."""
         node = NodeProcess()
         self.addCleanup(node.close)
         names = set()
@@ -103,13 +91,11 @@ class Running(SynchronousTestCase):
         self.assertEqual(len(names), 1)
 
     def test_node_runs_on_epoll_reactor(self):
-        """With ``reactor: epoll`` it runs on Twisted's own reactor."""
         with running(reactor="epoll") as node:
             self.assertGreater(node.metrics()["process_resident_memory_bytes"], 1e6)
             self.assertEqual(node.stop(), 0)
 
     def test_rebinding_pages_and_proxied_clients_are_not_local(self):
-        """A node on loopback without authentication resists DNS rebinding, and denies metrics to proxied requests."""
         with running() as node:
             answers = (("evil.example", "goodbye"), (f"127.0.0.1:{node.web}", "welcome"), ("localhost", "welcome"))
             for host, expected in answers:
@@ -177,7 +163,6 @@ class Running(SynchronousTestCase):
             self.wait_for(node, f"listening on {address}")
 
     def test_startup_errors_print_one_line(self):
-        """An address in use, an unknown key or an invalid data directory causes a clear error and a non-zero exit."""
         with running() as other:
             address = f"tcp:{other.web}:interface=127.0.0.1"
             for config, words in (
@@ -196,7 +181,6 @@ class Running(SynchronousTestCase):
                 self.assertNotIn("Traceback", node.log)
 
     def test_failing_plugin_aborts_startup(self):
-        """A plugin that fails to start stops the node with an error message and a non-zero status."""
         node = NodeProcess({"handlers": {"plugins": ["broken_plugin:plugin"]}})
         self.addCleanup(node.close)
         code = "class Broken:\n    name = 'broken'\n    def start(self, node):\n        raise OSError('no database')\n"
@@ -210,7 +194,6 @@ class Running(SynchronousTestCase):
         self.assertIn("the plugin broken failed to start: no database", node.log)
 
     def wait_for(self, node: NodeProcess, words: str) -> None:
-        """Wait until the node has logged ``words``. The readiness requests pace the loop."""
         for _ in range(2000):
             if words in node.log:
                 return

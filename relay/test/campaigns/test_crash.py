@@ -28,9 +28,7 @@ def channel() -> ChannelRecord:
 
 
 class Checker(SynchronousTestCase):
-    """Tests that the checker reports violations and accepts valid histories."""
-
-    def found(
+    def problems_in(
         self, *rows: tuple[int, bytes], epoch: str = EPOCH, before: Callable[[ChannelRecord], Any] | None = None
     ) -> str:
         """Check a history against ``channel()``, and return the problems as one string."""
@@ -41,31 +39,30 @@ class Checker(SynchronousTestCase):
         return "; ".join(record.problems)
 
     def test_unknown_outcome_may_be_present_or_absent(self):
-        self.assertEqual(self.found((1, b"p0"), (2, b"q0")), "")
-        self.assertEqual(self.found((1, b"p0"), (2, b"q0"), (3, b"p1")), "")
+        self.assertEqual(self.problems_in((1, b"p0"), (2, b"q0")), "")
+        self.assertEqual(self.problems_in((1, b"p0"), (2, b"q0"), (3, b"p1")), "")
 
     def test_lost_publication_is_detected(self):
-        """An acknowledged publication that is missing, or at another offset, is reported."""
-        self.assertIn("was acknowledged at 2 and is at None", self.found((1, b"p0")))
-        self.assertIn("was acknowledged at 1 and is at 2", self.found((1, b"q0"), (2, b"p0")))
+        self.assertIn("was acknowledged at 2 and is at None", self.problems_in((1, b"p0")))
+        self.assertIn("was acknowledged at 1 and is at 2", self.problems_in((1, b"q0"), (2, b"p0")))
 
     def test_event_delivered_but_not_stored_is_detected(self):
-        """An event that a subscriber received but the store lacks is reported."""
-        early = self.found((1, b"p0"), (2, b"q0"), before=lambda record: record.tell(3, b"p1", EPOCH))
+        early = self.problems_in((1, b"p0"), (2, b"q0"), before=lambda record: record.tell(3, b"p1", EPOCH))
         self.assertIn("the last that is stored is 2", early)
 
     def test_reused_offset_is_detected(self):
         """An offset that was used for an event, and after the crash for another publication, is reported."""
-        twice = self.found((1, b"p0"), (2, b"q0"), (3, b"p1"), before=lambda record: record.tell(3, b"other", EPOCH))
+        twice = self.problems_in(
+            (1, b"p0"), (2, b"q0"), (3, b"p1"), before=lambda record: record.tell(3, b"other", EPOCH)
+        )
         self.assertIn("offset 3 was given to", twice)
 
     def test_gaps_duplicates_and_reordering_are_detected(self):
-        """Gaps, duplicates, rejected or unsent messages, reordering and a changed epoch are reported."""
-        self.assertIn("not consecutive", self.found((1, b"p0"), (3, b"q0")))
-        self.assertIn("stored twice", self.found((1, b"p0"), (2, b"q0"), (3, b"q0")))
-        self.assertIn("was refused and is stored", self.found((1, b"p0"), (2, b"q0"), (3, b"q1")))
-        self.assertIn("was never sent", self.found((1, b"p0"), (2, b"q0"), (3, b"?")))
-        self.assertIn("several epochs", self.found((1, b"p0"), (2, b"q0"), epoch="f"))
+        self.assertIn("not consecutive", self.problems_in((1, b"p0"), (3, b"q0")))
+        self.assertIn("stored twice", self.problems_in((1, b"p0"), (2, b"q0"), (3, b"q0")))
+        self.assertIn("was refused and is stored", self.problems_in((1, b"p0"), (2, b"q0"), (3, b"q1")))
+        self.assertIn("was never sent", self.problems_in((1, b"p0"), (2, b"q0"), (3, b"?")))
+        self.assertIn("several epochs", self.problems_in((1, b"p0"), (2, b"q0"), epoch="f"))
         record = ChannelRecord(sent={"p": [b"1", b"2"]})
         record.read([(1, b"2"), (2, b"1")], EPOCH)
         self.assertIn("out of their order", record.problems[0])
@@ -94,10 +91,7 @@ class Checker(SynchronousTestCase):
 
 
 class Rounds(SynchronousTestCase):
-    """A few rounds with a real node."""
-
     def run_rounds(self, how: str, rounds: int, planted: str = "") -> dict[str, Any]:
-        """Run the campaign, and return its results."""
         options = Namespace(how=how, rounds=rounds, planted=planted, window=1200, seconds=0, seed=7)
         return asyncio.run(Campaign(options).run())
 
@@ -108,20 +102,17 @@ class Rounds(SynchronousTestCase):
         self.assertGreaterEqual(figures["in_flight_max"], 1000)
 
     def test_power_cut_loses_nothing_acknowledged(self):
-        """Nothing that was acknowledged is lost when all unsynced writes are discarded."""
         require("cc")
         figures = self.run_rounds("power", 2)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["publications_acknowledged"], 500)
 
     def test_failed_sync_stops_node_without_loss(self):
-        """A failed sync stops the node, and nothing that was acknowledged is lost."""
         require("strace")
         figures = self.run_rounds("sync", 1)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["syncs_failed"], 0)
 
     def test_acknowledging_before_commit_is_detected(self):
-        """The campaign detects, within a few rounds, a node that acknowledges before it commits."""
         figures = self.run_rounds("kill", 8, "ack_before_commit")
         self.assertTrue(figures["problems"], figures)

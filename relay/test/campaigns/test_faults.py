@@ -37,8 +37,6 @@ OPTIONS = LogOptions(
 
 
 class CampaignTests(SynchronousTestCase):
-    """Tests for the campaign itself, with three node processes."""
-
     def test_leader_faults_lose_nothing(self):
         """When the leader is killed, partitioned or suspended, nothing is lost and all nodes agree afterwards."""
         how = "--how=kill-leader,cut-leader,stop-leader"
@@ -66,13 +64,10 @@ class CampaignTests(SynchronousTestCase):
         self.assertEqual(list(plan), [])
 
     def test_unknown_fault_is_rejected(self):
-        """An unknown fault name is rejected before anything starts."""
         self.assertEqual(main(["--how", "flood"]), 2)
 
 
 class RecordTests(SynchronousTestCase):
-    """Tests for the checks of key-value operations."""
-
     def setUp(self):
         self.record = Record()
 
@@ -92,7 +87,6 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual(self.record.counts(), {"acknowledged": 1, "reads": 1, "unknown": 2, "refused": 1})
 
     def test_lost_write_is_detected(self):
-        """An acknowledged write that is missing, or at another revision, is reported."""
         self.call("write", "a", "done", revision=2)
         self.assertEqual(len(self.record.lost([])), 1)
         self.assertEqual(len(self.record.lost([(3, "k", "a")])), 1)
@@ -112,7 +106,6 @@ class RecordTests(SynchronousTestCase):
         )
 
     def test_stale_read_is_detected(self):
-        """A read that returns a value that was overwritten before it began is reported."""
         self.call("write", "a", "done", revision=2)
         self.call("write", "b", "done", revision=3)
         self.call("read", None, "done", "a")
@@ -120,7 +113,6 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual(self.record.problems(history), ["the operations of a key are not linearizable"])
 
     def test_recovery_counts_only_later_writes(self):
-        """Only writes that were sent after the fault count as recovery."""
         record = self.record
         before = record.begin("k", "write", "a", 1.0)
         after = record.begin("k", "write", "b", 3.0)
@@ -131,12 +123,10 @@ class RecordTests(SynchronousTestCase):
 
 
 class LedgerTests(SynchronousTestCase):
-    """Tests for the checks of channels and queues."""
-
     def setUp(self):
         self.ledger = Ledger()
 
-    def found(self) -> dict[str, int]:
+    def violations(self) -> dict[str, int]:
         problems, counts = self.ledger.end_round(), self.ledger.counts
         kinds = ("lost", "doubled", "gaps", "done_after_all", "out_of_order", "not_linearizable")
         wrong = {kind: counts.pop(kind) for kind in kinds if kind in counts}
@@ -148,18 +138,18 @@ class LedgerTests(SynchronousTestCase):
         self.ledger.published("a", 1, 10)
         self.ledger.failed(11, "unknown")
         self.ledger.history("a", [(1, 10), (2, 11)])
-        self.assertEqual(self.found(), {})
+        self.assertEqual(self.violations(), {})
         self.ledger.published("a", 3, 12)
         self.ledger.failed(13, "not_done")
         self.ledger.history("a", [(3, 11), (4, 12), (5, 13)])
-        self.assertEqual(self.found(), {"lost": 1, "doubled": 1, "done_after_all": 1})
+        self.assertEqual(self.violations(), {"lost": 1, "doubled": 1, "done_after_all": 1})
 
     def test_subscriber_gaps_and_duplicates_are_detected(self):
         """A subscriber may start early and end late, but a gap, a duplicate or a late start is reported."""
         stored = [(offset, offset * 10) for offset in range(2, 6)]
         for offsets, gaps in (((1, 2, 3, 4, 5, 6), 0), ((3, 4, 5), 0), ((3, 5), 1), ((3, 4, 4, 5), 1), ((4, 5), 1)):
             self.ledger.followed("ann", "a", [(each, each * 10) for each in offsets], stored, 3)
-            self.assertEqual(self.found().get("gaps", 0), gaps, offsets)
+            self.assertEqual(self.violations().get("gaps", 0), gaps, offsets)
 
     def test_redelivery_after_settlement_is_detected(self):
         """A settled message may be redelivered in the same round, but not in a later one or at another offset."""
@@ -168,11 +158,11 @@ class LedgerTests(SynchronousTestCase):
         self.ledger.delivered("q", 1, 10)
         self.ledger.settled(10)
         self.ledger.delivered("q", 1, 10)
-        self.assertEqual(self.found(), {"lost": 1})
+        self.assertEqual(self.violations(), {"lost": 1})
         self.ledger.delivered("q", 1, 10)
         self.ledger.delivered("q", 3, 12)
         self.ledger.delivered("q", 4, 12)
-        self.assertEqual(self.found(), {"doubled": 2})
+        self.assertEqual(self.violations(), {"doubled": 2})
 
     def test_append_before_a_completed_operation_is_detected(self):
         """Concurrent appends may complete in any order, but a later one cannot get an earlier offset."""
@@ -180,11 +170,11 @@ class LedgerTests(SynchronousTestCase):
         bound = order.bound("a")
         order.appended("ann", "a", 10, bound, ("e", 3))
         order.appended("bob", "a", 11, bound, ("e", 1))
-        self.assertEqual(self.found(), {})
+        self.assertEqual(self.violations(), {})
         order.appended("bob", "a", 12, order.bound("a"), ("e", 2))
-        self.assertEqual(self.found(), {"not_linearizable": 1})
+        self.assertEqual(self.violations(), {"not_linearizable": 1})
         order.appended("bob", "a", 13, order.bound("a"), ("new epoch", 1))
-        self.assertEqual(self.found(), {})
+        self.assertEqual(self.violations(), {})
 
     def test_unknown_append_cannot_precede_its_call(self):
         order = self.ledger.order
@@ -192,7 +182,7 @@ class LedgerTests(SynchronousTestCase):
         for number, offset, expected in ((11, 6, {}), (12, 4, {"not_linearizable": 1})):
             order.unknown(number, order.bound("q"))
             order.seen("q", number, ("", offset))
-            self.assertEqual(self.found(), expected)
+            self.assertEqual(self.violations(), expected)
 
     def test_stale_history_is_detected(self):
         """A read must include whatever was acknowledged, delivered or read before it was called."""
@@ -201,36 +191,36 @@ class LedgerTests(SynchronousTestCase):
         order.read("a", order.bound("a"), ("e", 2))
         order.read("a", concurrent, ("e", 1))
         order.read("a", order.bound("a"), ("e", 2))
-        self.assertEqual(self.found(), {})
+        self.assertEqual(self.violations(), {})
         for last in (("e", 1), ("another epoch", 9)):
             order.read("a", order.bound("a"), last)
-            self.assertEqual(self.found(), {"not_linearizable": 1})
+            self.assertEqual(self.violations(), {"not_linearizable": 1})
 
     def test_reordered_sender_is_detected(self):
         bound = self.ledger.order.bound("a")
         self.ledger.order.appended("ann", "a", 11, bound, ("e", 1))
         self.ledger.order.appended("ann", "a", 10, bound, ("e", 2))
-        self.assertEqual(self.found(), {"out_of_order": 1})
+        self.assertEqual(self.violations(), {"out_of_order": 1})
 
     def test_queue_offsets_must_agree(self):
         """A put is delivered at its acknowledged offset, which no other put has."""
         self.ledger.put("q", 1, 10)
         self.ledger.delivered("q", 2, 10)
-        self.assertEqual(self.found(), {"not_linearizable": 1})
+        self.assertEqual(self.violations(), {"not_linearizable": 1})
         self.ledger.delivered("q", 3, 11)
         self.ledger.put("q", 4, 11)
-        self.assertEqual(self.found(), {"not_linearizable": 1})
+        self.assertEqual(self.violations(), {"not_linearizable": 1})
         self.ledger.delivered("q", 5, 12)
         self.ledger.delivered("q", 5, 13)
-        self.assertEqual(self.found(), {"not_linearizable": 1})
+        self.assertEqual(self.violations(), {"not_linearizable": 1})
 
     def test_ordering_key_violation_is_detected(self):
         """A message may be redelivered late, but its first delivery must be in order."""
         for offset in (1, 3, 1):
             self.ledger.delivered("q", offset, offset * 10, ordered=True)
-        self.assertEqual(self.found(), {})
+        self.assertEqual(self.violations(), {})
         self.ledger.delivered("q", 2, 20, ordered=True)
-        self.assertEqual(self.found(), {"out_of_order": 1})
+        self.assertEqual(self.violations(), {"out_of_order": 1})
 
     def test_in_memory_offsets_must_be_consecutive(self):
         """Offsets are consecutive within an epoch, except directly after a notice (!)."""
@@ -243,15 +233,15 @@ class LedgerTests(SynchronousTestCase):
         ):
             events = [None if each == "!" else ((each[0], int(each[1])), int(each, 16)) for each in got.split()]
             self.ledger.followed_in_memory("ann", "c", events)
-            self.assertEqual(self.found(), expected, got)
+            self.assertEqual(self.violations(), expected, got)
 
     def test_in_memory_loss_needs_a_new_epoch(self):
         self.ledger.published_in_memory("c", ("a", 1), 10)
         self.ledger.history_in_memory("c", "b", [])
-        self.assertEqual(self.found(), {})
+        self.assertEqual(self.violations(), {})
         self.ledger.published_in_memory("c", ("b", 1), 11)
         self.ledger.history_in_memory("c", "b", [])
-        self.assertEqual(self.found(), {"lost": 1})
+        self.assertEqual(self.violations(), {"lost": 1})
 
 
 class MqttLedgerTests(SynchronousTestCase):
@@ -319,8 +309,6 @@ class DataAtRestTests(SynchronousTestCase):
 
 
 class LogTests(SynchronousTestCase):
-    """Tests for the comparison of two nodes' Raft logs."""
-
     def log(self, *entries: tuple[int, int, bytes], commit: int) -> Path:
         """Write a log with the given (index, term, data) entries, and return its directory."""
         folder = Path(self.mktemp())
@@ -342,7 +330,6 @@ class LogTests(SynchronousTestCase):
         self.assertEqual(log_differences({1: one, 2: other}), [])
 
     def test_conflicting_committed_entries_are_detected(self):
-        """Different entries at an index that both nodes have committed are reported."""
         one = self.log((1, 1, b"a"), (2, 2, b"b"), commit=2)
         other = self.log((1, 1, b"a"), (2, 1, b"c"), commit=2)
         found = log_differences({1: one, 2: other})

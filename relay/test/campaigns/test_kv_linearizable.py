@@ -9,10 +9,7 @@ from relay.test.support.models.linearizability import Operation, linearizable
 
 
 class HistoryTests(SynchronousTestCase):
-    """Tests for the recorded histories, and for the register model that checks them."""
-
     def test_histories_are_linearizable(self) -> None:
-        """Every history is linearizable, and all nodes end in the same state."""
         figures = campaign(1, 4)
         self.assertTrue(figures["ok"], figures)
         # The check is only meaningful if faults and failed operations actually occurred.

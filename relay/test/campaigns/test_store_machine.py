@@ -59,11 +59,10 @@ class Stores(RuleBasedStateMachine):
         self.directory = tempfile.mkdtemp()
         self.options = Store(trim_rows=5, keys_max=1000)
         self.memory = MemoryStore(self.options, lambda: self.now_ms, self.random.randbytes)
-        self.sqlite = self.opened()
+        self.sqlite = self.open_sqlite()
         self.used: set[tuple[str, str]] = set()
 
-    def opened(self) -> SqliteStore:
-        """Open the SQLite store."""
+    def open_sqlite(self) -> SqliteStore:
         path = os.path.join(self.directory, "relay.db")
         store = SqliteStore(path, self.options, lambda: self.now_ms, self.random.randbytes, on_fatal=_raise)
         store.open()
@@ -71,15 +70,14 @@ class Stores(RuleBasedStateMachine):
         return store
 
     def teardown(self) -> None:
-        """Close and remove the file."""
         self.sqlite.stop()
         shutil.rmtree(self.directory)
 
-    def both(self, ask: Any) -> tuple[Any, Any]:
-        """Apply ``ask`` to the in-memory store and the SQLite store, and return both results."""
+    def on_both(self, operation: Any) -> tuple[Any, Any]:
+        """Apply ``operation`` to the in-memory store and the SQLite store, and return both results."""
         answers: list[Any] = []
         for store in (self.memory, self.sqlite):
-            ask(store, answers.append)
+            operation(store, answers.append)
             if store is self.sqlite:
                 self.sqlite.run_once()
         assert len(answers) == 2, answers
@@ -92,9 +90,7 @@ class Stores(RuleBasedStateMachine):
         batch=st.lists(st.tuples(CHANNELS, st.binary(max_size=30), KEYS, LIVES_MS, st.booleans()), max_size=6),
     )
     def append(self, realm: str, batch: list[tuple[str, bytes, str, int, bool]]) -> None:
-        """Publish a batch."""
-
-        def made() -> list[HistoryAppend]:
+        def make_batch() -> list[HistoryAppend]:
             return [
                 HistoryAppend(
                     realm,
@@ -111,14 +107,12 @@ class Stores(RuleBasedStateMachine):
             ]
 
         self.used |= {(realm, each[0]) for each in batch}
-        one, other = self.both(lambda store, done: store.history.append(made(), done))
-        assert [_appended(each) for each in one] == [_appended(each) for each in other]
+        from_memory, from_sqlite = self.on_both(lambda store, done: store.history.append(make_batch(), done))
+        assert [_appended(each) for each in from_memory] == [_appended(each) for each in from_sqlite]
 
     @rule(realm=REALMS, batch=st.lists(st.tuples(QUEUES, st.binary(max_size=30), KEYS, LIVES_MS), max_size=6))
     def put(self, realm: str, batch: list[tuple[str, bytes, str, int]]) -> None:
-        """Put a batch."""
-
-        def made() -> list[QueuePut]:
+        def make_batch() -> list[QueuePut]:
             return [
                 QueuePut(
                     realm,
@@ -136,9 +130,9 @@ class Stores(RuleBasedStateMachine):
                 for queue, frame, key, life in batch
             ]
 
-        one, other = self.both(lambda store, done: store.queues.put(made(), done))
-        assert [(each.number, each.repeated, type(each.error)) for each in one] == [
-            (each.number, each.repeated, type(each.error)) for each in other
+        from_memory, from_sqlite = self.on_both(lambda store, done: store.queues.put(make_batch(), done))
+        assert [(each.number, each.repeated, type(each.error)) for each in from_memory] == [
+            (each.number, each.repeated, type(each.error)) for each in from_sqlite
         ]
 
     @rule(
@@ -150,32 +144,29 @@ class Stores(RuleBasedStateMachine):
     def settle(self, realm: str, batch: list[tuple[str, int, int]]) -> None:
         """Settle a batch of arbitrary message numbers, which may repeat."""
 
-        def made() -> list[QueueSettlement]:
+        def make_batch() -> list[QueueSettlement]:
             return [
                 QueueSettlement(realm, queue, number, action, number, number, "why") for queue, number, action in batch
             ]
 
-        one, other = self.both(lambda store, done: store.queues.settle(made(), done))
-        assert [type(each.error) for each in one] == [type(each.error) for each in other]
+        from_memory, from_sqlite = self.on_both(lambda store, done: store.queues.settle(make_batch(), done))
+        assert [type(each.error) for each in from_memory] == [type(each.error) for each in from_sqlite]
 
     @rule(realm=REALMS, channel=CHANNELS)
     def purge_channel(self, realm: str, channel: str) -> None:
-        """Purge a channel."""
-        assert self.both(lambda store, done: store.history.purge(realm, channel, done)) == (None, None)
+        assert self.on_both(lambda store, done: store.history.purge(realm, channel, done)) == (None, None)
 
     @rule(realm=REALMS, queue=QUEUES, dead=st.booleans())
     def purge_queue(self, realm: str, queue: str, dead: bool) -> None:
-        """Purge a queue."""
-        one, other = self.both(lambda store, done: store.queues.purge(realm, queue, dead, done))
-        assert one == other
+        from_memory, from_sqlite = self.on_both(lambda store, done: store.queues.purge(realm, queue, dead, done))
+        assert from_memory == from_sqlite
 
     @rule(realm=REALMS, queue=QUEUES, paused=st.booleans())
     def pause(self, realm: str, queue: str, paused: bool) -> None:
-        """Pause or resume a queue."""
-        assert self.both(lambda store, done: store.queues.pause(realm, queue, paused, done)) == (None, None)
+        assert self.on_both(lambda store, done: store.queues.pause(realm, queue, paused, done)) == (None, None)
 
     @rule(passed_ms=st.sampled_from([1, 400, 1500, 12_000]))
-    def later(self, passed_ms: int) -> None:
+    def advance_clock(self, passed_ms: int) -> None:
         """Advance the clock, and let both stores trim."""
         self.now_ms += passed_ms
         for _ in range(3):
@@ -185,9 +176,8 @@ class Stores(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """Close and reopen the SQLite store."""
         self.sqlite.stop()
-        self.sqlite = self.opened()
+        self.sqlite = self.open_sqlite()
 
     # --- comparisons -----------------------------------------------------------------------------------------------
 
@@ -203,25 +193,27 @@ class Stores(RuleBasedStateMachine):
     )
     def read(self, realm: str, channel: str, **wanted: Any) -> None:
         """Check that both stores return the same page after trimming."""
-        self.later(0)
-        one, other = self.both(lambda store, done: store.history.read(HistoryQuery(realm, channel, **wanted), done))
-        assert _page(one) == _page(other)
+        self.advance_clock(0)
+        from_memory, from_sqlite = self.on_both(
+            lambda store, done: store.history.read(HistoryQuery(realm, channel, **wanted), done)
+        )
+        assert _page(from_memory) == _page(from_sqlite)
 
     @invariant()
     def budgets(self) -> None:
         """Check that both stores count the same bytes after trimming, also if the file has been reopened."""
-        self.later(0)
+        self.advance_clock(0)
         assert self.memory.budget.realms == self.sqlite.writer.budget.realms
         assert self.memory.budget.bytes == self.sqlite.writer.budget.bytes
 
     @invariant()
     def queues(self) -> None:
         """Check that both stores have the same queues and messages."""
-        one, other = self.both(lambda store, done: store.queues.states(done))
-        assert sorted(one, key=repr) == sorted(other, key=repr)
-        for state in one:
+        from_memory, from_sqlite = self.on_both(lambda store, done: store.queues.states(done))
+        assert sorted(from_memory, key=repr) == sorted(from_sqlite, key=repr)
+        for state in from_memory:
             for dead in (False, True):
-                loaded = self.both(
+                loaded = self.on_both(
                     lambda store, done, state=state, dead=dead: store.queues.load(
                         state.realm, state.queue, 0, 100, dead, done
                     )
@@ -242,8 +234,6 @@ def _page(page: Any) -> tuple[Any, ...]:
 
 
 class MachineTests(SynchronousTestCase):
-    """Runs the state machine."""
-
     def test_stores_are_indistinguishable(self) -> None:
         settings = runs(EXAMPLES)
         run_state_machine_as_test(Stores, settings=type(settings)(settings, stateful_step_count=STEPS))

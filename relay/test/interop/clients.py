@@ -37,7 +37,7 @@ Command = list[str]
 
 @attrs.frozen
 class Row:
-    """One client over one transport; ``needs``: programs without which it is left out."""
+    """One client over one transport. It is skipped unless the programs in ``needs`` are installed."""
 
     client: str
     transport: str
@@ -47,14 +47,13 @@ class Row:
 
 
 def ticket() -> str:
-    """What joe logs in with."""
     return jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
 
 def script(
     name: str, packages: dict[str, str], *more: Callable[[NodeProcess], str]
 ) -> Callable[[NodeProcess], Command]:
-    """A program of node's, with packages of npm."""
+    """Return a function that builds the command line of a Node.js script."""
     return lambda node: [
         "node",
         "--experimental-websocket",
@@ -68,39 +67,39 @@ def script(
 
 
 def centrifuge_js(transport: str) -> Callable[[NodeProcess], Command]:
-    """centrifuge-js over ``transport``."""
     return script("centrifuge_node.mjs", npm.CENTRIFUGE, lambda node: SECRET, lambda node: transport)
 
 
-def paho(place: Callable[[NodeProcess], str]) -> Callable[[NodeProcess], Command]:
-    """paho-mqtt at ``place``."""
-    return lambda node: [sys.executable, "-m", "relay.test.interop.peers.mqtt_paho", node.tcp, ticket(), place(node)]
+def paho(address: Callable[[NodeProcess], str]) -> Callable[[NodeProcess], Command]:
+    return lambda node: [sys.executable, "-m", "relay.test.interop.peers.mqtt_paho", node.tcp, ticket(), address(node)]
 
 
-def autobahn(place: Callable[[NodeProcess], str]) -> Callable[[NodeProcess], Command]:
-    """autobahn-python at ``place``."""
-    return lambda node: [sys.executable, "-m", "relay.test.interop.peers.wamp_python", node.tcp, ticket(), place(node)]
+def autobahn(address: Callable[[NodeProcess], str]) -> Callable[[NodeProcess], Command]:
+    return lambda node: [
+        sys.executable,
+        "-m",
+        "relay.test.interop.peers.wamp_python",
+        node.tcp,
+        ticket(),
+        address(node),
+    ]
 
 
 def centrifuge_python(node: NodeProcess) -> Command:
-    """centrifuge-python in both forms."""
     module = "relay.test.interop.peers.centrifuge_python"
-    return [sys.executable, "-m", module, node.tcp, centrifuge(node), ticket(), "json", "protobuf"]
+    return [sys.executable, "-m", module, node.tcp, centrifuge_url(node), ticket(), "json", "protobuf"]
 
 
 def centrifuge_go(node: NodeProcess) -> Command:
-    """centrifuge-go in both forms."""
     program = build(require("go"), "centrifuge")
-    return [str(program), centrifuge(node), f"127.0.0.1:{node.stream}", ticket()]
+    return [str(program), centrifuge_url(node), f"127.0.0.1:{node.stream}", ticket()]
 
 
-def centrifuge(node: NodeProcess) -> str:
-    """Where its clients connect."""
+def centrifuge_url(node: NodeProcess) -> str:
     return f"ws://127.0.0.1:{node.web}/connection/websocket"
 
 
 def mosquitto(node: NodeProcess) -> Command:
-    """The two commands."""
     return [sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node.stream)]
 
 
@@ -138,8 +137,8 @@ ROWS: Final = (
 )
 
 
-def said(row: Row, node: NodeProcess) -> str:
-    """'' when all was right, else what the program said last."""
+def run_row(row: Row, node: NodeProcess) -> str:
+    """Run a row's program. Return "" if it passed, and otherwise its last lines of output."""
     try:
         done = subprocess.run(row.command(node), capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
     except subprocess.TimeoutExpired:
@@ -149,20 +148,20 @@ def said(row: Row, node: NodeProcess) -> str:
 
 
 def outcomes() -> Iterator[tuple[Row, str]]:
-    """Each row, with what was wrong or is missing."""
+    """Yield each row with its problem, or with "" if it passed."""
     node = NodeProcess({"auth": AUTH, "channels": [{"pattern": "kept.**", "history": {}}]})
     node.config["listeners"][0]["centrifuge"] = {"delta": ["delta.**"]}
     try:
         node.start()
         for row in ROWS:
             reason = missing(*row.needs)
-            yield row, f"not run: {reason}" if reason else said(row, node)
+            yield row, f"not run: {reason}" if reason else run_row(row, node)
     finally:
         node.close()
 
 
 def table() -> int:
-    """Print it."""
+    """Print the results, and return the exit status."""
     wrong = 0
     print(f"{'client':20} {'transport':10} {'tried':72} right")
     for row, problem in outcomes():

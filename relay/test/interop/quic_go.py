@@ -25,7 +25,7 @@ from relay.wire.message import Message
 
 COUNT: Final = 40
 DATAGRAMS_MIN: Final = COUNT - 4
-"""Of ``COUNT`` datagrams, on a machine that is busy: a socket's buffer may overflow, also on loopback."""
+"""On a busy host, a socket's buffer can overflow even on loopback."""
 FIRST: Final = kinds.PREFACE + encode_stream(Message(kinds.PUBLISH, "room", b"first"))
 ALONE: Final = encode_frame(Message(kinds.PUBLISH, "room", b"alone", flags=kinds.INDEPENDENT))
 LOOSE: Final = encode_frame(Message(kinds.PUBLISH, "room", b"loose", flags=kinds.UNRELIABLE))
@@ -33,8 +33,7 @@ LOOSE: Final = encode_frame(Message(kinds.PUBLISH, "room", b"loose", flags=kinds
 
 @attrs.frozen
 class Row:
-    """One experiment. ``serve``, ``settings``: of ``relay.test.interop.peers.quic_peer``; ``node``: against a whole
-    node instead."""
+    """One case. ``serve`` and ``settings`` configure ``quic_peer``, unless ``node`` selects a whole node instead."""
 
     what: str
     command: str
@@ -54,7 +53,7 @@ ROWS: Final = (
 
 
 def run(command: str, port: int, folder: str, *more: str) -> dict[str, Any]:
-    """What the Go program says; raises ``RuntimeError`` with its complaint."""
+    """Run the Go program and return its JSON output, or raise ``RuntimeError`` with its error."""
     compiler = go()
     assert compiler is not None
     said = subprocess.run(
@@ -76,8 +75,8 @@ def run(command: str, port: int, folder: str, *more: str) -> dict[str, Any]:
     return found
 
 
-def of_row(row: Row, port: int, folder: str, total: int) -> tuple[str, bool]:
-    """What a row came to, and whether that is right."""
+def run_row(row: Row, port: int, folder: str, total: int) -> tuple[str, bool]:
+    """Run a row, and return a summary and whether it passed."""
     if row.command == "echo":
         found = run("echo", port, folder, f"-bytes={total}")
         return f"{found['bytes']} bytes", found["equal"]
@@ -98,7 +97,6 @@ def of_row(row: Row, port: int, folder: str, total: int) -> tuple[str, bool]:
 
 
 def with_node(row: Row, total: int) -> tuple[str, bool]:
-    """Against a node with a QUIC listener beside its others."""
     from relay.bench.certificates import make_certificate
 
     with tempfile.TemporaryDirectory() as folder:
@@ -110,14 +108,14 @@ def with_node(row: Row, total: int) -> tuple[str, bool]:
         )
         try:
             node.start()
-            return of_row(row, port, folder, total)
+            return run_row(row, port, folder, total)
         finally:
             node.close()
 
 
 @contextlib.contextmanager
 def our_server(folder: str, wanted: list[dict[str, Any]], **options: Any) -> Iterator[tuple[int, list[int]]]:
-    """A process with ports of relay's: its number and theirs."""
+    """Run ``quic_peer`` during a ``with`` block, and yield its process ID and ports."""
     with process(
         [sys.executable, "-m", "relay.test.interop.peers.quic_peer", folder, json.dumps(wanted)], **options
     ) as server:
@@ -126,12 +124,12 @@ def our_server(folder: str, wanted: list[dict[str, Any]], **options: Any) -> Ite
 
 
 def outcomes(total: int) -> Iterator[tuple[Row, str, bool]]:
-    """Each row, what it came to, and whether that is right. Go must be there."""
+    """Yield each row with its summary and whether it passed. Requires Go."""
     served = [row for row in ROWS if not row.node]
     wanted = [{"serve": row.serve, "settings": row.settings} for row in served]
     with tempfile.TemporaryDirectory() as folder, our_server(folder, wanted) as (_, ports):
         for row, port in zip(served, ports, strict=True):
-            yield row, *_caught(of_row, row, port, folder, total)
+            yield row, *_caught(run_row, row, port, folder, total)
     for row in ROWS:
         if row.node:
             yield row, *_caught(with_node, row, total)
@@ -139,21 +137,21 @@ def outcomes(total: int) -> Iterator[tuple[Row, str, bool]]:
 
 def _caught(made: Any, *arguments: Any) -> tuple[str, bool]:
     try:
-        said, right = made(*arguments)
-        return said, right
+        said, passed = made(*arguments)
+        return said, passed
     except RuntimeError as error:
         return str(error), False
 
 
 def table(total: int) -> int:
-    """Print it; the exit status."""
+    """Print the results, and return the exit status."""
     if go() is None:
         print("quic-go: not run, Go is not installed")
         return 1
     wrong = 0
     print(f"{'peer':8} {'direction':9} {'what':40} {'came to':24} right")
-    for row, said, right in outcomes(total):
-        print(f"{'quic-go':8} {'to us':9} {row.what:40} {said:24} {'yes' if right else 'NO'}", flush=True)
-        wrong += not right
+    for row, said, passed in outcomes(total):
+        print(f"{'quic-go':8} {'to us':9} {row.what:40} {said:24} {'yes' if passed else 'NO'}", flush=True)
+        wrong += not passed
     print(f"{len(ROWS)} rows, {wrong} not right")
     return 1 if wrong else 0

@@ -55,13 +55,13 @@ CIPHERS: Final = (
     "aes-256-gcm",
 )
 GO_GCM: Final = (1, 24)
-"""From this version of Go on the newest modules are used, before it those of old.mod."""
+"""The first Go version that can build the newest modules. Earlier versions use ``old.mod``."""
 TIMEOUT_S: Final = 60.0
 
 
 @attrs.frozen
 class Row:
-    """One experiment. ``to_us``: the peer is the client."""
+    """One case. If ``to_us`` is set, the peer is the client."""
 
     peer: str
     to_us: bool
@@ -72,7 +72,6 @@ class Row:
 
     @property
     def mode(self) -> str:
-        """In words."""
         parts = [self.cipher]
         if self.fec != "off":
             parts.append(f"FEC {self.fec}")
@@ -82,7 +81,7 @@ class Row:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """relay's side, for a server or a client."""
+        """relay's KCP settings, for either role."""
         key = None if self.cipher in ("null", "none") else f"hex:{KEY}"
         if self.peer == "kcptun":
             key = PASSWORD
@@ -91,7 +90,6 @@ class Row:
 
 
 def rows_of_kcp_go(gcm: bool) -> list[Row]:
-    """All ciphers in both directions; FEC, loss and smux with some."""
     ciphers = [each for each in CIPHERS if gcm or not each.endswith("gcm")]
     best = ciphers[-1]
     found = [Row("kcp-go", to_us, cipher) for cipher in ciphers for to_us in (True, False)]
@@ -108,7 +106,6 @@ def rows_of_kcp_go(gcm: bool) -> list[Row]:
 
 
 def rows_of_kcptun() -> list[Row]:
-    """aes and salsa20, smux 1 and 2, with and without FEC and loss."""
     return [
         Row("kcptun", to_us, cipher, fec, version, loss)
         for to_us in (True, False)
@@ -125,12 +122,10 @@ def rows_of_kcptun() -> list[Row]:
 
 
 def go() -> str | None:
-    """The Go compiler."""
     return requirements.find("go")
 
 
 def go_version(compiler: str) -> tuple[int, int]:
-    """Major and minor."""
     said = subprocess.run([compiler, "version"], capture_output=True, text=True, check=True).stdout
     found = re.search(r"go(\d+)\.(\d+)", said)
     assert found is not None, said
@@ -153,7 +148,7 @@ def build(compiler: str, name: str = "kcp") -> Path:
 
 @contextlib.contextmanager
 def process(command: list[str], **options: Any) -> Iterator[subprocess.Popen[str]]:
-    """A process for the length of a ``with`` block; its standard input is held open."""
+    """Run a process during a ``with`` block, keeping its standard input open."""
     made = subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, **options
     )
@@ -166,14 +161,13 @@ def process(command: list[str], **options: Any) -> Iterator[subprocess.Popen[str
 
 @contextlib.contextmanager
 def our_servers(wanted: list[dict[str, Any]]) -> Iterator[list[int]]:
-    """Ports of relay's own servers, in a process of their own."""
+    """Run relay's servers in a child process, and yield their ports."""
     with process([sys.executable, "-m", "relay.test.interop.peers.kcp_peer", json.dumps(wanted)]) as served:
         assert served.stdout is not None
         yield json.loads(served.stdout.readline())
 
 
 def go_flags(row: Row) -> list[str]:
-    """The Go program's."""
     data, _, parity = row.fec.partition("/") if row.fec != "off" else ("0", "", "0")
     return [
         f"-cipher={row.cipher}",
@@ -187,7 +181,7 @@ def go_flags(row: Row) -> list[str]:
 
 
 def our_client(row: Row, port: int, total: int) -> bool:
-    """relay's client to a server on loopback."""
+    """Return whether a loopback server echoes what relay's client sends."""
 
     async def run() -> bool:
         line = EchoLine(total, row.smux, 3, half_close=row.peer != "kcptun")
@@ -197,7 +191,7 @@ def our_client(row: Row, port: int, total: int) -> bool:
 
 
 def with_kcp_go(row: Row, total: int, port: int) -> bool:
-    """One row; ``port`` is that of relay's server, if it is to us."""
+    """Run a row. ``port`` is relay's server, if the peer is the client."""
     if row.to_us:
         command = [str(BINARY), "echo", f"-peer=127.0.0.1:{port}", f"-bytes={total}", *go_flags(row)]
         said = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S * 2)
@@ -212,7 +206,6 @@ def with_kcp_go(row: Row, total: int, port: int) -> bool:
 
 
 def kcptun_flags(row: Row) -> list[str]:
-    """The same for server and client."""
     data, _, parity = row.fec.partition("/") if row.fec != "off" else ("0", "", "0")
     return [
         "--key",
@@ -233,7 +226,7 @@ def kcptun_flags(row: Row) -> list[str]:
 
 @contextlib.contextmanager
 def tcp_echo() -> Iterator[int]:
-    """A TCP server that sends back; its port."""
+    """Run a TCP echo server, and yield its port."""
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve(connection: socket.socket) -> None:
@@ -254,7 +247,7 @@ def tcp_echo() -> Iterator[int]:
 
 
 def tcp_client(port: int, total: int) -> bool:
-    """Whether what is sent over TCP comes back the same."""
+    """Return whether data that is sent over TCP comes back unchanged."""
     line = bytes(index * 7 % 256 for index in range(65_536))
     sent = (line * (total // len(line) + 1))[:total]
     with socket.create_connection(("127.0.0.1", port), timeout=TIMEOUT_S) as connection:
@@ -274,7 +267,7 @@ def wait_for_tcp(port: int, served: subprocess.Popen[str]) -> None:
 
 
 def with_kcptun(row: Row, total: int, port: int) -> bool:
-    """One row; ``port`` is that of relay's server, if it is to us."""
+    """Run a row. ``port`` is relay's server, if the peer is the client."""
     if row.to_us:
         local = free_port()
         command = ["kcptun-client", "-r", f"127.0.0.1:{port}", "-l", f"127.0.0.1:{local}", *kcptun_flags(row)]
@@ -295,12 +288,12 @@ RUN: Final = {"kcp-go": with_kcp_go, "kcptun": with_kcptun}
 
 
 def missing(peer: str) -> str:
-    """'' or what has to be installed for a peer."""
+    """Return what must be installed for a peer, or ""."""
     return requirements.missing("kcptun" if peer == "kcptun" else "go")
 
 
 def outcomes(rows: list[Row], total: int) -> Iterator[tuple[Row, bool]]:
-    """Each row with whether the bytes were equal. What is missing must have been asked for before."""
+    """Yield each row with whether the data was unchanged. The peers must be installed."""
     if any(row.peer == "kcp-go" for row in rows):
         compiler = go()
         assert compiler is not None
@@ -313,7 +306,6 @@ def outcomes(rows: list[Row], total: int) -> Iterator[tuple[Row, bool]]:
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.interop.run")
     parser.add_argument("protocol", choices=["kcp", "quic", "clients", "five"])
     parser.add_argument("--only", default="", help="of five: the rows that have these words")

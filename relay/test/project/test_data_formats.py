@@ -144,13 +144,13 @@ class FixtureCase(SynchronousTestCase):
         ):
             self.assertEqual(ann.welcome.node, self.written["node"])
             self.assertEqual((await ann.online("dan")).last_seen, self.written["last_seen"])
-            await self.history(ann, eve)
-            await self.positions(ann)
-            await self.queues(bob)
-            await self.paused(bob)
-            await self.inbox(ann, bob)
+            await self.check_history(ann, eve)
+            await self.check_positions(ann)
+            await self.check_queues(bob)
+            await self.check_paused_queue(bob)
+            await self.check_inbox(ann, bob)
             if voters:
-                await self.cluster(ann, voters)
+                await self.check_cluster(ann, voters)
 
     async def repeat(self, send: Callable[[str], Awaitable[Any]], original: str) -> Any:
         """Reuse an idempotency key through ``send``, and return the node's answer."""
@@ -160,8 +160,8 @@ class FixtureCase(SynchronousTestCase):
             await send("another message")
         return await send(original)
 
-    async def history(self, ann: Client, eve: Client) -> None:
-        """All publications with all that belongs to them, also the one that only the log had; trimmed ones are gone."""
+    async def check_history(self, ann: Client, eve: Client) -> None:
+        """All publications are intact, including one that was only in the log. Trimmed ones stay gone."""
         found = await ann.history("rooms.blue")
         values = ["first", {"n": 2, "ü": [True, None]}, b"\x00\xff" * 40, "once", "before the crash"]
         self.assertEqual([each.value for each in found.events], values)
@@ -175,9 +175,8 @@ class FixtureCase(SynchronousTestCase):
         (other,) = (await eve.history("rooms.blue")).events
         self.assertEqual((other.value, [other.offset, other.epoch]), ("another realm", self.written["tenant"]))
 
-    async def positions(self, ann: Client) -> None:
-        """Who was here before goes on from where it was, the last value is the marked one, a key is answered as
-        it was, and the next offset is the next."""
+    async def check_positions(self, ann: Client) -> None:
+        """Old positions, last values and idempotency keys still work, and offsets continue."""
         channels = self.written["channels"]
         offset, epoch = channels["rooms.blue"][2]
         async with ann.subscribe("rooms.blue", since=(offset, epoch)) as missed:
@@ -190,8 +189,8 @@ class FixtureCase(SynchronousTestCase):
         offset, epoch = channels["short"][-1]
         self.assertEqual(await place(ann, "short", "7"), [offset + 1, epoch])
 
-    async def queues(self, bob: Client) -> None:
-        """What waited is delivered, what was held comes again, and the dead and the late stay."""
+    async def check_queues(self, bob: Client) -> None:
+        """Waiting and unacknowledged messages are delivered, and dead and delayed ones stay."""
         written = self.written["queues"]
         again = await self.repeat(partial(bob.enqueue, "jobs", idempotency_key="q1"), "job with a key")
         self.assertEqual(again.offset, written["key"])
@@ -208,7 +207,7 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual((late["offset"], late["deliver_at"]), (written["later"], (BEGINNING + LATER_S) * 1000))
         self.assertEqual((await bob.enqueue("jobs", "new")).offset, 9)
 
-    async def paused(self, bob: Client) -> None:
+    async def check_paused_queue(self, bob: Client) -> None:
         """A queue that was paused still is."""
         info = await bob.queue("mails", "info")
         self.assertEqual((info["paused"], info["waiting"]), (True, 1))
@@ -217,8 +216,8 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual(delivery.value, "paused")
         await delivery.ack()
 
-    async def inbox(self, ann: Client, bob: Client) -> None:
-        """What was pushed to a user is there, once."""
+    async def check_inbox(self, ann: Client, bob: Client) -> None:
+        """A push that was stored for a user is delivered once."""
         again = await self.repeat(partial(bob.push, "hello", user="ann", level=2, idempotency_key="p1"), "to ann")
         self.assertEqual(again.offset, self.written["queues"]["inbox"])
         self.assertEqual((await ann.queue("$inbox", "info"))["waiting"], 1)
@@ -226,8 +225,8 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual((delivery.name, delivery.value, delivery.sender_user), ("hello", "to ann", "bob"))
         await delivery.ack()
 
-    async def cluster(self, ann: Client, voters: list[int]) -> None:
-        """Keys with their revisions, the lease, who is on duty, a client's numbered write, and the terms of Raft."""
+    async def check_cluster(self, ann: Client, voters: list[int]) -> None:
+        """Keys, revisions, the lease, the election, a client's numbered write and Raft's terms are preserved."""
 
         async def ask(name: str, **arguments: Any) -> dict[str, Any]:
             answer: dict[str, Any] = (await ann.pull(f"$raft.{name}", arguments)).value
@@ -295,7 +294,6 @@ class SingleNodeChecks:
     """Tests and checks for the fixtures of a single node."""
 
     def test_every_row_is_unchanged(self) -> None:
-        """Every row of the store is read as it was, and the store is sound."""
         data = str(self.folder / "data")
         found = dump(self.folder / "data")
         self.assertEqual(len(found), len(self.written["rows"]))
@@ -309,21 +307,21 @@ class SingleNodeChecks:
         """Start a node on the unpacked data."""
         node = NodeProcess({**config, "data": str(self.folder / "data")})
         self.addCleanup(node.close)
-        self.sealed = add_secure_listener(node)
+        self.secure_port = add_secure_listener(node)
         self.start_nodes(node)
 
-    def keys(self) -> None:
-        """The node has its key, and the command that met it knows it again."""
+    def check_node_key(self) -> None:
+        """The node still has its key, and a client that pinned it still accepts it."""
         key = json.loads(relay("key", "show", "--data", str(self.folder / "data"), "--json"))
         self.assertEqual(key, self.written["identity"])
         known = self.folder / "relay" / "known_keys.json"
-        text = known.read_text().replace(str(self.written["sealed"]), str(self.sealed))  # it listens there now
+        text = known.read_text().replace(str(self.written["sealed"]), str(self.secure_port))  # it listens there now
         self.assertIn(key["fingerprint"], text)
         known.write_text(text)
-        meet(self.sealed, self.folder)
+        meet(self.secure_port, self.folder)
         self.assertEqual(known.read_text(), text)
         known.write_text(text.replace("SHA256:", "SHA256:A"))
-        self.assertRaises(subprocess.CalledProcessError, meet, self.sealed, self.folder)
+        self.assertRaises(subprocess.CalledProcessError, meet, self.secure_port, self.folder)
 
 
 class Format1Tests(SingleNodeChecks, FixtureCase):
@@ -333,20 +331,18 @@ class Format1Tests(SingleNodeChecks, FixtureCase):
     keys_have_digests = False
 
     def test_write_ahead_log_is_intact(self) -> None:
-        """The cluster's write-ahead log is sound, with nothing torn."""
         report = json.loads(relay("wal", "check", str(self.folder / "data" / "cluster" / "log"), "--json"))
         self.assertEqual((report["sound"], report["torn_bytes"]), (True, 0))
         self.assertGreater(report["records"], 10)
 
     def test_node_has_all_data(self) -> None:
-        """A node that starts on the data has everything."""
         config, port = self.configuration(), free_port()
         config["cluster"]["listen"] = f"tcp:{port}:interface=127.0.0.1"
         config["cluster"]["peers"][0]["address"] = f"tcp:127.0.0.1:{port}"
         self.start_node(config)
         self.check_messages(voters=[1])
         self.check_webhooks(self.written["rows"])
-        self.keys()
+        self.check_node_key()
 
 
 class Format2NodeTests(SingleNodeChecks, FixtureCase):
@@ -355,13 +351,12 @@ class Format2NodeTests(SingleNodeChecks, FixtureCase):
     archive, record = DATA / "format2" / "node.tar.xz", DATA / "format2" / "written.json"
 
     def test_node_has_all_data(self) -> None:
-        """A node that starts on the data has everything."""
         self.start_node(self.configuration())
         self.check_messages()
         self.check_mqtt()
         asyncio.run(asyncio.wait_for(self.check_other_files(), WAIT_S))
         self.check_webhooks(self.written["rows"])
-        self.keys()
+        self.check_node_key()
 
 
 class Format2ClusterTests(FixtureCase):
@@ -370,7 +365,6 @@ class Format2ClusterTests(FixtureCase):
     archive, record = DATA / "format2" / "cluster.tar.xz", DATA / "format2" / "cluster.json"
 
     def test_cluster_has_all_data(self) -> None:
-        """Three nodes that start on the data form the same cluster and have everything."""
         rows = dump(self.folder / "n1") + dump(self.folder / "n3")  # Each node queues its own webhook events.
         cluster = ClusterProcesses(3, **self.configuration())
         self.addCleanup(cluster.close)

@@ -71,7 +71,7 @@ class SampleCase(SynchronousTestCase):
         require("docs")
         self.all = [sample for page in (ROOT / "README.md", *pages()) for sample in samples(page)]
 
-    def of(self, language: str, page: str = "") -> list[Sample]:
+    def samples_in(self, language: str, page: str = "") -> list[Sample]:
         """Return the samples in ``language``, from one page or from all."""
         found = [each for each in self.all if each.language == language and each.place.startswith(page)]
         self.assertGreater(len(found), 1)
@@ -82,9 +82,8 @@ class WordTests(SampleCase):
     """Checks that need no node."""
 
     def test_python_samples_define_every_name(self) -> None:
-        """Every name is built in, defined or imported."""
         with tempfile.TemporaryDirectory() as folder:
-            for sample in self.of("python"):
+            for sample in self.samples_in("python"):
                 (Path(folder) / f"{identifier(sample.place)}.py").write_text(sample.code)
             command = [sys.executable, "-m", "ruff", "check", "--isolated", "--no-cache", "--select=E9,F821", folder]
             found = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -109,8 +108,7 @@ class WordTests(SampleCase):
                     self.assertIn(anchor, [re.sub(r"[^\w -]", "", each).replace(" ", "-") for each in headings], name)
 
     def test_plugin_samples_import(self) -> None:
-        """The modules in the plugin guide can be imported."""
-        for sample in self.of("python", "guides/plugins.md"):
+        for sample in self.samples_in("python", "guides/plugins.md"):
             if not sample.runs:
                 exec(compile(sample.code, sample.place, "exec"), {"__name__": "sample"})
 
@@ -122,7 +120,7 @@ class WordTests(SampleCase):
             for types in BROWSER.glob("*.d.ts"):
                 if types.name != "relay-react.d.ts":  # needs React's types; test_npm_package compiles it
                     (Path(folder) / types.name).write_text(types.read_text("utf-8"))
-            for sample in self.of("js"):
+            for sample in self.samples_in("js"):
                 code = re.sub(r'from "(https?://[^/"]+)?/relay', 'from "./relay', sample.code)
                 if re.search(r'from "(?!\./relay)', code):
                     continue  # uses a third-party client
@@ -152,14 +150,12 @@ class ReadmeTests(SampleCase):
         return done.stdout.splitlines()
 
     def test_shell_example_reads_its_message(self) -> None:
-        """The first example reads back the message that it publishes."""
         require("curl")
         published, read = map(json.loads, self.output("sh", "sh"))
         events = [(event["offset"], event["body"]) for event in read["events"]]
         self.assertEqual(events, [(published["offset"], {"text": "hello"})])
 
     def test_python_example_prints_its_comments(self) -> None:
-        """The program prints what its comments say."""
         self.assertEqual(self.output("python", sys.executable), ["room.1 {'text': 'hello'}", "6"])
 
 

@@ -43,7 +43,7 @@ class ExampleTestCase(SynchronousTestCase):
         hub: Hub = self.core.hub
         hub.local.update(self.application.providers())
         hub.local_unknown = self.application.unknown()
-        threads: Any = ThreadlessReactor()  # Any: no thread is needed here
+        threads: Any = ThreadlessReactor()  # no thread is needed here
         self.authentication = AuthenticatorChain(Auth(), threads, None, threads, self.loaded, hub.wall)
         self.core.identify = self.authentication.identify
 
@@ -51,20 +51,16 @@ class ExampleTestCase(SynchronousTestCase):
         return self.core.guest(user, **more)
 
     def body(self, message: Message) -> Any:
-        """What an answer holds."""
         self.assertEqual(message.kind, kinds.REPLY, message.body)
         return message.body.decode() if message.codec == kinds.TEXT else json.loads(message.body)
 
     def code(self, message: Message) -> int:
-        """The number of an error."""
         self.assertEqual(message.kind, kinds.ERROR)
         found: int = message.get(kinds.ERROR_CODE)
         return found
 
 
 class ChatModerationTests(ExampleTestCase):
-    """``chat_moderation.py``"""
-
     plugins = ("chat_moderation:ChatModeration",)
 
     def setUp(self):
@@ -78,27 +74,23 @@ class ChatModerationTests(ExampleTestCase):
         return guest.answer(guest.send(kinds.PUBLISH, name, body, **more))
 
     def test_listed_words_are_filtered(self):
-        """Words of the list reach nobody; other publications are as they were."""
         self.publish(self.ann, {"text": "what the Heck"})
         self.publish(self.ann, b"fine", codec=kinds.TEXT)
         self.assertEqual([m.body for m in self.eve.take(kinds.EVENT)], [b'{"text":"what the ****"}', b"fine"])
 
     def test_unreadable_body_is_refused_in_rooms(self):
-        """What cannot be read is refused, in rooms only; the others hear nothing of it."""
         for more in ({"codec": kinds.RAW}, {"codec": kinds.TEXT, "filters": (kinds.CRC32C,)}):
             self.assertEqual(self.code(self.publish(self.ann, b"heck", **more)), Refused.code)
         self.assertEqual(self.eve.take(kinds.EVENT), [])
         self.assertEqual(self.publish(self.ann, b"heck", "other", codec=kinds.RAW).kind, kinds.REPLY)
 
     def test_staff_room_rejects_other_users(self):
-        """A room for moderators refuses others."""
         seq = self.eve.send(kinds.SUBSCRIBE, "room.staff")
         self.assertEqual(self.code(self.eve.answer(seq)), Denied.code)
         seq = self.root.send(kinds.SUBSCRIBE, "room.staff")
         self.assertEqual(self.root.answer(seq).kind, kinds.REPLY)
 
     def test_muted_user_cannot_publish(self):
-        """A moderator mutes a user, who is told; until it ends the user's publications are refused."""
         seq = self.eve.send(kinds.PULL, "moderation.rooms.mute", {"user": "ann"})
         self.assertEqual(self.code(self.eve.answer(seq)), 1403)
         seq = self.root.send(kinds.PULL, "moderation.rooms.mute", {"user": "eve", "seconds": 0.0})
@@ -114,8 +106,6 @@ class ChatModerationTests(ExampleTestCase):
 
 
 class TokenEchoTests(ExampleTestCase):
-    """``token_echo.py``"""
-
     plugins = ("token_echo:TokenEcho",)
 
     def setUp(self):
@@ -128,7 +118,6 @@ class TokenEchoTests(ExampleTestCase):
         return self.ann.send(kinds.PULL, name, body, **more)
 
     def test_forged_token_is_refused(self):
-        """The token names the user; a forged one is refused, and not taken for anonymous."""
         self.assertEqual(self.ann.connection.session.user, "ann")
         self.assertEqual(self.ann.connection.session.identity.method, "token_echo")
         forged = Guest(self.core)
@@ -137,12 +126,10 @@ class TokenEchoTests(ExampleTestCase):
         self.assertRaises(Unauthenticated, self.plugin.user_of, "echo")
 
     def test_echo_returns_body_codec_and_metadata(self):
-        """Body, codec and metadata come back as they went."""
         answer = self.ann.answer(self.pull("demo.say", b"\x00\x01", codec=99, metadata={"k": "v"}))
         self.assertEqual((answer.body, answer.codec, answer.get(kinds.METADATA)), (b"\x00\x01", 99, {"k": "v"}))
 
     def test_service_calls_its_caller_back(self):
-        """The service asks its caller while the caller waits for it; other calls are answered meanwhile."""
         seq = self.pull("demo.greet")
         (asked,) = self.ann.take(kinds.PULL)
         self.assertEqual(asked.name, "name?")
@@ -151,14 +138,13 @@ class TokenEchoTests(ExampleTestCase):
         self.assertEqual(self.body(self.ann.answer(seq)), "hello Ann")
 
     def test_caller_does_not_answer(self):
-        """When the caller does not answer in time, its own call fails, and nothing is left."""
+        """The caller's own call then fails, and no state is left behind."""
         seq = self.pull("demo.greet")
         self.core.pass_time(6)
         self.assertEqual(self.ann.answer(seq).kind, kinds.ERROR)
         self.assertEqual(self.application.running, 0)
 
     def test_handler_is_cancelled_when_caller_leaves(self):
-        """When the caller leaves, the handler is cancelled."""
         self.pull("demo.greet")
         self.pull("demo.countdown", {"start": 5})
         self.assertEqual(self.application.running, 2)
@@ -167,7 +153,6 @@ class TokenEchoTests(ExampleTestCase):
         self.assertEqual((self.application.running, len(self.core.hub.sessions)), (0, 0))
 
     def test_countdown_streams_and_cancels(self):
-        """Several replies, the last without ``more``; cancelling ends them."""
         self.pull("demo.countdown", {"start": 2, "every_s": 0.1})
         self.core.pass_time(1)
         replies = self.ann.take(kinds.REPLY)
@@ -180,12 +165,10 @@ class TokenEchoTests(ExampleTestCase):
         self.assertEqual(self.ann.take()[-1].kind, kinds.ERROR)
 
     def test_login_rebinds_caller(self):
-        """A handler binds its caller to another user."""
         answer = self.ann.answer(self.pull("demo.login", self.plugin.token_for("bob").encode(), codec=kinds.TEXT))
         self.assertEqual((self.body(answer), self.ann.connection.session.user), ("bob", "bob"))
 
     def test_unknown_route_handles_its_prefix_only(self):
-        """Other names below the prefix are answered by the unknown-route method; outside it by nobody."""
         answer = self.ann.answer(self.pull("demo.nothing.here"))
         self.assertEqual(self.body(answer)["asked"], "demo.nothing.here")
         self.assertEqual(self.code(self.ann.answer(self.pull("elsewhere"))), Denied.code)

@@ -28,11 +28,10 @@ CHATS = ChannelRule(pattern="chat.*", history=ChannelHistory())
 
 
 class Page(SynchronousTestCase):
-    """All samples are one module, whose plugin is in the node."""
+    """Loads all the samples as one module, and installs its plugin."""
 
     def setUp(self) -> None:
-        """Load it."""
-        self.module: Any = ModuleType("arena_of_the_page")  # Any: what the page defines
+        self.module: Any = ModuleType("arena_of_the_page")
         self.patch(sys, "modules", {**sys.modules, self.module.__name__: self.module})
         for number, program in enumerate(re.findall(r"```python\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)):
             exec(compile(program, f"docs/guides/node-api.md:{number + 1}", "exec"), self.module.__dict__)
@@ -47,12 +46,10 @@ class Page(SynchronousTestCase):
         self.successResultOf(Deferred.fromCoroutine(self.hooks.start(self.core.node)))
         self.addCleanup(lambda: self.successResultOf(Deferred.fromCoroutine(self.hooks.stop())))
 
-    def state(self, guest: Guest) -> Any:  # Any: JSON
-        """The newest that somebody got."""
+    def latest_state(self, guest: Guest) -> Any:
         return json.loads(guest.take(kinds.EVENT)[-1].body)
 
     def test_arena_sample_works(self) -> None:
-        """Twenty states a second, input without an answer, and who is cut off is gone at once."""
         ann, bob = self.core.guest("ann", features=["resume"]), self.core.guest("bob")
         ann.send(kinds.SUBSCRIBE, "arena.state")
         ann.take()
@@ -65,14 +62,13 @@ class Page(SynchronousTestCase):
         bob.connection.receive(told)
         self.core.pass_time(0.1)
         id_ = bob.connection.session.id
-        self.assertEqual(self.state(ann)[id_], [1, 0])
+        self.assertEqual(self.latest_state(ann)[id_], [1, 0])
         self.assertEqual([each for each in bob.got if each.kind != kinds.WELCOME], [])
         bob.vanish()
         self.core.pass_time(0.1)
-        self.assertNotIn(id_, self.state(ann))
+        self.assertNotIn(id_, self.latest_state(ann))
 
     def test_lost_connection_is_reported_before_session_ends(self) -> None:
-        """A session that may be resumed is told of when its connection breaks, not when its window is over."""
         told: list[str] = []
         for name in ("session_lost", "session_resumed", "session_ended"):
             setattr(self.core.hooks, name, lambda session, *_, name=name: told.append(name))
@@ -83,7 +79,6 @@ class Page(SynchronousTestCase):
         self.assertEqual(told, ["session_lost", "session_ended"])
 
     def test_history_sample_works(self) -> None:
-        """The newest lines, and what is published goes to everybody."""
         ann = self.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "chat.1")
         for number in range(12):
@@ -95,7 +90,6 @@ class Page(SynchronousTestCase):
         self.failureResultOf(self.core.node.history("arena.state"), Unsupported)
 
     def test_messaging_sample_works(self) -> None:
-        """Told and asked by messages that are made of values."""
         ann = self.core.guest("ann")
         asking = Deferred.fromCoroutine(self.module.ask_name(self.core.node, ann.connection.session))
         hint, asked = ann.take()
@@ -104,7 +98,7 @@ class Page(SynchronousTestCase):
         self.assertEqual(self.successResultOf(asking), "Ann")
 
     def test_both_forms_of_publish(self) -> None:
-        """A channel and a value, or as in the first release a realm and a message."""
+        """``publish`` takes a channel and a value or, as in version 0.1, a realm and a message."""
         ann = self.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "c")
         ann.take()
@@ -120,16 +114,15 @@ class Page(SynchronousTestCase):
 
 
 class Client:
-    """As much of a client as the page's player uses, on a bench."""
+    """The part of the client API that the sample's player uses."""
 
     def __init__(self, bench: Bench) -> None:
         self._bench = bench
 
     async def subscribe(self, channel: str, callback: Any) -> None:
-        """It is the other player that looks."""
+        pass
 
     async def push(self, name: str, value: Any, *, ack: bool, flags: tuple[str, ...], **extras: Any) -> None:
-        """By the client's core."""
         from relay.client.events import compose
 
         assert not ack

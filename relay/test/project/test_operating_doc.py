@@ -20,8 +20,6 @@ from relay.test.support.requirements import require
 
 
 class CopyCase(SynchronousTestCase):
-    """``folder`` is the test's own."""
-
     def setUp(self) -> None:
         require("docs")
         self.folder = Path(tempfile.mkdtemp(prefix="relay-operating-"))
@@ -29,10 +27,7 @@ class CopyCase(SynchronousTestCase):
 
 
 class InitTests(CopyCase):
-    """``relay init`` and the token that is made from it."""
-
     def test_init_writes_private_valid_configuration(self) -> None:
-        """A configuration without a mistake, that nobody else may read, each time with another secret."""
         runner = CliRunner()
         secrets = set()
         for name in ("one.yaml", "other.yaml"):
@@ -68,7 +63,6 @@ class InitTests(CopyCase):
         self.assertEqual(addresses, [each.address for each in config_load.load(None, {}).listeners])
 
     def test_token_has_only_requested_permission(self) -> None:
-        """``relay token --user ann --publish 'room.*'`` prints a token with that permission alone."""
         file = str(self.folder / "relay.yaml")
         runner = CliRunner()
         runner.invoke(cli, ["init", file])

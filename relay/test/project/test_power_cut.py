@@ -24,19 +24,16 @@ DIE = "\nos.kill(os.getpid(), signal.SIGKILL)\n"
 
 
 class PowerCuts(SynchronousTestCase):
-    """Programs in a process of their own, killed by themselves at a known place."""
-
     def setUp(self):
-        """A directory to write to and one for the log."""
-        self.place = Path(tempfile.mkdtemp())
-        self.addCleanup(shutil.rmtree, self.place)
-        self.data = self.place / "data"
+        self.directory = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, self.directory)
+        self.data = self.directory / "data"
         self.data.mkdir()
-        self.log = self.place / "log"
-        self.library = power_cut.build(self.place)
+        self.log = self.directory / "log"
+        self.library = power_cut.build(self.directory)
 
-    def die(self, program: str) -> None:
-        """Run ``program`` to the point at which it kills itself."""
+    def run_and_crash(self, program: str) -> None:
+        """Run ``program`` in a child process that kills itself at the end."""
         env = power_cut.environment(self.library, self.data, self.log)
         ran = subprocess.run(
             [sys.executable, "-c", WRITER + program + DIE, str(self.data)], env=env, capture_output=True, check=False
@@ -44,12 +41,10 @@ class PowerCuts(SynchronousTestCase):
         self.assertEqual((ran.returncode, ran.stderr), (-9, b""))
 
     def contents(self) -> dict[str, bytes]:
-        """All files."""
         return {path.name: path.read_bytes() for path in self.data.iterdir()}
 
     def test_unsynced_bytes_are_lost(self):
-        """Bytes, overwritten and appended, and sizes go back to the last sync."""
-        self.die("""
+        self.run_and_crash("""
 f = os.open("a", os.O_RDWR | os.O_CREAT); os.write(f, b"synced"); os.fdatasync(f); directory()
 os.pwrite(f, b"XX", 2); os.write(f, b" and more"); os.ftruncate(f, 3)
 g = os.open("b", os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.write(g, b"never")
@@ -61,8 +56,7 @@ with open("a", "ab") as h: h.write(b"tail")
         self.assertEqual((report.syncs, report.lost), (2, 6))
 
     def test_name_changes_need_directory_sync(self):
-        """Names removed and replaced without a sync of the directory come back; with one they stay."""
-        self.die("""
+        self.run_and_crash("""
 for name in "abc":
     with open(name, "wb") as f: f.write(name.encode()); f.flush(); os.fsync(f.fileno())
 directory()
@@ -76,12 +70,11 @@ os.rename("new", "d")
         self.assertEqual(self.contents(), {"b": b"b", "c": b"c", "new": b"new"})
 
     def test_unsynced_sectors_may_partly_survive(self):
-        """What was not synced may be there in part, sector by sector, in any order; what was is there in whole."""
         seen = set()
         for seed in range(12):
             shutil.rmtree(self.data)
             self.data.mkdir()
-            self.die("""
+            self.run_and_crash("""
 f = os.open("a", os.O_RDWR | os.O_CREAT); os.write(f, b"A" * 2048); os.fsync(f); directory()
 os.pwrite(f, b"B" * 1536, 512)
 """)
@@ -94,12 +87,12 @@ os.pwrite(f, b"B" * 1536, 512)
         self.assertGreater(len(seen), 3)
 
     def test_sqlite_needs_sync_to_survive(self):
-        """SQLite with ``synchronous=FULL`` keeps what it committed; with OFF it does not: the model has teeth."""
+        """With ``synchronous=OFF``, commits are lost. This shows that the simulator can detect missing syncs."""
         kept = {}
         for level in ("FULL", "OFF"):
             shutil.rmtree(self.data)
             self.data.mkdir()
-            self.die(f"""
+            self.run_and_crash(f"""
 d = sqlite3.connect("x.db", isolation_level=None)
 d.execute("PRAGMA journal_mode=WAL"); d.execute("PRAGMA synchronous={level}"); d.execute("CREATE TABLE t (n)")
 for n in range(20): d.execute("INSERT INTO t VALUES (?)", (n,))
@@ -117,8 +110,8 @@ d.execute("BEGIN"); d.execute("INSERT INTO t VALUES (99)")
         self.assertLess(len(kept["OFF"]), 20)
 
     def test_shared_mapping_makes_cut_fail(self):
-        """A file mapped for shared writing makes the cut refuse, rather than prove nothing."""
-        self.die("""
+        """The simulator cannot track such writes, so it fails instead of passing wrongly."""
+        self.run_and_crash("""
 import mmap
 f = os.open("a", os.O_RDWR | os.O_CREAT); os.write(f, bytes(4096)); m = mmap.mmap(f, 4096); m[:3] = b"abc"
 """)

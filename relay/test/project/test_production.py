@@ -39,8 +39,6 @@ SYSTEMD = DEPLOY / "systemd"
 
 
 class Production(SynchronousTestCase):
-    """One node as the files describe it."""
-
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-production-"))
         self.addCleanup(shutil.rmtree, self.folder)
@@ -50,8 +48,7 @@ class Production(SynchronousTestCase):
         self.backend, self.operator = re.findall(r"relay_[\w-]{43}", printed)
         self.admin = free_port()
 
-    def node(self) -> NodeProcess:
-        """With the example's configuration."""
+    def start_node(self) -> NodeProcess:
         config: dict[str, Any] = yaml.safe_load((self.folder / "relay.yaml").read_text())
         node = NodeProcess()
         self.addCleanup(node.close)
@@ -65,13 +62,12 @@ class Production(SynchronousTestCase):
         return node.start()
 
     def token(self, *words: str) -> str:
-        """What the ten lines print."""
+        """Return a token from the example's script."""
         command = [sys.executable, str(PRODUCTION / "make_token.py"), str(self.key), *words]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
     def test_node_behind_nginx_enforces_tokens(self) -> None:
-        """Who has a token comes in through nginx and TLS, may do what the file says, and nobody else."""
-        node = self.node()
+        node = self.start_node()
         port, plain = free_port(), free_port()
         certificate, key = make_certificate(str(self.folder))
         live = "/etc/letsencrypt/live/relay.example.org"
@@ -149,18 +145,17 @@ class Production(SynchronousTestCase):
         return done.stdout
 
     def test_alerts_use_existing_metrics(self) -> None:
-        """Every metric that an alert looks at is one of a node or of a cluster."""
-        node = self.node()
+        node = self.start_node()
         groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
-        there = {re.split(r"[{ ]", line)[2] if line.startswith("# TYPE") else "" for line in _page(node).splitlines()}
+        exported = {
+            re.split(r"[{ ]", line)[2] if line.startswith("# TYPE") else "" for line in _metrics_text(node).splitlines()
+        }
         for group in groups[:2]:
             for rule in group["rules"]:
                 names = set(re.findall(r"\b(?:relay|process)_\w+", rule["expr"]))
-                self.assertEqual({name for name in names if name not in there}, set(), rule["alert"])
+                self.assertEqual({name for name in names if name not in exported}, set(), rule["alert"])
 
     def test_dashboard_uses_existing_metrics(self) -> None:
-        """Every metric and label that the dashboard of Grafana asks for is one of a node in a cluster, and Prometheus
-        understands what it asks."""
         port = free_port()
         address = f"tcp:127.0.0.1:{port}"
         node = NodeProcess(
@@ -174,8 +169,8 @@ class Production(SynchronousTestCase):
             }
         )
         self.addCleanup(node.close)
-        page = _page(node.start())
-        there = {line.split()[2] for line in page.splitlines() if line.startswith("# TYPE")}
+        page = _metrics_text(node.start())
+        exported = {line.split()[2] for line in page.splitlines() if line.startswith("# TYPE")}
         labels: dict[str, set[str]] = {}
         for name, found in re.findall(r"^(\w+)\{(.*)\}", page, re.MULTILINE):
             labels.setdefault(name, set()).update(re.findall(r'(\w+)="', found))
@@ -186,7 +181,7 @@ class Production(SynchronousTestCase):
         self.assertGreater(len(asked), 30)
         for title, expression in asked:
             names = set(re.findall(r"\b(?:relay|process)_\w+", expression))
-            self.assertEqual({name for name in names if name.removesuffix("_bucket") not in there}, set(), title)
+            self.assertEqual({name for name in names if name.removesuffix("_bucket") not in exported}, set(), title)
             wanted = set(re.findall(r"(\w+)=", expression))
             wanted.update(*(each.split(", ") for each in re.findall(r"by \((.*?)\)", expression)))
             known = set().union(*(labels.get(name, wanted) for name in names)) | {"instance", "alertname", "alertstate"}
@@ -201,7 +196,6 @@ class Production(SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def test_promtool_accepts_rules_and_alerts_fire(self) -> None:
-        """Prometheus takes rules and configuration, and the alerts come and go as they should on one node."""
         promtool = require("promtool")
         for name in ("alerts.yaml", "prometheus.yaml"):
             shutil.copy(MONITORING / name, self.folder)
@@ -211,7 +205,6 @@ class Production(SynchronousTestCase):
             self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def test_systemd_accepts_unit(self) -> None:
-        """systemd takes the unit."""
         analyze = require("systemd-analyze")
         text = (SYSTEMD / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
         unit = self.folder / "relay.service"
@@ -228,21 +221,20 @@ class Production(SynchronousTestCase):
             self.assertEqual({Path(each).parent for each in sockets}, {Path("/run", directory)}, page)
 
     def test_logrotate_rules_rotate_log(self) -> None:
-        """logrotate takes its file, and relay begins a new log with its next line."""
         logrotate = require("logrotate")
         log = self.folder / "relay.log"
-        node = self.node()
+        node = self.start_node()
         text = (SYSTEMD / "logrotate").read_text().replace("/var/log/relay/*.log", str(log))
         rules = self.folder / "rules"
         rules.write_text(text.replace("su relay relay", "su root root"))
         command = [logrotate, "--force", "--state", str(self.folder / "state"), str(rules)]
         subprocess.run(command, capture_output=True, text=True, check=True)
         self.assertTrue(log.with_suffix(".log.1").exists())
-        node.signal(signal.SIGHUP)  # something to be written
+        node.signal(signal.SIGHUP)  # makes the node log a line
         node.wait_until(log.exists)
 
 
-def _page(node: NodeProcess) -> str:
+def _metrics_text(node: NodeProcess) -> str:
     with urllib.request.urlopen(f"{node.page}metrics", timeout=10) as answer:
         text: str = answer.read().decode()
     return text

@@ -38,27 +38,24 @@ EPOLL_RATIO = 1.3
 BARE_RATIO = 0.35
 ROUNDS = 3
 SECONDS = 0.5
-OUTLASTS_S = 2.0
-"""For a load that must deliver something, though a busy machine lets a process stand still."""
+LONG_ENOUGH_S = 2.0
+"""Long enough for a load to deliver something, even if a busy host stalls a process."""
 ONE_TO_ONE = {"connections": 50, "window": 50}
 
 
 def cpu_us(server: Server, load: Load) -> float:
-    """The node's processor time for one delivery."""
+    """Return the server's CPU time per delivery."""
     result = run(attrs.evolve(load, seconds=SECONDS, warmup=0.1), server.pid)
     assert result.cpu_us, result
     return result.cpu_us
 
 
 class QuickBench(SynchronousTestCase):
-    """The two ratios below which something has gone wrong."""
-
     def setUp(self):
         require("uvloop", "procfs", "go")
 
     def test_cpu_cost_ratios_meet_targets(self):
-        """A push costs the node on epoll at least 1.3 times what it costs it on relay's reactor, and a call to a
-        handler at most 1 / 0.35 of what it costs a server that only echoes."""
+        """Compares a push on relay's reactor with one on epoll, and a handler call with a server that only echoes."""
         by_reactor, by_bare = [], []
         with node("uv") as ours, node("epoll") as theirs, bare_echo("uv") as bare:
             for _ in range(ROUNDS):
@@ -68,16 +65,13 @@ class QuickBench(SynchronousTestCase):
                 (call,) = loads("echo", ours.addresses["tcp"])
                 (echo,) = loads("echo", bare.addresses["tcp"], dialect="bare")
                 by_bare.append(cpu_us(bare, echo) / cpu_us(ours, call))
-        # The best of the rounds: what else runs here can make a round look worse, hardly better.
+        # Use the best round, because other load on the host mostly makes a round look worse.
         self.assertGreaterEqual(max(by_reactor), EPOLL_RATIO, by_reactor)
         self.assertGreaterEqual(max(by_bare), BARE_RATIO, by_bare)
 
 
 class Generators(SynchronousTestCase):
-    """Both generators drive a node through the workloads that they know."""
-
     def test_every_workload_runs_without_errors(self):
-        """Every workload delivers something, in both forms and on every transport, without an error."""
         require("go")
         cases = [(name, "tcp", "relay") for name in NAMES]
         cases += [("one-to-one", "unix", "relay-json"), ("echo", "ws", "relay"), ("rpc", "ws", "relay-json")]
@@ -87,8 +81,8 @@ class Generators(SynchronousTestCase):
                 if name == "channels":
                     small["channels"] = 20
                 if name in ("queue", "durable"):
-                    small["seconds"] = 1.0  # its first answer is a commit away
-                for longer in (1, 10, 6):  # a machine that is busy may give nobody a turn in so short a time
+                    small["seconds"] = 1.0  # the first response waits for a commit
+                for longer in (1, 10, 6):  # a busy host may deliver nothing in the shorter runs
                     small["seconds"] *= longer
                     found = run_all(loads(name, server.addresses[transport], dialect=dialect, **small), server.pid)
                     delivered = found.count or name == "idle"
@@ -97,29 +91,36 @@ class Generators(SynchronousTestCase):
                 self.assertTrue(delivered and not found.errors, (name, transport, dialect, found))
 
     def test_compiled_generator_is_chosen_when_possible(self):
-        """The compiled generator takes what it speaks, also at URLs with a query, and no secure channel."""
         compiled = ("tcp://h:1", "unix:///s", "ws://h/ws", "ws://h/socket.io/?EIO=4&transport=websocket")
         python = ("kcp://h:1", "quic://h:1", "tcp://h:1?key=abc", "unix:///s?prefer=1&key=abc")
         self.assertEqual([generator.compiled_for(each) for each in compiled], [True] * 4)
         self.assertEqual([generator.compiled_for(each) for each in python], [False] * 4)
 
     def test_python_generator_gives_same_result_format(self):
-        """The generator in Python gives results of the same form."""
         self.patch(generator, "generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
         with node() as server:
             for name in ("echo", "fan-out", "one-to-one", "queue", "durable"):
-                (load,) = loads(name, server.addresses["tcp"], connections=5, seconds=OUTLASTS_S, warmup=0.05)
+                (load,) = loads(name, server.addresses["tcp"], connections=5, seconds=LONG_ENOUGH_S, warmup=0.05)
                 result = run(load, server.pid)
                 self.assertTrue(result.count and not result.errors and result.latency_us["p50"], (name, result))
             with self.assertRaises(LoadFailed):
                 run(Load("spread", server.addresses["tcp"]))
 
     def test_bench_command_measures_running_node(self):
-        """``relay bench`` measures a node that runs already, and writes an object and a plot."""
         with contextlib.ExitStack() as stack:
             server = stack.enter_context(node())
             plot = self.mktemp()
-            options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "4", "--json", "--plot", plot]
+            options = [
+                "--seconds",
+                str(LONG_ENOUGH_S),
+                "--warmup",
+                "0.05",
+                "--connections",
+                "4",
+                "--json",
+                "--plot",
+                plot,
+            ]
             result = CliRunner().invoke(bench, ["echo", "--url", server.addresses["tcp"], *options])
         self.assertIsNone(result.exception, result.output)
         found = json.loads(result.stdout.splitlines()[-1])
@@ -128,9 +129,8 @@ class Generators(SynchronousTestCase):
         ElementTree.fromstring(Path(plot).read_text("utf-8"))
 
     def test_other_transports_use_client_library(self):
-        """Over a transport that the compiled generator does not speak the one in Python uses the client library."""
         for transport in ("secure", "udps"):
-            options = ["--seconds", str(OUTLASTS_S), "--warmup", "0.05", "--connections", "3", "--json"]
+            options = ["--seconds", str(LONG_ENOUGH_S), "--warmup", "0.05", "--connections", "3", "--json"]
             result = CliRunner().invoke(bench, ["echo", "--transport", transport, *options])
             self.assertIsNone(result.exception, result.output)
             found = json.loads(result.stdout.splitlines()[-1])
@@ -140,7 +140,6 @@ class Generators(SynchronousTestCase):
         self.assertIsInstance(refused.exception, ConfigError)
 
     def test_load_is_divided_among_processes(self):
-        """Several processes share the connections and the rate, and have names of their own."""
         found = loads("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
         self.assertEqual([each.connections for each in found], [25] * 4)
         self.assertEqual(sum(each.rate for each in found), 10.0)
@@ -148,10 +147,8 @@ class Generators(SynchronousTestCase):
 
 
 class Reached(SynchronousTestCase):
-    """The workloads that say what must be reached."""
-
     def figures(self, *arguments: str) -> dict[str, dict[str, Any]]:
-        """What the command prints as an object, by name."""
+        """Run ``relay bench``, and return its figures by name."""
         result = CliRunner().invoke(bench, [*arguments, "--json"])
         self.assertIsNone(result.exception, result.output)
         found = json.loads(result.stdout.splitlines()[-1])
@@ -159,13 +156,11 @@ class Reached(SynchronousTestCase):
         return {each["name"]: each for each in found["figures"]}
 
     def test_history_cost_is_measured(self):
-        """A publication in a channel with history costs more than one without, and both cost something."""
         found = history.cost(1, True, 15)
         self.assertGreater(found.kept_us, found.plain_us)
         self.assertGreater(found.plain_us, 0)
 
     def test_durable_publications_are_measured(self):
-        """Publications were answered, in commits that were counted, and the bare file was written to as well."""
         require("go")
         self.patch(durable, "ROUND_S", 10.0)
         for name in ("MANY_S", "ONE_S", "BARE_S"):
@@ -179,7 +174,6 @@ class Reached(SynchronousTestCase):
         self.assertGreater(found["durable publish, one publisher, p50 relative to plain SQLite"]["value"], 0)
 
     def test_stored_data_is_recovered(self):
-        """All publications are recovered, and a message of the last queue comes out of a node that was just started."""
         self.patch(recovery, "PUBLICATIONS", 700)
         self.patch(recovery, "QUEUES", 1500)
         found = {**self.figures("recovery"), **self.figures("queues")}
@@ -187,21 +181,18 @@ class Reached(SynchronousTestCase):
             self.assertGreater(found[name]["value"], 0)
 
     def test_api_publications_are_measured(self):
-        """Every publication was answered, by each way, and cost something."""
         found = self.figures("api", "--seconds", "1")
         self.assertEqual(len(found), 6)
         for name, each in found.items():
             self.assertGreater(each["value"], 0, name)
 
     def test_dialect_echoes_are_measured(self):
-        """Each frame of each side came back, and cost something."""
         with dialects.serving("auto") as server:
             for _, *sides, size, _ in dialects.COMPARED:
                 for each in sides:
                     self.assertGreater(dialects.cost_us(server, each, size, 2, 2, 0), 0)
 
     def test_targets_are_compared_in_right_direction(self):
-        """A bound is met on its own side."""
         self.assertEqual([Measurement("", 2, "", most).met for most in (1, 2, None)], [False, True, None])
         self.assertEqual([Measurement("", 2, "", None, {}, least).met for least in (3, 2)], [False, True])
         self.assertIn("at least 3: missed", Measurement("", 2, "", None, {}, 3).line())
@@ -211,7 +202,7 @@ class OlderCheckouts(SynchronousTestCase):
     """``bench/compare --beside`` starts an older checkout with this checkout's configuration."""
 
     def test_plugin_path_works_in_older_checkouts(self):
-        """The configured plugin is in a module that f7e17f4 had, and is still the echo plugin here."""
+        """The configured echo plugin is in a module that every released version has."""
         config, _ = node_config(Path(self.mktemp()), "uv")
         (reference,) = config["handlers"]["plugins"]
         self.assertIn(reference.partition(":")[0], json.loads((DATA / "public2.json").read_text())["programs"])
@@ -219,8 +210,6 @@ class OlderCheckouts(SynchronousTestCase):
 
 
 class Figures(SynchronousTestCase):
-    """Percentiles and plots."""
-
     @given(st.lists(st.integers(0, 10**12), min_size=1, max_size=50), st.floats(0.01, 1.0))
     def test_percentiles_are_within_one_bucket(self, values: list[int], part: float):
         """Each percentile of the log histogram is the exact one, or at most 1.6 % (one bucket) above."""
@@ -231,7 +220,6 @@ class Figures(SynchronousTestCase):
         self.assertTrue(exact - 1 <= found <= exact * 65 / 64 + 2, (exact, found))
 
     def test_chart_is_well_formed(self):
-        """A chart is well-formed whatever the names are, and every point is inside of it."""
         for log in (False, True):
             svg = chart("a < b & c", "x", "y", {"<one>": [(1, 5), (1000, 70)], "two": [(3, 0.5)]}, log, log)
             root = ElementTree.fromstring(svg)
@@ -244,7 +232,6 @@ class Figures(SynchronousTestCase):
             chart("", "", "", {})
 
     def test_server_and_load_get_separate_cores(self):
-        """Server and load have a core of their own where there are two."""
         usable = os.sched_getaffinity(0)
         server, load = cores()
         self.assertTrue(server <= usable and load <= usable)

@@ -15,8 +15,6 @@ from relay.test.support.requirements import require
 
 
 class CompareTests(SynchronousTestCase):
-    """The command's selection of rows, results and exit status."""
-
     def compare(self, *arguments):
         """Run the command, and return the finished process and the path of its JSON file."""
         path = Path(self.mktemp()).absolute()
@@ -62,7 +60,6 @@ class CompareTests(SynchronousTestCase):
         self.assertGreater(row["median"], 0)
 
     def test_unknown_row_is_rejected(self):
-        """The error names the unknown row and the known ones."""
         done, _ = self.compare("--only", "stream,nonsense")
         self.assertEqual(done.returncode, 2)
         self.assertRegex(done.stderr, "unknown name nonsense; choose from production, .*fan-out")

@@ -15,10 +15,7 @@ from relay.test.support.requirements import require
 
 
 class RaftBenchTests(SynchronousTestCase):
-    """The command."""
-
     def test_each_installed_cluster_is_measured(self):
-        """Writes are acknowledged by each cluster; what is not installed is named as missing."""
         require("go")  # for the load generator
         words = ["raft", "--window=20", "--seconds=0.5", "--warmup=0.1", "--rounds=1", "--json"]
         found = shutil.which
@@ -37,7 +34,6 @@ class RaftBenchTests(SynchronousTestCase):
         self.assertEqual(len(lines), 4)
 
     def test_rounds_are_summarized_by_median(self):
-        """Of several rounds the medians count, and the spread of the rates is kept."""
         cell = {"p50_ms": 1.0, "p99_ms": 2.0, "cpu_us": 3.0, "generator_cpu_us": None, "errors": 0, "first_error": ""}
         found = raft._median([{**cell, "rate": rate} for rate in (5.0, 1.0, 3.0)])
         self.assertEqual((found["rate"], found["rate_min"], found["rate_max"]), (3.0, 1.0, 5.0))

@@ -29,10 +29,10 @@ PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 class Choice(SynchronousTestCase):
-    """Of a node in zone a of the north."""
+    """The node is in zone ``a`` of the region ``north``."""
 
     def chosen(self, count: int, *instances: Instance) -> str:
-        """The addresses of so many calls."""
+        """Return the addresses chosen for ``count`` calls, joined into one string."""
         known = InstanceBalancer("a", "north")
         known.update(instances)
         for each in known.known.values():
@@ -40,13 +40,15 @@ class Choice(SynchronousTestCase):
         return "".join(found.instance.address for _ in range(count) if (found := known.choose()))
 
     def test_choices_follow_weights(self):
-        """As often as they say, and spread."""
         found = self.chosen(12, Instance("x", 3), Instance("y", 2), Instance("z"), Instance("0", 0))
         self.assertEqual(Counter(found), {"x": 6, "y": 4, "z": 2})
         self.assertNotIn("xxx", found)
 
     def test_nearest_healthy_instance_is_preferred(self):
-        """The zone, else the region, else any; not who drains or is ill; a zone of another region is not this one."""
+        """The same zone comes first, then the same region.
+
+        A zone with the same name in another region does not count.
+        """
         far, region = Instance("f", zone="a", region="south"), Instance("r", zone="b", region="north")
         ill, drains = Instance("ill", zone="a"), Instance("d", zone="a", draining=True)
         self.assertEqual(self.chosen(2, far, region, Instance("z", zone="a")), "zz")
@@ -55,22 +57,18 @@ class Choice(SynchronousTestCase):
         self.assertEqual(self.chosen(2, ill, drains), "")
 
 
-class Listed:
-    """As much of a catalog as a provider needs: what the test says."""
+class FakeCatalog:
+    """A catalog whose instances the test sets."""
 
     def __init__(self) -> None:
         self.all: list[Instance] = []
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """Those."""
         return self.all
 
 
 class Fairness(SynchronousTestCase):
-    """Calls that a service is slow to answer."""
-
     def test_one_user_cannot_take_all_call_slots(self):
-        """One user leaves room for others, and has its share again when a call has ended."""
         core = Core()
         held: list[Deferred[tuple[bytes, int]]] = []
 
@@ -79,8 +77,8 @@ class Fairness(SynchronousTestCase):
             return await held[-1]
 
         service = OutsideService(name="s", procedures=(ServiceProcedure(name="p", path="/p"),), calls_max=10)
-        listed: Any = Listed()
-        provider = ServiceProvider(service, Registry(kind="etcd"), listed, SimpleNamespace(call=call), core.clock)
+        catalog: Any = FakeCatalog()
+        provider = ServiceProvider(service, Registry(kind="etcd"), catalog, SimpleNamespace(call=call), core.clock)
         provider.instances.update([Instance("x")])
         provider.instances.known["x"].healthy = True
 
@@ -98,45 +96,39 @@ class Fairness(SynchronousTestCase):
 
 
 class Calling(WithServers):
-    """Calls over loopback."""
-
-    async def provide(self, paths: list[str], addresses: list[str], **settings: Any) -> None:
-        """Procedures that are named as their paths."""
+    async def start_provider(self, paths: list[str], addresses: list[str], **settings: Any) -> None:
+        """Start a provider with one procedure per path, named after the path."""
         procedures = tuple(ServiceProcedure(name=each, path=each) for each in paths)
         service = OutsideService(name="s", procedures=procedures, **{"timeout_s": 120.0} | settings)
-        listed: Any = Listed()
-        self.listed = listed
-        self.listed.all = [Instance(each) for each in addresses]
+        catalog: Any = FakeCatalog()
+        self.catalog = catalog
+        self.catalog.all = [Instance(each) for each in addresses]
         section = Registry(kind="etcd", look_s=0.05, timeout_s=60, instances_max=2)
-        self.provider = ServiceProvider(service, section, listed, calls_for(service, self.reactor), self.reactor)
+        self.provider = ServiceProvider(service, section, catalog, calls_for(service, self.reactor), self.reactor)
         core = Core()
         core.guest("jörg")
         (self.session,) = core.hub.sessions.values()
         self.provider.start()
 
-    def begin(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> FakeAnswer:
-        """A call."""
+    def start_call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> FakeAnswer:
         answer = FakeAnswer()
         message = Message(kinds.PULL, name, body, codec, 0, 1, {kinds.TRACEPARENT: PARENT})
         self.provider.pull(self.session, message, answer)
         return answer
 
-    async def end(self, answer: FakeAnswer) -> Any:
-        """How it ends."""
+    async def outcome_of(self, answer: FakeAnswer) -> Any:
+        """Wait for a call to finish, and return its error or its body and codec."""
         await self.until(lambda: answer.done)
         return answer.error or answer.replies[0][:2]
 
     async def call(self, name: str, body: bytes = b"", codec: int = kinds.RAW) -> Any:
-        """Both."""
-        return await self.end(self.begin(name, body, codec))
+        return await self.outcome_of(self.start_call(name, body, codec))
 
-    async def usable(self, count: int) -> None:
-        """Until so many instances get calls."""
+    async def wait_for_usable_instances(self, count: int) -> None:
         await self.until(lambda: len(self.provider.instances.usable()) == count)
 
     def test_http_service_calls_skip_unreachable_instance(self):
-        """Bodies, who calls, errors; an instance that is not reached is passed over, one that has the call is not asked
-        twice; limits; health; one that drains ends its calls."""
+        """A call that reached an instance is not retried. Also covers errors, limits, health checks and draining."""
         held: list[Any] = []
         health = [200]
 
@@ -152,8 +144,8 @@ class Calling(WithServers):
         async def body() -> None:
             address = f"127.0.0.1:{self.reactor.listenTCP(0, self.site(answer), interface='127.0.0.1').getHost().port}"
             paths = ["/echo", "/who", "/busy", "/hold"]
-            await self.provide(paths, [self.closed_port(), address, "beyond-the-limit"], reply_bytes_max=100)
-            await self.usable(2)
+            await self.start_provider(paths, [self.closed_port(), address, "beyond-the-limit"], reply_bytes_max=100)
+            await self.wait_for_usable_instances(2)
             self.assertEqual(await self.call("/echo", b"[1]", kinds.JSON), (b"[1]", kinds.JSON))
             self.assertEqual((await self.call("/who"))[0], f"j%C3%B6rg {PARENT}".encode())
             busy = await self.call("/busy", b"later")
@@ -161,29 +153,29 @@ class Calling(WithServers):
             self.assertIn("more than 100 bytes", str(await self.call("/echo", bytes(101))))
             await self.provider.stop()
 
-            await self.provide(paths, [address], health="/health", calls_max=2)
-            await self.usable(1)
-            lost = self.begin("/hold")
+            await self.start_provider(paths, [address], health="/health", calls_max=2)
+            await self.wait_for_usable_instances(1)
+            lost = self.start_call("/hold")
             await self.until(lambda: held)
-            kept = self.begin("/hold")
+            kept = self.start_call("/hold")
             self.assertIsInstance(await self.call("/echo"), errors.Full)
             await self.until(lambda: len(held) == 2)
             held[0].transport.abortConnection()
-            self.assertEqual((await self.end(lost)).outcome, "unknown")
+            self.assertEqual((await self.outcome_of(lost)).outcome, "unknown")
             for health[0], count in ((500, 0), (200, 1)):
-                await self.usable(count)
-            self.listed.all = [Instance(address, draining=True)]
-            await self.usable(0)
+                await self.wait_for_usable_instances(count)
+            self.catalog.all = [Instance(address, draining=True)]
+            await self.wait_for_usable_instances(0)
             self.assertIsInstance(await self.call("/echo"), errors.NoProvider)
             held[1].finish()
-            self.assertEqual((await self.end(kept), len(held)), ((b"", kinds.RAW), 2))
+            self.assertEqual((await self.outcome_of(kept), len(held)), ((b"", kinds.RAW), 2))
             self.assertEqual(self.provider.outcomes, {"answered": 1, "failed": 0, "lost": 1, "refused": 2})
             await self.provider.stop()
 
         self.drive(body)
 
     def grpc_server(self) -> str:
-        """One that takes four calls at once on a connection; its address."""
+        """Start a server that accepts four concurrent calls per connection, and return its address."""
         self.release, self.health = threading.Event(), [b"\x08\x01"]
         self.holding: list[Any] = []
         self.addCleanup(self.release.set)
@@ -209,37 +201,38 @@ class Calling(WithServers):
         return f"127.0.0.1:{port}"
 
     def test_grpc_service_calls_work_end_to_end(self):
-        """Messages beyond the windows of HTTP/2, more calls than streams, errors, cancel, health; a server that stops
-        with grace answers what it has."""
+        """Covers messages larger than the HTTP/2 window, more calls than streams, cancellation and graceful shutdown."""
         address = self.grpc_server()
 
         async def body() -> None:
             paths = [f"/t/{each}" for each in ("Echo", "Who", "Fail", "Hold", "None")]
             addresses = [self.closed_port(), address]
-            await self.provide(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
-            await self.usable(1)
+            await self.start_provider(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
+            await self.wait_for_usable_instances(1)
             for size in (0, 300_000):
                 self.assertEqual(await self.call("/t/Echo", bytes(size)), (bytes(size), kinds.PROTOBUF))
             self.assertIn("more than 300000 bytes", str(await self.call("/t/Echo", bytes(300_001))))
-            many = [self.begin("/t/Echo", b"%d" % number) for number in range(20)]
-            self.assertEqual([(await self.end(each))[0] for each in many], [b"%d" % number for number in range(20)])
+            many = [self.start_call("/t/Echo", b"%d" % number) for number in range(20)]
+            self.assertEqual(
+                [(await self.outcome_of(each))[0] for each in many], [b"%d" % number for number in range(20)]
+            )
             self.assertEqual((await self.call("/t/Who"))[0], b"j%C3%B6rg")
             failed = await self.call("/t/Fail")
             self.assertEqual((failed.app_code, str(failed)), (1005, "kein Kunde ö"))
             self.assertEqual((await self.call("/t/None", bytes(200_000))).app_code, 1012)
             self.assertIsInstance(await self.call("/t/Echo", b"{}", kinds.JSON), errors.BadBody)
             for self.health[0], count in ((b"\x08\x02", 0), (b"\x08\x01", 1)):
-                await self.usable(count)
-            cancelled = self.begin("/t/Hold")
+                await self.wait_for_usable_instances(count)
+            cancelled = self.start_call("/t/Hold")
             await self.until(lambda: self.holding)
             cancelled.cancel()
             await self.until(lambda: not self.holding[0].is_active())
-            kept = self.begin("/t/Hold")
+            kept = self.start_call("/t/Hold")
             await self.until(lambda: len(self.holding) == 2)
             self.server.stop(120)
-            await self.usable(0)
+            await self.wait_for_usable_instances(0)
             self.release.set()
-            self.assertEqual((await self.end(kept))[0], b"late")
+            self.assertEqual((await self.outcome_of(kept))[0], b"late")
             await self.provider.stop()
 
         self.drive(body)

@@ -30,39 +30,35 @@ CALLER = "00f067aa0ba902b7"
 WAIT_S = 30.0
 
 
-class Hook:
-    """A webhook's receiver; ``taken``: header ``traceparent`` and events of each request."""
+class WebhookReceiver:
+    """Records the ``traceparent`` header and the events of each webhook request."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[str, list[dict[str, Any]]]] = []
+        self.deliveries: list[tuple[str, list[dict[str, Any]]]] = []
         hook = self
 
         class Request(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                hook.taken.append((self.headers.get("traceparent", ""), body["events"]))
+                hook.deliveries.append((self.headers.get("traceparent", ""), body["events"]))
                 self.send_response(204)
                 self.end_headers()
 
             def log_message(self, format: str, *args: object) -> None:
-                """Nothing."""
+                pass
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Request)
         self.url = f"http://127.0.0.1:{self.server.server_port}/"
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def close(self) -> None:
-        """The end."""
         self.server.shutdown()
         self.server.server_close()
 
 
 class ProcessTests(SynchronousTestCase):
-    """The whole way."""
-
-    def begin(self, **tracing: Any) -> None:
-        """Start a node."""
-        self.collector, self.hook = SpanCollector(), Hook()
+    def start_node(self, **tracing: Any) -> None:
+        self.collector, self.hook = SpanCollector(), WebhookReceiver()
         self.addCleanup(self.collector.close)
         self.addCleanup(self.hook.close)
         self.node = NodeProcess(
@@ -84,12 +80,10 @@ class ProcessTests(SynchronousTestCase):
         self.addCleanup(self.node.close)
         self.node.start()
 
-    def names(self) -> set[str]:
-        """The channels of publications with a span."""
+    def traced_channels(self) -> set[str]:
         return {each.attributes["messaging.destination.name"] for each in self.collector.named("accept publish")}
 
     def post(self, path: str, **headers: str) -> None:
-        """Ask the API."""
         request = urllib.request.Request(
             self.node.page + f"api/v1/{path}", b'{"text":"hi"}', {"Content-Type": "application/json", **headers}
         )
@@ -97,8 +91,8 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(answer.status, 200)
 
     def test_all_steps_share_one_trace(self):
-        """Each step is a part of what caused it, and what the log and the webhook say has the trace's id."""
-        self.begin(one_in=0)
+        """Each span is a child of its cause, and the log and the webhook carry the trace ID."""
+        self.start_node(one_in=0)
         provider = TracerProvider(resource=Resource({"service.name": "shop"}), shutdown_on_exit=False)
         provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(self.collector.url)))
         self.addCleanup(provider.shutdown)
@@ -121,21 +115,25 @@ class ProcessTests(SynchronousTestCase):
         asyncio.run(work())
         self.assertEqual({each.trace for each in self.collector.spans}, {TRACE})
 
-        def only(name: str) -> Seen:
+        def only_span(name: str) -> Seen:
             (found,) = self.collector.named(name)
             return found
 
-        published, handled, subscribed = only("accept publish"), only("handler event"), only("accept subscribe")
-        told = only("webhook")
+        published, handled, subscribed = (
+            only_span("accept publish"),
+            only_span("handler event"),
+            only_span("accept subscribe"),
+        )
+        told = only_span("webhook")
         self.assertEqual(
             [published.parent, handled.parent, subscribed.parent, told.parent],
             [CALLER, published.id, handled.id, subscribed.id],
         )
-        self.assertEqual(only("deliver").parent, published.id)
+        self.assertEqual(only_span("deliver").parent, published.id)
         self.assertEqual([published.service, handled.service, told.service], ["relay", "shop", "relay"])
         self.assertEqual([published.state, handled.state], ["congo=t61rcWkgMzE"] * 2)
         self.assertEqual(published.attributes["messaging.destination.name"], "room.1")
-        ((header, (event,)),) = self.hook.taken
+        ((header, (event,)),) = self.hook.deliveries
         self.assertEqual(header, f"00-{TRACE}-{told.id}-01")
         self.assertEqual(event["traceparent"], f"00-{TRACE}-{subscribed.id}-01")
         lines = [json.loads(each) for each in self.node.log.splitlines() if each.startswith("{")]
@@ -143,8 +141,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual((line["trace_id"], line["span_id"]), (TRACE, CALLER))
 
     def test_reload_turns_tracing_on_and_off(self):
-        """Traces begin and end with a changed configuration."""
-        self.begin(one_in=1)
+        self.start_node(one_in=1)
         tracing = self.node.config.pop("tracing")
         for channel, part in (("quiet", {}), ("loud", {"tracing": tracing})):
             self.node.config |= part
@@ -153,13 +150,12 @@ class ProcessTests(SynchronousTestCase):
             self.node.signal(signal.SIGHUP)
             self.node.wait_until(lambda before=before: self.node.log.count("applied the changed") > before)  # type: ignore[misc]
             self.post(f"publish/{channel}")
-        self.collector.wait(lambda: bool(self.names()))
-        self.assertEqual(self.names(), {"loud"})
+        self.collector.wait(lambda: bool(self.traced_channels()))
+        self.assertEqual(self.traced_channels(), {"loud"})
 
     def test_failing_collector_is_retried_quietly(self):
-        """A collector that takes nothing gets a request now and then, and the log one line; when it is well again it
-        gets spans. One that does not answer does not keep the node from stopping."""
-        self.begin(one_in=1, pause_s=0.5, timeout_s=20)
+        """The failure is logged once. A collector that hangs does not delay the node's shutdown."""
+        self.start_node(one_in=1, pause_s=0.5, timeout_s=20)
         self.collector.status = 500
         self.post("publish/a")
         self.collector.wait(lambda: self.collector.requests == 1)
@@ -173,7 +169,7 @@ class ProcessTests(SynchronousTestCase):
             return bool(self.collector.spans)
 
         self.node.wait_until(published)
-        self.assertEqual(self.names(), {"b"})
+        self.assertEqual(self.traced_channels(), {"b"})
         self.collector.silent.set()
         before = self.collector.requests
         self.post("publish/c")

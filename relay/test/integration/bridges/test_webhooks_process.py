@@ -19,13 +19,15 @@ WAIT_S = 60.0
 
 
 class Receiver:
-    """A server in threads. ``status`` is its answer; ``offered``: events of all requests, ``taken``: of those answered
-    with 200."""
+    """Responds with ``status``.
+
+    ``offered`` has the events of all requests, and ``accepted`` those answered with 200.
+    """
 
     def __init__(self) -> None:
         self.status = 503
         self.offered: list[dict[str, Any]] = []
-        self.taken: list[dict[str, Any]] = []
+        self.accepted: list[dict[str, Any]] = []
         self.changed = threading.Condition()
         receiver = self
 
@@ -36,56 +38,49 @@ class Receiver:
                     status = receiver.status
                     receiver.offered += events
                     if status == 200:
-                        receiver.taken += events
+                        receiver.accepted += events
                     receiver.changed.notify_all()
                 self.send_response(status)
                 self.send_header("Content-Length", "0")
                 self.end_headers()
 
             def log_message(self, format: str, *args: object) -> None:
-                """Nothing."""
+                pass
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Request)
         self.url = f"http://127.0.0.1:{self.server.server_port}/"
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def wait(self, condition: Callable[[], bool]) -> None:
-        """Until ``condition`` holds; AssertionError when it does not for long."""
         with self.changed:
             assert self.changed.wait_for(condition, WAIT_S), len(self.offered)
 
     def close(self) -> None:
-        """The end."""
         self.server.shutdown()
         self.server.server_close()
 
 
-class Talker:
-    """A client of the JSON form, by hand."""
+class JsonClient:
+    """A minimal client that speaks the JSON encoding over a socket."""
 
     def __init__(self, node: NodeProcess, user: str) -> None:
         self.socket = socket.create_connection(("127.0.0.1", node.stream), timeout=WAIT_S)
         self.lines = self.socket.makefile("rb")
-        self.ask({"kind": "hello", "body": {"user": user}})
+        self.request({"kind": "hello", "body": {"user": user}})
 
-    def ask(self, message: dict[str, Any]) -> dict[str, Any]:
-        """Send a frame; the next one that comes."""
+    def request(self, message: dict[str, Any]) -> dict[str, Any]:
         self.socket.sendall(json.dumps(message).encode() + b"\n")
         answer: dict[str, Any] = json.loads(self.lines.readline())
         return answer
 
     def close(self) -> None:
-        """Without goodbye."""
+        """Disconnect without a goodbye frame."""
         self.lines.close()
         self.socket.close()
 
 
 class ProcessTests(SynchronousTestCase):
-    """The whole way."""
-
     def test_events_survive_kill_and_stop(self):
-        """Events that nobody took are told after SIGKILL and after a stop, in order for each channel, none is missing;
-        last-seen times are there after a stop."""
         receiver = Receiver()
         self.addCleanup(receiver.close)
         node = NodeProcess(
@@ -105,25 +100,25 @@ class ProcessTests(SynchronousTestCase):
         self.addCleanup(node.close)
         for last in ("killed", "stopped"):
             node.start()
-            ann = Talker(node, "ann")
+            ann = JsonClient(node, "ann")
             for channel in ("a", "b"):
-                ann.ask({"kind": "subscribe", "seq": 1, "name": channel})
-                ann.ask({"kind": "unsubscribe", "seq": 2, "name": channel})
-            # What is offered was stored before, and so was what happened before it.
-            ann.ask({"kind": "subscribe", "seq": 3, "name": last})
+                ann.request({"kind": "subscribe", "seq": 1, "name": channel})
+                ann.request({"kind": "unsubscribe", "seq": 2, "name": channel})
+            # Once an event has been offered, it and all earlier events are stored.
+            ann.request({"kind": "subscribe", "seq": 3, "name": last})
             receiver.wait(lambda last=last: any(each["channel"] == last for each in receiver.offered))  # type: ignore[misc]
             if last == "killed":
                 node.signal(signal.SIGKILL)
             node.stop()
             ann.close()
-        self.assertEqual(receiver.taken, [])
+        self.assertEqual(receiver.accepted, [])
         receiver.status = 200
         node.start()
-        receiver.wait(lambda: len([each for each in receiver.taken if each["channel"] in "ab"]) >= 16)
+        receiver.wait(lambda: len([each for each in receiver.accepted if each["channel"] in "ab"]) >= 16)
         for channel in ("a", "b"):
-            found = [each["event"] for each in receiver.taken if each["channel"] == channel]
+            found = [each["event"] for each in receiver.accepted if each["channel"] == channel]
             self.assertEqual(found, ["occupied", "joined", "left", "vacated"] * 2)
-        bob = Talker(node, "bob")
+        bob = JsonClient(node, "bob")
         self.addCleanup(bob.close)
-        state = bob.ask({"kind": "presence", "seq": 1, "user": "ann"})["body"]
+        state = bob.request({"kind": "presence", "seq": 1, "user": "ann"})["body"]
         self.assertEqual((state["online"], state["sessions"], state["last_seen"] > 0), (False, 0, True))

@@ -33,7 +33,6 @@ FULL = "relay: cannot write to the standard output: No space left on device"
 
 
 def is_running(pid: int) -> bool:
-    """Whether there is such a process."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -42,20 +41,16 @@ def is_running(pid: int) -> bool:
 
 
 class CommandTests(unittest.TestCase):
-    """What people and scripts see."""
-
     timeout = 60
 
     def setUp(self) -> Deferred[None]:  # type: ignore[override]  # trial waits for it
-        """A node."""
         folder = tempfile.mkdtemp(prefix="relay")
         self.addCleanup(shutil.rmtree, folder)
         self.node = ClientNode(reactor, folder, pushes=(PushRule(pattern="news", inbox="away"),))
         self.addCleanup(lambda: Deferred.fromCoroutine(self.node.stop()))
         return Deferred.fromCoroutine(self.node.start())
 
-    def command(self, *words: str, user: str = "", stdin: bytes = b"") -> Command:
-        """Start a command on the node."""
+    def start_command(self, *words: str, user: str = "", stdin: bytes = b"") -> Command:
         url = self.node.url("ws" if words[0] == "status" else "tcp")
         more = ["--user", user] if user else []
         command = Command(words[0], "--url", url, *more, *words[1:], stdin=stdin)
@@ -69,14 +64,13 @@ class CommandTests(unittest.TestCase):
         return command
 
     async def output(self, *words: str, user: str = "", stdin: bytes = b"", status: int = 0) -> str:
-        """Run a command to its end; what it wrote to its standard output, or (when it fails) error."""
-        command = self.command(*words, user=user, stdin=stdin)
+        """Run a command, check its exit status, and return its standard output, or its standard error if it fails."""
+        command = self.start_command(*words, user=user, stdin=stdin)
         found = await command.ended
         self.assertEqual(found, status, command.err.decode())
         return (command.err if status else command.out).decode()
 
     async def test_history_is_read_and_replayed(self) -> None:
-        """What is kept can be read, and comes first when one subscribes; a key publishes once."""
         for number in range(5):
             out = await self.output("pub", "lobby", str(number), "--json", user="ann")
         epoch = json.loads(out)["epoch"]
@@ -99,7 +93,6 @@ class CommandTests(unittest.TestCase):
         self.assertIn("keeps no history", await self.output("history", "other", status=1))
 
     async def test_last_values_are_read_and_cleared(self) -> None:
-        """The last value of each channel, read once or before what is live; an empty one takes it away."""
         for number in range(3):
             await self.output("pub", f"pos.{number}", str(number), "--retain", user="ann")
         await self.output("pub", "pos.1", "", "--retain")
@@ -114,10 +107,9 @@ class CommandTests(unittest.TestCase):
         self.assertEqual({json.loads(line)["name"] for line in out.splitlines()}, {"pos.0", "pos.2"})
 
     async def test_sub_prints_what_pub_publishes(self) -> None:
-        """sub prints what pub publishes, as lines for people or as JSON, and ends after --count."""
-        people = self.command("sub", "room.*", "--count", "3", user="bob")
-        machine = self.command("sub", "room.*", "--count", "3", "--json")
-        await people.said(b"listening as bob")
+        people = self.start_command("sub", "room.*", "--count", "3", user="bob")
+        machine = self.start_command("sub", "room.*", "--count", "3", "--json")
+        await people.wait_for_output(b"listening as bob")
         while sum(bool(each.subscriptions) for each in self.node.hub.sessions.values()) < 2:
             await self.node.turn()
         out = await self.output("pub", "room.1", "hello", "--meta", "a=b", user="ann")
@@ -139,20 +131,18 @@ class CommandTests(unittest.TestCase):
         self.assertEqual((events[0]["user"], events[0]["metadata"]), ("ann", {"a": "b"}))
 
     async def test_pub_publishes_each_input_line(self) -> None:
-        """--lines publishes each line of the standard input."""
-        sub = self.command("sub", "c", "--count", "3")
-        await sub.said(b"listening")
+        sub = self.start_command("sub", "c", "--count", "3")
+        await sub.wait_for_output(b"listening")
         out = await self.output("pub", "c", "--lines", stdin=b"one\ntwo\nthree")
         self.assertEqual(out.count("1 session reached"), 3)
         await sub.ended
         self.assertEqual([line.split()[-1] for line in sub.out.decode().splitlines()], ["one", "two", "three"])
 
     async def test_serve_answers_calls_with_shell_command(self) -> None:
-        """A shell command answers: body in, output out, its failure is the caller's error; call prints the answer."""
-        serve = self.command("serve", "upper", 'tr a-z A-Z; test -z "$RELAY_FROM_METADATA" || true', user="bob")
-        exact = self.command("serve", "fail", "--", "sh", "-c", "echo $RELAY_FROM_USER is wrong >&2; exit 3")
-        await serve.said(b"answering upper")
-        await exact.said(b"answering fail")
+        serve = self.start_command("serve", "upper", 'tr a-z A-Z; test -z "$RELAY_FROM_METADATA" || true', user="bob")
+        exact = self.start_command("serve", "fail", "--", "sh", "-c", "echo $RELAY_FROM_USER is wrong >&2; exit 3")
+        await serve.wait_for_output(b"answering upper")
+        await exact.wait_for_output(b"answering fail")
         self.assertEqual(await self.output("call", "upper", "hello", "--stream"), "HELLO\n")
         out = await self.output("call", "upper", "-", "--json", stdin=b"abc")
         self.assertEqual(json.loads(out), {"value": "ABC", "codec": "text", "metadata": {}})
@@ -166,9 +156,8 @@ class CommandTests(unittest.TestCase):
         self.assertIn("upper  <", serve.out.decode())
 
     async def test_trace_passes_between_commands(self) -> None:
-        """The trace in a command's environment goes to the command that answers."""
-        serve = self.command("serve", "where", "echo $TRACEPARENT $TRACESTATE")
-        await serve.said(b"answering")
+        serve = self.start_command("serve", "where", "echo $TRACEPARENT $TRACESTATE")
+        await serve.wait_for_output(b"answering")
         trace = f"00-{'1' * 32}-{'2' * 16}-00"
         self.patch(os, "environ", {**os.environ, "TRACEPARENT": trace, "TRACESTATE": "a=1"})
         self.assertEqual((await self.output("call", "where")).strip(), f"{trace} a=1")
@@ -176,12 +165,12 @@ class CommandTests(unittest.TestCase):
         self.assertEqual((await self.output("call", "where")).strip(), "")
 
     async def test_caller_deadline_stops_served_command(self) -> None:
-        """The caller's deadline ends the command, and with it what it started."""
+        """The deadline also kills the processes that the command started."""
         mark = f"{self.node.folder}/mark"
-        serve = self.command("serve", "slow", f"echo $$ > {mark}; sleep 600")
-        await serve.said(b"answering")
+        serve = self.start_command("serve", "slow", f"echo $$ > {mark}; sleep 600")
+        await serve.wait_for_output(b"answering")
         err = await self.output("call", "slow", "--timeout", "5", status=5)
-        # The client's own deadline, or the node's, whichever is told first.
+        # Either the client's deadline or the node's can expire first.
         self.assertRegex(err, "^relay: deadline: (the provider did not answer|no answer) in time\n$")
         pid = int(Path(mark).read_text())  # noqa: ASYNC240 - a test may wait for a file of two bytes
         while is_running(pid):
@@ -190,9 +179,8 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(await serve.ended, 0)
 
     async def test_push_reports_recipients_or_fails(self) -> None:
-        """push says how many were reached, and fails when nobody was."""
-        sub = self.command("sub", "--pushes", "note.*", "--count", "1", user="bob")
-        await sub.said(b"listening as bob")
+        sub = self.start_command("sub", "--pushes", "note.*", "--count", "1", user="bob")
+        await sub.wait_for_output(b"listening as bob")
         out = await self.output("push", "note.x", "hi", "--to", "bob", user="ann")
         self.assertEqual(out, "1 of 1 session reached\n")
         await sub.ended
@@ -203,9 +191,8 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(out, "stored in the inbox of bob as 1\n")
 
     async def test_presence_shows_members_and_counts(self) -> None:
-        """Who is in a channel, with what they tell of themselves; how many; whether a user is here."""
-        sub = self.command("sub", "room.1", user="bob")
-        await sub.said(b"listening as bob")
+        sub = self.start_command("sub", "room.1", user="bob")
+        await sub.wait_for_output(b"listening as bob")
         out = await self.output("presence", "room.1", user="ann")
         self.assertRegex(out, r"^bob  since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d\S+  \S+\n$")
         (member,) = [json.loads(line) for line in (await self.output("presence", "room.1", "--json")).splitlines()]
@@ -219,17 +206,15 @@ class CommandTests(unittest.TestCase):
         await self.output("presence", status=2)
 
     async def test_sub_shows_joins_and_leaves(self) -> None:
-        """sub --presence shows who comes and goes."""
-        sub = self.command("sub", "room.*", "--presence", "--count", "4")
-        await sub.said(b"listening")
-        other = self.command("sub", "room.1", "--count", "1", user="bob")
-        await other.said(b"listening")
+        sub = self.start_command("sub", "room.*", "--presence", "--count", "4")
+        await sub.wait_for_output(b"listening")
+        other = self.start_command("sub", "room.1", "--count", "1", user="bob")
+        await other.wait_for_output(b"listening")
         await self.output("pub", "room.1", "x", user="bob")
         self.assertEqual(await sub.ended, 0)
         self.assertEqual([line.split()[-1] for line in sub.out.decode().splitlines()][:2], ["occupied", "joined"])
 
     async def test_each_failure_has_its_exit_status(self) -> None:
-        """2 usage, 3 cannot connect, 4 refused, 5 timed out, 1 else: each with one clear line."""
         for words, user, status, text in (
             (("pub", "c", "x", "--url", "http://nowhere"), "", 2, "must begin with tcp://"),
             (("sub", "closed"), "limited", 4, "relay: denied: no permission `subscribe` for channel closed; allowed: "),
@@ -251,27 +236,29 @@ class CommandTests(unittest.TestCase):
         )
 
     async def test_sub_misses_nothing_across_reconnect(self) -> None:
-        """A reconnect is said on the standard error, and nothing is missed."""
-        sub = self.command("sub", "c", "--count", "2", user="bob")
-        await sub.said(b"listening")
+        sub = self.start_command("sub", "c", "--count", "2", user="bob")
+        await sub.wait_for_output(b"listening")
         self.node.break_connections("bob")
         await self.output("pub", "c", "one")
-        await sub.said(b"connected again, nothing was missed")
+        await sub.wait_for_output(b"connected again, nothing was missed")
         await self.output("pub", "c", "two")
         self.assertEqual(await sub.ended, 0)
         self.assertEqual([line.split()[-1] for line in sub.out.decode().splitlines()], ["one", "two"])
 
     async def test_closed_pipe_ends_sub_cleanly(self) -> None:
-        """`relay sub | head -1`: the end of the reader is the end of the command, and no failure."""
-        sub = self.command("sub", "c")
-        await sub.said(b"listening")
+        """This is what happens in ``relay sub
+
+        head -1``.
+        """
+        sub = self.start_command("sub", "c")
+        await sub.wait_for_output(b"listening")
         sub.process.closeStdout()
         await self.output("pub", "c", "one")
         self.assertEqual(await sub.ended, 0, sub.err)
         self.assertNotIn(b"Traceback", sub.err)
 
     async def test_unwritable_output_fails_with_one_line(self) -> None:
-        """What cannot be written ends a command with one line; whoever asked `serve` gets the answer all the same."""
+        """The caller of ``serve`` still gets its response."""
         program = shlex.join([sys.executable, "-c", PROGRAM])
         url = self.node.url("tcp")
         serve = f"{program} serve --url {url} --count 1 up 'tr a-z A-Z' > /dev/full"
@@ -293,7 +280,6 @@ class CommandTests(unittest.TestCase):
             self.assertEqual((lines[-1], status), (FULL, 1), lines)
 
     async def test_status_reports_health_and_metrics(self) -> None:
-        """status reads health and metrics; what cannot be reached is said."""
         session = await tx.connect(reactor, self.node.url("tcp"))
         out = await self.output("status")
         self.assertRegex(out, r"^http://127\.0\.0\.1:\d+ is ready\n")
@@ -310,30 +296,26 @@ class CommandTests(unittest.TestCase):
         )
 
     async def test_ctrl_c_exits_without_traceback(self) -> None:
-        """Interrupted, a listener ends with 0, a question with 130, and neither with a traceback."""
+        """An interrupted subscriber exits with 0, and an interrupted call with 130."""
         for words, status in ((("sub", "c"), 0), (("call", "wait", "--to", "bob"), 130)):
             bob = await tx.connect(reactor, self.node.url("tcp"), user="bob")
             asked: Deferred[None] = Deferred()
-            bob.on_pull("wait", partial(note, asked))
-            command = self.command(*words)
-            await (command.said(b"listening") if words[0] == "sub" else asked)
+            bob.on_pull("wait", partial(never_reply, asked))
+            command = self.start_command(*words)
+            await (command.wait_for_output(b"listening") if words[0] == "sub" else asked)
             command.process.signalProcess(signal.SIGINT)
             self.assertEqual(await command.ended, status)
             self.assertNotIn(b"Traceback", command.err)
             await bob.close()
 
 
-def note(asked: Deferred[None], pull: object) -> Deferred[None]:
-    """A handler that never answers."""
+def never_reply(asked: Deferred[None], pull: object) -> Deferred[None]:
     asked.callback(None)
     return Deferred()
 
 
 class UsageTests(unittest.TestCase):
-    """What is said without a node."""
-
     def test_wrong_usage_ends_with_2(self) -> None:
-        """Missing patterns, targets and names, and options that mean nothing."""
         for name, words, text in (
             ("sub", [], "PATTERN"),
             ("push", ["note"], "--to"),
@@ -350,13 +332,11 @@ class UsageTests(unittest.TestCase):
             self.assertIn(text, result.output)
 
     def test_metadata_must_be_pairs(self) -> None:
-        """--meta KEY=VALUE."""
         result = CliRunner().invoke(cli, ["publish", "c", "x", "--meta", "nothing"])
         self.assertEqual(result.exit_code, 2)
         self.assertIn("relay: configuration: --meta nothing: KEY=VALUE expected", result.output)
 
     def test_every_error_has_its_status(self) -> None:
-        """Exit statuses by the class of the error."""
         for error, status in (
             (errors.Denied(), 4),
             (errors.Expired(), 4),
@@ -372,10 +352,7 @@ class UsageTests(unittest.TestCase):
 
 
 class StatusTests(unittest.TestCase):
-    """Parts of status."""
-
     def test_page_address_is_derived_from_url(self) -> None:
-        """The page's address follows from the URL that the other commands use."""
         for url, page in {
             "http://h:81/x": "http://h:81",
             "https://h": "https://h",
@@ -388,6 +365,5 @@ class StatusTests(unittest.TestCase):
         self.assertRaises(ConfigError, page_of, "unix:/x")
 
     def test_metrics_are_summed_over_labels(self) -> None:
-        """Metrics are summed over their labels; comments and nonsense are left out."""
         text = '# HELP a b\na{x="1"} 2\na{x="2"} 3.5\nb 1e3\nc nonsense\n'
         self.assertEqual(samples(text), {"a": 5.5, "b": 1000.0})

@@ -21,16 +21,12 @@ from relay.test.support.scenarios.config_commands import CommandCase
 
 
 class ConfigCommandTests(CommandCase):
-    """``relay config``."""
-
     def test_check_accepts_valid_file(self):
-        """A valid file is said to be, with status 0."""
         path = self.file("data: x")
         result = self.run_command("check", path)
         self.assertEqual((result.stdout, result.return_value), (f"{path}: valid\n", 0))
 
     def test_check_lists_all_problems(self):
-        """All problems are listed on standard error, with status 2."""
         path = self.file("listeners: []\nreactor: epol\n")
         result = self.run_command("check", path)
         self.assertEqual(
@@ -43,7 +39,6 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual((result.stdout, result.return_value), ("", 2))
 
     def test_check_prints_json(self):
-        """With --json the result is an object, also of a file that cannot be read."""
         path = self.file("limits: 3")
         result = self.run_command("check", "--json", path)
         self.assertEqual(
@@ -54,7 +49,6 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual(json.loads(self.run_command("check", "--json", self.file("")).stdout)["valid"], True)
 
     def test_check_notes_are_not_errors(self):
-        """What works and may surprise is said, and is no mistake."""
         path = self.file(f"auth: {{jwt: [{{algorithms: [HS256], secret: {'s' * 32}}}]}}")
         result = self.run_command("check", path)
         self.assertEqual((result.exit_code, result.stdout), (0, f"{path}: valid\n"))
@@ -63,12 +57,10 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual(len([note for note in notes if "is in use" not in note]), 2)
 
     def test_check_takes_the_environment(self):
-        """Variables of the environment count, as they do for the node."""
         result = self.run_command("check", self.file(""), RELAY_REACTOR="epol")
         self.assertIn("there is no reactor 'epol'", result.stderr)
 
     def test_show_prints_loadable_configuration(self):
-        """What is shown is the effective configuration: it can be loaded again and is the same."""
         text = "limits: {channels_max: 5}\nauth: {static: [{name: änn, password_scrypt: {env: KEY}}]}\n"
         path = self.file(text)
         for option, name in (("--json", "a.json"), (None, "a.yaml")):
@@ -78,11 +70,9 @@ class ConfigCommandTests(CommandCase):
             self.assertIn("änn", shown)
 
     def test_show_prints_defaults_without_file(self):
-        """Without a file the defaults are shown, with every section."""
         self.assertEqual(msgspec.convert(yaml.safe_load(self.run_command("show").stdout), Config), Config())
 
     def test_show_masks_secrets(self):
-        """Secrets do not appear; where they come from does."""
         path = self.file(
             "auth: {jwt: [{algorithms: [HS256], secret: hunter2}, {algorithms: [HS256], secret: {file: /a/b}}]}"
         )
@@ -92,17 +82,14 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual([each["secret"] for each in found], [config_load.MASK, {"file": "/a/b"}])
 
     def test_show_reports_invalid_configuration(self):
-        """A mistake is raised as what the frame turns into one line."""
         self.assertIsInstance(self.run_command("show", self.file("limts: 3")).exception, ConfigError)
 
     def test_schema_describes_settings(self):
-        """The schema is JSON that knows the settings."""
         schema = json.loads(self.run_command("schema").stdout)
         self.assertIn("2020-12", schema["$schema"])
         self.assertIn("frame_bytes_max", schema["$defs"]["Limits"]["properties"])
 
     def test_password_prints_usable_hash(self):
-        """The hash is one that the node takes, of the password that was given."""
         for options, text in (([], "hunter2\nhunter2\n"), (["--stdin"], "hunter2\r\n")):
             result = self.run_command("password", *options, input=text)
             line = result.stdout.splitlines()[-1]
@@ -111,19 +98,16 @@ class ConfigCommandTests(CommandCase):
             self.assertEqual((found.verify("hunter2"), found.verify("hunter3")), (True, False))
 
     def test_empty_password_is_rejected(self):
-        """An empty password is refused."""
         self.assertIsInstance(self.run_command("password", "--stdin", input="\n").exception, ConfigError)
 
 
 class DocumentationTests(CommandCase):
-    """The generated page."""
-
     def test_command_prints_the_page(self):
         """``relay config docs`` prints the reference. ``test_reference`` checks the copy in the manual."""
         self.assertEqual(self.run_command("docs").stdout, page())
 
     def test_page_is_complete(self):
-        """Every setting has its line, and every link to a section its title."""
+        """Every setting is listed, and every link points to a heading."""
         text = page()
         for _, shape in sections().values():
             for field in shape.fields:
@@ -135,7 +119,6 @@ class DocumentationTests(CommandCase):
         self.assertGreater(len(links), 10)
 
     def test_unit_is_derived_from_setting_name(self):
-        """The unit of a number is told by its name."""
         self.assertEqual(
             [
                 unit(name)
@@ -154,10 +137,8 @@ class DocumentationTests(CommandCase):
 
 
 class FrameTests(CommandCase):
-    """``relay`` itself."""
-
     def outcome(self, raised: BaseException | None, returned: object = None) -> tuple[int, str]:
-        """The exit status and what is on standard error when a command ends so."""
+        """Return the exit status and standard error of a command that raises or returns the given value."""
         self.patch(main, "COMMANDS", {})
         runner = CliRunner()
 
@@ -173,7 +154,6 @@ class FrameTests(CommandCase):
             return status, outputs[1].getvalue().decode()
 
     def test_failures_map_to_exit_statuses(self):
-        """A failure is one line on standard error, and its kind is the exit status; Ctrl-C ends the line it is on."""
         for error, status, line in (
             (ConfigError("a: b"), 2, "relay: a: b\n"),
             (Denied("no\nway"), 4, "relay: no way\n"),
@@ -185,11 +165,9 @@ class FrameTests(CommandCase):
             self.assertEqual(self.outcome(error), (status, line))
 
     def test_command_can_return_exit_status(self):
-        """A command may return its status; None is 0."""
         self.assertEqual([self.outcome(None, value)[0] for value in (None, 0, 7)], [0, 0, 7])
 
     def test_unknown_command_is_usage_error(self):
-        """A command that there is not is wrong use."""
         with CliRunner().isolation() as outputs:
             self.assertEqual(main.run(["confg"]), 2)
             self.assertIn("No such command 'confg'", outputs[1].getvalue().decode())
@@ -207,7 +185,6 @@ class FrameTests(CommandCase):
             self.assertIn(f"  {name}", printed)
 
     def test_every_command_is_there(self):
-        """Each command of the table is one, and says what it is for."""
         context = click.Context(main.cli)
         for name in main.cli.list_commands(context):
             command = main.cli.get_command(context, name)
@@ -215,14 +192,12 @@ class FrameTests(CommandCase):
             self.assertEqual((command.name, bool(command.help)), (name, True))
 
     def test_completion_scripts_name_their_variable(self):
-        """The scripts for completion name the variable that makes the command complete."""
         for shell in ("bash", "zsh", "fish"):
             with CliRunner().isolation() as outputs:
                 self.assertEqual(main.run(["completion", shell]), 0)
                 self.assertIn(f"{main.COMPLETION_VARIABLE}={shell}_complete", outputs[0].getvalue().decode())
 
     def test_commands_complete_with_help(self):
-        """Commands are completed with their help."""
         found = main.cli.shell_complete(click.Context(main.cli), "co")
         self.assertEqual(
             [(each.value, each.help) for each in found],

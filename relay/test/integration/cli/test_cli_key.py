@@ -20,10 +20,8 @@ PROGRAM = "from relay.cli.main import main; main()"
 
 
 class Keys(SynchronousTestCase):
-    """From making the keys to being known by one."""
-
     def relay(self, *words: str, status: int = 0) -> str:
-        """What the command prints; it has to end with ``status``."""
+        """Run a command, check its exit status, and return its output."""
         env = {**os.environ, "XDG_CONFIG_HOME": str(self.folder)}
         ran = subprocess.run(
             [sys.executable, "-c", PROGRAM, *words], capture_output=True, text=True, check=False, env=env
@@ -32,12 +30,10 @@ class Keys(SynchronousTestCase):
         return ran.stdout or ran.stderr
 
     def setUp(self):
-        """A directory for the client's files."""
         self.folder = Path(self.mktemp()).absolute()
         self.folder.mkdir()
 
     def test_api_key_is_shown_once(self):
-        """The key is shown once; the configuration gets its hash."""
         made = json.loads(self.relay("key", "api", "shop", "--json"))
         self.assertEqual(made["hash"], hash_of(made["key"]))
         printed = self.relay("key", "api", 'the "shop"', "--role", "read").partition("\napi:")
@@ -45,7 +41,7 @@ class Keys(SynchronousTestCase):
         self.assertEqual(section, {"name": 'the "shop"', "role": "read", "hash": hash_of(printed[0].split()[0])})
 
     def test_client_key_authenticates_its_user(self):
-        """A client with a key in ``auth.keys`` is that user, to a server whose key it pinned or took at first use."""
+        """The client either pins the server's key or trusts it on first use."""
         own = str(self.folder / "own.pem")
         public = json.loads(self.relay("key", "make", own, "--json"))["public"]
         self.assertIn("already", self.relay("key", "make", own, status=USAGE))

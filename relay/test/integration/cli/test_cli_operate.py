@@ -31,15 +31,13 @@ async def main():
             print(event.value, client.welcome.session, flush=True)
 asyncio.run(main())
 """
-"""A client whose token is a function."""
+"""A client program that gets its tokens from a function, and so can renew them."""
 RELAY = "import sys; from relay.cli.main import run; sys.exit(run(sys.argv[1:]))"
 
 
 class OptionTests(SynchronousTestCase):
-    """What the commands are made of."""
-
     def test_fields_become_options_with_help(self):
-        """Fields are options with their words; what would say who the caller is has another name."""
+        """A field is renamed if its option would clash with the caller's own credentials."""
         text = " ".join(CliRunner().invoke(cli, ["session", "end", "--help"]).output.split())
         self.assertIn("session end [OPTIONS] [SESSION]", text)
         self.assertIn("--of-user TEXT Sessions of this user.", text)
@@ -47,7 +45,6 @@ class OptionTests(SynchronousTestCase):
         self.assertIn("--everybody", text)
 
     def test_option_types_are_validated(self):
-        """Lists are options that repeat, words are told from the start, and what is needed is asked for at once."""
         command = group("queue", "").commands["requeue"]
         found = command.make_context("requeue", ["jobs", "--offsets", "5", "--offsets", "7"]).params
         self.assertEqual((found["the_queue"], found["offsets"]), ("jobs", (5, 7)))
@@ -60,7 +57,6 @@ class OptionTests(SynchronousTestCase):
             self.assertIn(said, done.output.replace("\n", " "))
 
     def test_table_omits_empty_columns_and_escapes_names(self):
-        """Columns below their names; empty ones are left out, and no name reaches the terminal as a command."""
         rows = [
             {"user": "ann", "device": "", "started_at_ms": 0},
             {"user": "\x1b[2J", "device": "", "started_at_ms": 1000},
@@ -70,7 +66,7 @@ class OptionTests(SynchronousTestCase):
 
 
 class NodeCase(SynchronousTestCase):
-    """A node with an issuer of tokens, and an operator."""
+    """Starts a node that has a token issuer and an operator account."""
 
     def setUp(self) -> None:
         password = hash_password("secret", bytes(16), 16, 1, 1).line()
@@ -81,18 +77,16 @@ class NodeCase(SynchronousTestCase):
         self.node.start()
 
     def relay(self, *words: str, status: int = 0) -> str:
-        """The output of a command; of a failed one, its error."""
+        """Run a command, and return its standard output, or its standard error if it fails."""
         url = [] if words[:2] == ("token", "make") else ["--url", self.node.tcp]
         done = CliRunner().invoke(cli, [*words, *url])
         self.assertEqual(done.exit_code, status, done.output)
         return done.stderr if status else done.stdout
 
-    def operate(self, *words: str) -> str:
-        """The output of a command of the operator's."""
+    def run_as_operator(self, *words: str) -> str:
         return self.relay(*words, "--user", "ops", "--password", "secret")
 
-    def listener(self, token: str) -> subprocess.Popen[str]:
-        """A client that listens, with that token."""
+    def start_subscriber(self, token: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-c", RELAY, "sub", "news", "--url", self.node.tcp, "--token", token]
         client = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
         self.addCleanup(client.communicate)
@@ -103,19 +97,15 @@ class NodeCase(SynchronousTestCase):
 
 
 class MakeTests(SynchronousTestCase):
-    """``relay token make``: what the node takes, and what is wrong with the options."""
-
-    def make(self, *options: str, **issuer: object) -> Result:
-        """A run with a configuration that has these issuers."""
+    def make_token(self, *options: str, **issuer: object) -> Result:
         file = Path(self.mktemp() + ".json")
         entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
         file.write_text(json.dumps({"auth": {"jwt": [entry | issuer, {**entry, "name": "other", "secret": OTHER}]}}))
         return CliRunner().invoke(cli, ["token", "make", "ann", "--config", str(file), *options])
 
     def test_token_has_all_required_claims(self):
-        """All that the entry checks is in it, under the names that it has there."""
         may = ("--may", "call=$admin.**", "--may", "call=a", "--realm", "r")
-        done = self.make("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
+        done = self.make_token("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
         found = jwt.decode(done.output.strip(), SECRET, ["HS256"], audience="relay")
         del found["jti"], found["iat"], found["exp"]
         self.assertEqual(
@@ -130,27 +120,23 @@ class MakeTests(SynchronousTestCase):
         )
 
     def test_errors_suggest_a_fix(self):
-        """Each is told with what would be right."""
         for options, words in (
             ((), "one of shop, other is needed"),
             (("--issuer", "x"), "not 'x'"),
             (("--issuer", "shop", "--may", "cal=x"), "publish, subscribe"),
             (("--issuer", "shop", "--may", "call=**.a"), "** is not the last"),
         ):
-            self.assertIn(words, str(self.make(*options).exception))
+            self.assertIn(words, str(self.make_token(*options).exception))
 
 
 class ThiefTests(NodeCase):
-    """A stolen token: found, thrown out, and of no use from then on."""
-
     def test_stolen_token_stays_revoked_after_restart(self):
-        """Also after the node was started again."""
         stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
-        thief = self.listener(stolen)
-        listed = json.loads(self.operate("session", "list", "--of-user", "ann", "--json"))["sessions"]
+        thief = self.start_subscriber(stolen)
+        listed = json.loads(self.run_as_operator("session", "list", "--of-user", "ann", "--json"))["sessions"]
         self.assertEqual([(each["token"], each["method"]) for each in listed], [("t1", "shop")])
-        self.assertIn("ann   default  shop    t1", self.operate("session", "list"))
-        self.assertEqual(self.operate("token", "revoke", "t1"), "sessions  1\n")
+        self.assertIn("ann   default  shop    t1", self.run_as_operator("session", "list"))
+        self.assertEqual(self.run_as_operator("token", "revoke", "t1"), "sessions  1\n")
         self.assertIn("revoked", thief.communicate(timeout=30)[1])
         self.assertIn("ops (session", self.node.log)
         self.assertIn("the token was revoked", self.relay("pub", "news", "x", "--token", stolen, status=4))
@@ -164,10 +150,9 @@ class ThiefTests(NodeCase):
 
 
 class LostSecretTests(NodeCase):
-    """The steps of ``docs/deployment/security.md``: honest clients keep their sessions, the thief does not."""
+    """Follows ``docs/deployment/security.md``: honest clients keep their sessions, and the thief does not."""
 
     def test_replacing_secret_ends_old_sessions(self):
-        """The secret changes below open sessions; who can sign with the new one only goes on."""
         tokens = [jwt.encode({"sub": "ann"}, secret, "HS256") for secret in (SECRET, OTHER)]
         command = [sys.executable, "-c", HONEST, self.node.tcp, *tokens]
         honest = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -175,15 +160,15 @@ class LostSecretTests(NodeCase):
         self.addCleanup(honest.kill)
         assert honest.stdout is not None
         session = honest.stdout.readline().strip()
-        thief = self.listener(tokens[0])
+        thief = self.start_subscriber(tokens[0])
         self.node.config["auth"]["jwt"] = [{"name": "shop-2", "algorithms": ["HS256"], "secret": OTHER}]
         self.node.config["auth"]["expiry_warning_s"] = 5
         self.node.write_config()
         self.node.signal(signal.SIGHUP)
         self.node.wait_until(lambda: "applied the changed configuration" in self.node.log)
         self.assertIn("expired", thief.communicate(timeout=30)[1])
-        self.assertEqual(self.operate("session", "list", "--method", "shop"), "no sessions\n")
-        listed = json.loads(self.operate("session", "list", "--method", "shop-2", "--json"))["sessions"]
+        self.assertEqual(self.run_as_operator("session", "list", "--method", "shop"), "no sessions\n")
+        listed = json.loads(self.run_as_operator("session", "list", "--method", "shop-2", "--json"))["sessions"]
         self.assertEqual([each["session"] for each in listed], [session])
         self.relay("pub", "news", "hi", "--token", tokens[1])
         self.assertEqual(honest.stdout.readline().split(), ["hi", session])

@@ -22,26 +22,20 @@ from relay.test.support.servers.client_node import ClientNode
 
 
 class QueueCommand(Command):
-    """One run of ``relay queue``."""
-
     program = "import sys; from relay.cli.main import run; sys.exit(run(['queue', *sys.argv[1:]]))"
 
 
 class Queues(TestCase):
-    """Each command once, the way a person uses it."""
-
     timeout = 90
 
     def setUp(self) -> Deferred[None]:  # type: ignore[override]  # trial waits for it
-        """A node."""
         folder = tempfile.mkdtemp(prefix="relay")
         self.addCleanup(shutil.rmtree, folder)
         self.node = ClientNode(reactor, folder)
         self.addCleanup(lambda: Deferred.fromCoroutine(self.node.stop()))
         return Deferred.fromCoroutine(self.node.start())
 
-    def command(self, *words: str, user: str = "", stdin: bytes = b"") -> QueueCommand:
-        """Start a command on the node."""
+    def start_command(self, *words: str, user: str = "", stdin: bytes = b"") -> QueueCommand:
         more = ["--user", user] if user else []
         command = QueueCommand(words[0], "--url", self.node.url("tcp"), *more, *words[1:], stdin=stdin)
 
@@ -54,13 +48,12 @@ class Queues(TestCase):
         return command
 
     async def output(self, *words: str, status: int = 0, **more: Any) -> str:
-        """Run a command to its end; what it wrote to its standard output, or (when it fails) error."""
-        command = self.command(*words, **more)
+        """Run a command, check its exit status, and return its standard output, or its standard error if it fails."""
+        command = self.start_command(*words, **more)
         self.assertEqual(await command.ended, status, command.err.decode())
         return (command.err if status else command.out).decode()
 
     async def test_messages_are_put_shown_paused_and_taken(self) -> None:
-        """Messages are put, shown, paused, taken; an inbox is one's own."""
         self.assertEqual(await self.output("put", "jobs", "one", "--name", "job", user="ann"), "stored in jobs as 1\n")
         out = await self.output("put", "jobs", "--lines", "--priority", "0", "--json", stdin=b"two\n3")
         self.assertEqual([json.loads(line)["offset"] for line in out.splitlines()], [2, 3])
@@ -81,11 +74,10 @@ class Queues(TestCase):
         self.assertIn("waiting    0\n", await self.output("info", "$inbox", user="bob"))
 
     async def test_exit_status_settles_and_dead_letters_are_managed(self) -> None:
-        """A shell command's status settles; what died is listed, requeued, removed."""
         for value in ("good", "bad"):
             await self.output("put", "quick.work", value)
-        work = self.command("consume", "quick.work", "--", "grep", "-q", "good")
-        await work.said(b"2 (2 deliveries)  quick.work")
+        work = self.start_command("consume", "quick.work", "--", "grep", "-q", "good")
+        await work.wait_for_output(b"2 (2 deliveries)  quick.work")
         while "dead       1" not in await self.output("info", "quick.work"):
             pass
         work.process.signalProcess("INT")
@@ -101,7 +93,7 @@ class Queues(TestCase):
         await self.output("info", "quick.work", user="limited", status=4)
 
     async def test_unwritten_messages_are_not_acknowledged(self) -> None:
-        """A full disk, and a reader that takes one line and goes: all else stays in the queue."""
+        """The output goes to a full disk, and then to a reader that exits after one line."""
         await self.output("put", "jobs", "--lines", stdin=b"".join(b"order %d\n" % number for number in range(20)))
         words = [sys.executable, "-c", QueueCommand.program, "consume", "--url", self.node.url("tcp"), "jobs"]
         for line, status, said, waiting in (
@@ -115,7 +107,6 @@ class Queues(TestCase):
             self.assertIn(f"waiting    {waiting}\n", await self.output("info", "jobs"))
 
     def test_every_command_has_help(self) -> None:
-        """All commands have a line of help."""
         shown = CliRunner().invoke(cli, ["queue", "--help"])
         self.assertEqual(shown.exit_code, 0)
         for name in (

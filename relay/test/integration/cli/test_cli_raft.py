@@ -34,15 +34,11 @@ CLUSTER_EXAMPLES = EXAMPLES / "cluster"
 
 
 def run(*words: str, stdin: bytes = b"", **more: Any) -> Result:
-    """Run the command in this process."""
     return CliRunner().invoke(raft, [*words], input=stdin, **more)
 
 
 class InitTests(SynchronousTestCase):
-    """Files of a new cluster."""
-
     def test_generated_files_are_valid_and_match_examples(self) -> None:
-        """They are valid, name one another, and are those of docs/examples."""
         folder = Path(self.mktemp())
         result = run("init", str(folder))
         self.assertEqual((result.exit_code, result.stdout.count("relay run --config=")), (0, 3))
@@ -55,7 +51,6 @@ class InitTests(SynchronousTestCase):
             self.assertEqual(config, example)
 
     def test_existing_files_are_not_overwritten(self) -> None:
-        """Files that are there stay, unless they are to be replaced."""
         folder = Path(self.mktemp())
         run("init", str(folder), "--nodes", "1")
         (folder / "n1.yaml").write_text("mine")
@@ -67,7 +62,6 @@ class InitTests(SynchronousTestCase):
         self.assertNotEqual((folder / "n1.yaml").read_text(), "mine")
 
     def test_multi_host_cluster_gets_private_secret(self) -> None:
-        """Over several machines nodes prove themselves by a secret, which is made and only the owner reads."""
         folder = Path(self.mktemp())
         result = run("init", str(folder), "--host", "10.0.0.1", "--host", "10.0.0.2", "--host", "fd00::3")
         self.assertEqual(result.exit_code, 0, result.output)
@@ -81,7 +75,6 @@ class InitTests(SynchronousTestCase):
         self.assertEqual(run("init", str(folder), "--force", "--host", "a", "--host", "b").exit_code, 2)
 
     def test_public_node_does_not_start_without_secret(self) -> None:
-        """Without it a node that other machines reach does not start."""
         folder = Path(self.mktemp())
         run("init", str(folder), "--host", "10.0.0.1", "--nodes", "1")
         (folder / "cluster-secret").unlink()
@@ -89,40 +82,36 @@ class InitTests(SynchronousTestCase):
 
 
 class StatusTests(SynchronousTestCase):
-    """Exit statuses of writes."""
-
-    def ended(self, error: RelayError, as_json: bool) -> tuple[int, str]:
-        """Status and complaint of a write that fails with ``error``."""
+    def failed_write(self, error: RelayError, as_json: bool) -> tuple[int, str]:
+        """Return the exit status and standard error of a write that fails with ``error``."""
 
         async def fail(client: Any, options: dict[str, Any]) -> int:
             raise error
 
-        complaint = io.StringIO()
-        with contextlib.redirect_stderr(complaint):
+        stderr = io.StringIO()
+        with contextlib.redirect_stderr(stderr):
             status = asyncio.run(_guard(fail, as_json))
-        return status, complaint.getvalue()
+        return status, stderr.getvalue()
 
     def test_unknown_outcome_has_own_exit_status(self) -> None:
-        """A write whose end is unknown has a status of its own, and says so."""
         lost = Unavailable("the link broke", outcome="unknown")
-        status, complaint = self.ended(lost, as_json=False)
-        self.assertEqual((status, "it may have been done" in complaint), (6, True))
-        status, complaint = self.ended(lost, as_json=True)
-        self.assertEqual((status, json.loads(complaint)["outcome"]), (6, "unknown"))
+        status, stderr = self.failed_write(lost, as_json=False)
+        self.assertEqual((status, "it may have been done" in stderr), (6, True))
+        status, stderr = self.failed_write(lost, as_json=True)
+        self.assertEqual((status, json.loads(stderr)["outcome"]), (6, "unknown"))
 
     def test_definite_failure_has_usual_exit_status(self) -> None:
-        """One that surely was not done fails as others do."""
-        self.assertEqual(self.ended(Unavailable("no leader"), as_json=False)[0], 1)
-        self.assertEqual(self.ended(Denied("no"), as_json=False)[0], 4)
+        self.assertEqual(self.failed_write(Unavailable("no leader"), as_json=False)[0], 1)
+        self.assertEqual(self.failed_write(Denied("no"), as_json=False)[0], 4)
 
 
 async def _guard(command: Any, as_json: bool) -> int:
-    client: Any = None  # nothing is asked of it
+    client: Any = None  # never used
     return await raft_run.write_command(command)(client, {"as_json": as_json})
 
 
 class ClusterTests(SynchronousTestCase):
-    """Three nodes as processes, and a fourth that joins."""
+    """Runs three voters, and a fourth node that joins later."""
 
     def setUp(self) -> None:
         self.processes = ClusterProcesses(3, 1)
@@ -131,8 +120,11 @@ class ClusterTests(SynchronousTestCase):
             self.processes.nodes[node].start()
         asyncio.run(self.processes.leader(1, 2, 3))
 
-    def ask(self, *words: str, node: int = 1, status: int = 0, stdin: bytes = b"") -> str:
-        """Run a command on a node (0: all); what it wrote, or what it complained of."""
+    def run_raft(self, *words: str, node: int = 1, status: int = 0, stdin: bytes = b"") -> str:
+        """Run a command against one node, or all if ``node`` is 0.
+
+        Return its output, or its standard error on failure.
+        """
         nodes = (1, 2, 3) if not node else (node,)
         urls = [word for each in nodes for word in ("--url", self.processes.url(each))]
         result = run(*words, *urls, "--timeout", "30", stdin=stdin)
@@ -140,7 +132,7 @@ class ClusterTests(SynchronousTestCase):
         return result.stderr if status else result.stdout
 
     def test_commands_work_on_live_cluster(self) -> None:
-        """One cluster for what does not harm it."""
+        """The checks that leave the cluster intact share one cluster, because it is slow to start."""
         self.check_keys()
         self.check_watch()
         self.check_handover()
@@ -148,55 +140,52 @@ class ClusterTests(SynchronousTestCase):
         self.check_metrics()
 
     def check_metrics(self) -> None:
-        """Each node serves what it sees of the cluster; one leads, all links stand, writes were synced."""
-        every = [self.processes.nodes[node].metrics() for node in (1, 2, 3)]
-        self.assertEqual([found["relay_cluster_begun"] for found in every], [1, 1, 1])
-        self.assertEqual(sum(found['relay_cluster_group_leading{group="1"}'] for found in every), 1)
+        all_metrics = [self.processes.nodes[node].metrics() for node in (1, 2, 3)]
+        self.assertEqual([found["relay_cluster_begun"] for found in all_metrics], [1, 1, 1])
+        self.assertEqual(sum(found['relay_cluster_group_leading{group="1"}'] for found in all_metrics), 1)
         links = [
             found[f'relay_cluster_link_up{{direction="{direction}",peer="{peer}"}}']
-            for node, found in enumerate(every, 1)
+            for node, found in enumerate(all_metrics, 1)
             for peer in (1, 2, 3, 4)
             for direction in ("in", "out")
             if peer != node
         ]
         self.assertEqual((sum(links), len(links)), (12, 18))  # the fourth node does not run
-        self.assertGreater(sum(found['relay_cluster_proposals_total{outcome="ok"}'] for found in every), 5)
-        for found in every:
+        self.assertGreater(sum(found['relay_cluster_proposals_total{outcome="ok"}'] for found in all_metrics), 5)
+        for found in all_metrics:
             self.assertGreater(found["relay_cluster_log_sync_seconds_count"], 0)
             self.assertGreater(found["relay_cluster_log_sync_seconds_sum"], 0)
 
     def check_keys(self) -> None:
-        """What one node takes another has; conditions and missing keys have exit statuses; bytes stay bytes."""
-        self.assertRegex(self.ask("put", "k/1", "blue"), r"^k/1 is set at revision \d+\n$")
-        self.assertEqual(self.ask("get", "k/1", node=2), "blue")
-        pair = json.loads(self.ask("get", "k/1", "--json", node=3))
+        self.assertRegex(self.run_raft("put", "k/1", "blue"), r"^k/1 is set at revision \d+\n$")
+        self.assertEqual(self.run_raft("get", "k/1", node=2), "blue")
+        pair = json.loads(self.run_raft("get", "k/1", "--json", node=3))
         self.assertEqual((pair["value"], pair["version"]), ("blue", 1))
-        self.assertIn("conflict", self.ask("put", "k/1", "red", "--absent", status=1))
-        self.ask("put", "k/1", "red", "--revision", str(pair["revision"]), node=3)
-        self.ask("put", "k/1", "green", "--equals", "red", node=2)
-        self.ask("put", "k/2", "-", stdin=b"\xff\x00")
-        self.assertEqual(self.ask("get", "k/", "--prefix", node=2), "k/1\tgreen\nk/2\t(2 bytes)\n")
-        self.assertEqual(self.ask("get", "k/", "--prefix", "--keys", "--stale"), "k/1\nk/2\n")
-        self.assertIn("not found", self.ask("get", "none", status=1))
-        error = json.loads(self.ask("get", "none", "--json", status=1))
+        self.assertIn("conflict", self.run_raft("put", "k/1", "red", "--absent", status=1))
+        self.run_raft("put", "k/1", "red", "--revision", str(pair["revision"]), node=3)
+        self.run_raft("put", "k/1", "green", "--equals", "red", node=2)
+        self.run_raft("put", "k/2", "-", stdin=b"\xff\x00")
+        self.assertEqual(self.run_raft("get", "k/", "--prefix", node=2), "k/1\tgreen\nk/2\t(2 bytes)\n")
+        self.assertEqual(self.run_raft("get", "k/", "--prefix", "--keys", "--stale"), "k/1\nk/2\n")
+        self.assertIn("not found", self.run_raft("get", "none", status=1))
+        error = json.loads(self.run_raft("get", "none", "--json", status=1))
         self.assertEqual((error["error"], error["outcome"]), ("not_found", "not_done"))
-        saved = self.ask("get", "k/", "--prefix", "--json")
-        self.assertRegex(self.ask("delete", "k/", "--prefix"), r"^2 deleted")
+        saved = self.run_raft("get", "k/", "--prefix", "--json")
+        self.assertRegex(self.run_raft("delete", "k/", "--prefix"), r"^2 deleted")
         saved += '{"key": "relay.slots", "value": "{}"}\n{"key": "$election/a/duty", "value": "{}"}\n'
         summary = "set 2 keys; skipped 2 keys that belong to leases or to relay itself\n"
-        self.assertEqual(self.ask("load", stdin=saved.encode()), summary)
-        self.assertEqual(self.ask("get", "k/", "--prefix", node=2), "k/1\tgreen\nk/2\t(2 bytes)\n")
-        self.assertIn("line 1 is not in the format", self.ask("load", stdin=b"green", status=2))
-        self.assertRegex(self.ask("delete", "k/", "--prefix"), r"^2 deleted")
-        self.ask("delete", "k/1", status=1)
+        self.assertEqual(self.run_raft("load", stdin=saved.encode()), summary)
+        self.assertEqual(self.run_raft("get", "k/", "--prefix", node=2), "k/1\tgreen\nk/2\t(2 bytes)\n")
+        self.assertIn("line 1 is not in the format", self.run_raft("load", stdin=b"green", status=2))
+        self.assertRegex(self.run_raft("delete", "k/", "--prefix"), r"^2 deleted")
+        self.run_raft("delete", "k/1", status=1)
         self.assertEqual(run("put", "a", "b", "--url", "tcp://127.0.0.1:1", "--timeout", "1").exit_code, 3)
 
     def check_watch(self) -> None:
-        """From a revision on, on another node, each change once."""
-        first = int(self.ask("put", "w/1", "a").split()[-1])
-        self.ask("put", "w/2", "b")
-        self.ask("delete", "w/1")
-        out = self.ask("watch", "w/", "--revision", str(first), "--count", "3", node=2)
+        first = int(self.run_raft("put", "w/1", "a").split()[-1])
+        self.run_raft("put", "w/2", "b")
+        self.run_raft("delete", "w/1")
+        out = self.run_raft("watch", "w/", "--revision", str(first), "--count", "3", node=2)
         self.assertEqual(
             [line.split("\t")[1:] for line in out.splitlines()],
             [
@@ -205,11 +194,10 @@ class ClusterTests(SynchronousTestCase):
                 ["delete", "w/1"],
             ],
         )
-        out = self.ask("watch", "w/", "--revision", str(first), "--count", "1", "--json", node=3)
+        out = self.run_raft("watch", "w/", "--revision", str(first), "--count", "1", "--json", node=3)
         self.assertEqual(json.loads(out)["key"], "w/1")
 
-    def check_operation(self, leader: int) -> None:
-        """What ``relay cluster show`` and the console have of it."""
+    def check_cluster_show(self, leader: int) -> None:
         result = CliRunner().invoke(cluster, ["show", "--url", self.processes.url(2), "--json"])
         found = json.loads(result.stdout)
         self.assertEqual([each["node"] for each in found["nodes"]], ["2", "1", "3", "4"])
@@ -217,31 +205,29 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual([each["up"] for each in found["nodes"]], [True, True, True, False])
 
     def check_group(self) -> None:
-        """Status of all nodes; transfer; a snapshot; what only the leader does finds it among several nodes."""
         leader = asyncio.run(self.processes.leader(1, 2, 3))
-        views = [json.loads(line) for line in self.ask("status", "--json", node=0).splitlines()]
+        views = [json.loads(line) for line in self.run_raft("status", "--json", node=0).splitlines()]
         self.assertEqual([view["node"] for view in views], [1, 2, 3])
         self.assertEqual({view["leader"] for view in views}, {leader})
-        out = self.ask("status", node=leader)
+        out = self.run_raft("status", node=leader)
         self.assertIn(f"node {leader} of test: leader, node {leader} leads, term ", out)
         self.assertIn("voters 1 2 3, learners -", out)
-        self.check_operation(leader)
+        self.check_cluster_show(leader)
         self.assertEqual(out.count("voter replicate, has "), 3)
         target = leader % 3 + 1
-        self.assertEqual(self.ask("transfer", str(target), node=0), f"node {target} leads\n")
-        self.assertRegex(self.ask("snapshot"), r"^snapshot at index \d+")
+        self.assertEqual(self.run_raft("transfer", str(target), node=0), f"node {target} leads\n")
+        self.assertRegex(self.run_raft("snapshot"), r"^snapshot at index \d+")
         self.assertEqual(asyncio.run(self.processes.leader(1, 2, 3)), target)
         follower = target % 3 + 1
-        self.assertIn(f"node {target} leads", self.ask("member", "add", "9", node=follower, status=1))
+        self.assertIn(f"node {target} leads", self.run_raft("member", "add", "9", node=follower, status=1))
 
     def test_membership_commands_survive_killed_leader(self) -> None:
-        """A fourth node joins, catches up, gets a vote; the leader is killed, nothing is lost; it comes back; the
-        fourth leaves."""
-        self.ask("put", "m", "before")
+        """Node 4 joins and is promoted, the leader is killed and restarted, and node 4 is removed."""
+        self.run_raft("put", "m", "before")
         self.processes.nodes[4].start()
-        self.ask("member", "add", "4", node=0)
-        self.until("promote")
-        self.assertEqual(self.ask("get", "m", node=4), "before")
+        self.run_raft("member", "add", "4", node=0)
+        self.change_fourth_member("promote")
+        self.assertEqual(self.run_raft("get", "m", node=4), "before")
         leader = asyncio.run(self.processes.leader(1, 2, 3, 4))
         watch = self.watch_on(leader, "m", 2)
         self.processes.nodes[leader].signal(signal.SIGKILL)
@@ -249,29 +235,29 @@ class ClusterTests(SynchronousTestCase):
         assert process is not None
         process.wait()
         others = [node for node in (1, 2, 3) if node != leader]
-        self.ask("put", "m", "after", node=others[0])
-        self.assertEqual(self.ask("get", "m", node=others[1]), "after")
-        # A file that names other voters than the log stops the start: it has to be told of the new one.
+        self.run_raft("put", "m", "after", node=others[0])
+        self.assertEqual(self.run_raft("get", "m", node=others[1]), "after")
+        # A node does not start if its file and its log name different voters, so add the new one.
         self.processes.nodes[leader].config["cluster"]["peers"][3]["voter"] = True
         self.processes.nodes[leader].start()
-        self.assertEqual(self.ask("get", "m", node=leader), "after")
-        out, complaint = watch.communicate(timeout=60)
+        self.assertEqual(self.run_raft("get", "m", node=leader), "after")
+        out, stderr = watch.communicate(timeout=60)
         self.assertEqual(
             ([line.split("\t")[3] for line in out.splitlines()], watch.returncode),
             (
                 ["before", "after"],
                 0,
             ),
-            complaint,
+            stderr,
         )
         if asyncio.run(self.processes.leader(1, 2, 3, 4)) == 4:
-            self.ask("transfer", "1", node=4)
+            self.run_raft("transfer", "1", node=4)
             self.assertEqual(asyncio.run(self.processes.leader(1, 2, 3)), 1)
-        self.assertNotIn("4", self.until("remove"))
+        self.assertNotIn("4", self.change_fourth_member("remove"))
 
     def watch_on(self, node: int, key: str, count: int) -> subprocess.Popen[str]:
-        """A watch from the key's first revision on, as a process; it lives through the end of its node."""
-        first = json.loads(self.ask("get", key, "--json", node=node))["create_revision"]
+        """Start a process that watches ``key`` from its first revision, and survives the loss of its node."""
+        first = json.loads(self.run_raft("get", key, "--json", node=node))["create_revision"]
         words = [
             "raft",
             "watch",
@@ -291,12 +277,12 @@ class ClusterTests(SynchronousTestCase):
         )
         self.addCleanup(process.kill)
         assert process.stdout is not None
-        # The first change is there before the node goes.
+        # Wait for the first change before the node is killed.
         self.assertTrue(select.select([process.stdout], [], [], 60)[0])
         return process
 
-    def until(self, change: str) -> str:
-        """Promote or remove node 4, as soon as that can be."""
+    def change_fourth_member(self, change: str) -> str:
+        """Promote or remove node 4, retrying until the cluster allows it."""
         urls = [word for node in (1, 2, 3) for word in ("--url", self.processes.url(node))]
         for _ in range(300):
             result = run("member", change, "4", *urls, "--timeout", "30")
@@ -305,17 +291,14 @@ class ClusterTests(SynchronousTestCase):
         raise AssertionError(result.output)
 
     def check_handover(self) -> None:
-        """A duty changes hands over real nodes, with growing tokens; how fast is printed."""
+        """Check that an election's fencing token grows with each handover, and print the timings."""
         figures = asyncio.run(handover.measure(self.processes, 5))
         print(figures, file=sys.__stderr__)
         self.assertTrue(figures["tokens grow"])
 
 
 class ExampleTests(SynchronousTestCase):
-    """docs/examples/cluster."""
-
     def test_one_command_runs_three_nodes(self) -> None:
-        """One command starts three nodes that elect a leader, and stops them."""
         folder = Path(self.mktemp()).resolve()
         shutil.copytree(CLUSTER_EXAMPLES, folder)
         ports: dict[str, str] = {}

@@ -75,7 +75,6 @@ class RunTests(SynchronousTestCase):
         self.stop(signal.SIGINT)
 
     def test_named_file_takes_precedence_and_starts_workers(self):
-        """--config takes precedence over ./relay.yaml, and worker processes start and stop with the node."""
         (self.directory / "relay.yaml").write_text("not: a configuration")
         self.configure("other.json", workers=2)
         self.start(*SCRIPT, "run", "--no-banner", "-c", "other.json")
@@ -103,7 +102,6 @@ class RunTests(SynchronousTestCase):
         self.assertIn(message, done.stderr)
 
     def test_bad_input_prints_one_line(self):
-        """As under twistd, a bad option or configuration prints one line and exits with status 1."""
         self.assert_fails(["--prot=1"], "relay: option --prot not recognized")
         self.configure(limts={})
         self.assert_fails([], "did you mean limits?")
@@ -119,6 +117,5 @@ class RunTests(SynchronousTestCase):
             self.assert_fails([], f"port {self.web} is in use")
 
     def test_module_has_same_errors_and_exit_status(self):
-        """``python -m relay`` reports errors under the name ``relay``, with the same exit status."""
         script, module = (self.run_to_completion(*command, "no-such-command") for command in (SCRIPT, MODULE))
         self.assertEqual((module.returncode, module.stderr), (2, script.stderr))

@@ -83,8 +83,6 @@ def as_user(user, scenario, **options):
 
 
 class NodeTests(SynchronousTestCase):
-    """What the node and its clients make of the back end's requests and tokens."""
-
     def setUp(self):
         self.backend = node().backend
 

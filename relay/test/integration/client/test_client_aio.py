@@ -35,8 +35,7 @@ SCENARIO_S_MAX = 25.0
 
 
 class AsyncioShell:
-    """``relay.test.support.scenarios.client_scenarios.Shell``: the client on this event loop, the node on the reactor's
-    thread."""
+    """Runs a scenario's clients on this event loop, while the node runs in the reactor's thread."""
 
     def __init__(self, node: ClientNode) -> None:
         self._node = node
@@ -44,28 +43,23 @@ class AsyncioShell:
         self.folder = node.folder
 
     async def connect(self, *urls: str, **settings: Any) -> Client:
-        """A client that is closed when the test ends."""
         client = await aio.connect(*urls, **settings)
         self._clients.append(client)
         return client
 
     def url(self, scheme: str = "tcp", form: str = "binary") -> str:
-        """The node's URL."""
         return self._node.url(scheme, form)
 
     async def node(self, method: str, *args: Any) -> Any:
-        """Call a method of the node, in the reactor's thread."""
         function = getattr(self._node, method)
         call: Any = blockingCallFromThread
         return await asyncio.to_thread(call, reactor, function, *args)
 
     def future(self) -> Any:
-        """A Waiter."""
         return aio.AsyncioRuntime(asyncio.get_running_loop(), aio.ClientOptions()).waiter()
 
     @asynccontextmanager
     async def closing(self) -> AsyncIterator[None]:
-        """Closes the clients at the end."""
         try:
             yield
         finally:
@@ -73,26 +67,25 @@ class AsyncioShell:
                 await client.close()
 
 
-async def _look_up(host: Any, port: Any, **wanted: Any) -> Any:
-    """``loop.getaddrinfo``, which knows ``somewhere.test``."""
+async def _getaddrinfo(host: Any, port: Any, **wanted: Any) -> Any:
+    """Replace ``loop.getaddrinfo`` with one that also resolves ``somewhere.test``."""
     hosts = client_transport_scenarios.PLACES if host == "somewhere.test" else (host,)
     return [found for each in hosts for found in await asyncio.to_thread(socket.getaddrinfo, each, port, **wanted)]
 
 
 class AsyncioClientTests(unittest.TestCase):
-    """Each scenario of ``relay.test.support.scenarios.client_scenarios``."""
+    """Also gets one test for each scenario in ``client_scenarios``."""
 
     timeout = 30
 
     def run_scenario(self, scenario: Scenario, run_loop: Callable[..., None] = asyncio.run) -> Deferred[None]:
-        """A node, the scenario in a thread, and the end of both."""
-        folder = tempfile.mkdtemp(prefix="relay")  # short: the paths of Unix sockets are limited
+        folder = tempfile.mkdtemp(prefix="relay")  # Unix socket paths must be short
         self.addCleanup(shutil.rmtree, folder)
-        # What callbacks of a scenario raise on purpose is logged; that is not for the terminal.
+        # Some scenarios raise in callbacks on purpose. Keep those logs off the terminal.
         logging.getLogger("relay.client").addHandler(logging.NullHandler())
 
         async def client_side(node: ClientNode) -> None:
-            asyncio.get_running_loop().getaddrinfo = _look_up  # type: ignore[method-assign]  # of this one loop
+            asyncio.get_running_loop().getaddrinfo = _getaddrinfo  # type: ignore[method-assign]  # of this one loop
             shell = AsyncioShell(node)
             async with shell.closing(), asyncio.timeout(SCENARIO_S_MAX):
                 await scenario(shell)
@@ -108,8 +101,6 @@ class AsyncioClientTests(unittest.TestCase):
         return Deferred.fromCoroutine(run())
 
     def test_cancelling_task_cancels_call(self) -> Deferred[None]:
-        """The provider of a pull whose task was cancelled is stopped."""
-
         async def scenario(shell: Any) -> None:
             client = await shell.connect(shell.url(), user="ann")
             started, stopped = shell.future(), shell.future()
@@ -132,8 +123,6 @@ class AsyncioClientTests(unittest.TestCase):
         return self.run_scenario(scenario)
 
     def test_internally_cancelled_provider_still_replies(self) -> Deferred[None]:
-        """Its caller is answered, and need not wait for the deadline."""
-
         async def scenario(shell: Any) -> None:
             client = await shell.connect(shell.url(), user="ann")
 
@@ -152,14 +141,12 @@ class AsyncioClientTests(unittest.TestCase):
         return self.run_scenario(scenario)
 
     def test_client_runs_on_uvloop(self) -> Deferred[None]:
-        """It runs on uvloop as it does on asyncio's own event loop."""
         require("uvloop")
         import uvloop
 
         return self.run_scenario(Scenarios.all["every_transport_in_both_forms"], uvloop.run)
 
     def test_nothing_of_twisted_is_imported(self) -> None:
-        """The asyncio client and the commands on it load no Twisted."""
         program = (
             "import sys, relay.client.aio, relay.cli.client_run, relay.cli.admin_run, relay.wire.filters\n"
             "print([name for name in sys.modules if name.split('.')[0] in ('twisted', 'zope', 'autobahn')])"
@@ -168,7 +155,7 @@ class AsyncioClientTests(unittest.TestCase):
         self.assertEqual(done.stdout.strip(), "[]")
 
 
-def _add(scenario: Scenario, name: str) -> None:
+def _add_scenario_test(scenario: Scenario, name: str) -> None:
     def test(self: AsyncioClientTests) -> Deferred[None]:
         return self.run_scenario(scenario)
 
@@ -177,4 +164,4 @@ def _add(scenario: Scenario, name: str) -> None:
 
 
 for _name, _scenario in Scenarios.all.items():
-    _add(_scenario, _name)
+    _add_scenario_test(_scenario, _name)

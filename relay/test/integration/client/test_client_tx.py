@@ -27,7 +27,7 @@ from relay.test.support.servers.client_node import ClientNode
 
 
 class TwistedShell:
-    """``relay.test.support.scenarios.client_scenarios.Shell``: client and node on one reactor."""
+    """Runs a scenario's clients on the same reactor as the node."""
 
     def __init__(self, node: ClientNode) -> None:
         self._node = node
@@ -35,30 +35,26 @@ class TwistedShell:
         self.folder = node.folder
 
     async def connect(self, *urls: str, **settings: Any) -> Client:
-        """A client that is closed when the test ends."""
         client = await tx.connect(reactor, *urls, **settings)
         self.clients.append(client)
         return client
 
     def url(self, scheme: str = "tcp", form: str = "binary") -> str:
-        """The node's URL."""
         return self._node.url(scheme, form)
 
     async def node(self, method: str, *args: Any) -> Any:
-        """Call a method of the node."""
         return getattr(self._node, method)(*args)
 
     def future(self) -> Any:
-        """A Waiter."""
         return tx.TwistedRuntime(reactor, tx.ClientOptions()).waiter()
 
 
 @implementer(IHostnameResolver)
 class _Resolver:
-    """Knows ``somewhere.test``."""
+    """Resolves ``somewhere.test``, and passes other names on."""
 
-    def __init__(self, known: Any) -> None:
-        self._known = known
+    def __init__(self, real_resolver: Any) -> None:
+        self._real_resolver = real_resolver
 
     def resolveHostName(  # noqa: N802 - Twisted's name
         self,
@@ -68,10 +64,9 @@ class _Resolver:
         addressTypes: Any = None,  # noqa: N803 - as above
         transportSemantics: str = "TCP",  # noqa: N803 - as above
     ) -> Any:
-        """As ``IHostnameResolver``."""
         receiver = resolutionReceiver
         if hostName != "somewhere.test":
-            return self._known.resolveHostName(receiver, hostName, portNumber, addressTypes, transportSemantics)
+            return self._real_resolver.resolveHostName(receiver, hostName, portNumber, addressTypes, transportSemantics)
         receiver.resolutionBegan(self)
         for place in client_transport_scenarios.PLACES:
             kind = IPv6Address if ":" in place else IPv4Address
@@ -81,15 +76,11 @@ class _Resolver:
 
 
 class ShellTestCase(unittest.TestCase):
-    """Runs scenarios."""
-
     timeout = 30
 
     def run_scenario(self, scenario: Scenario) -> Deferred[None]:
-        """A node, the scenario, and the end of both."""
-
-        known = reactor.installNameResolver(_Resolver(reactor.nameResolver))  # type: ignore[attr-defined]  # it has both
-        self.addCleanup(reactor.installNameResolver, known)  # type: ignore[attr-defined]  # as above
+        real_resolver = reactor.installNameResolver(_Resolver(reactor.nameResolver))  # type: ignore[attr-defined]  # it has both
+        self.addCleanup(reactor.installNameResolver, real_resolver)  # type: ignore[attr-defined]  # as above
 
         async def run() -> None:
             node = ClientNode(reactor, self.mktemp_folder())
@@ -106,18 +97,14 @@ class ShellTestCase(unittest.TestCase):
         return Deferred.fromCoroutine(run())
 
     def mktemp_folder(self) -> str:
-        """A short path: those of Unix sockets are limited."""
+        """Return a directory whose path is short enough for Unix sockets."""
         folder = tempfile.mkdtemp(prefix="relay")
         self.addCleanup(shutil.rmtree, folder)
         return folder
 
 
 class CancelTests(ShellTestCase):
-    """What only Twisted has."""
-
     def test_cancelling_deferred_cancels_call(self) -> Deferred[None]:
-        """The provider of a pull whose Deferred was cancelled is stopped."""
-
         async def scenario(shell: Any) -> None:
             client = await shell.connect(shell.url(), user="ann")
             started, stopped = shell.future(), shell.future()
@@ -140,10 +127,10 @@ class CancelTests(ShellTestCase):
 
 
 class TwistedClientTests(ShellTestCase):
-    """Each scenario of ``relay.test.support.scenarios.client_scenarios``."""
+    """Gets one test for each scenario in ``client_scenarios``."""
 
 
-def _add(scenario: Scenario, name: str) -> None:
+def _add_scenario_test(scenario: Scenario, name: str) -> None:
     def test(self: TwistedClientTests) -> Deferred[None]:
         return self.run_scenario(scenario)
 
@@ -152,4 +139,4 @@ def _add(scenario: Scenario, name: str) -> None:
 
 
 for _name, _scenario in Scenarios.all.items():
-    _add(_scenario, _name)
+    _add_scenario_test(_scenario, _name)

@@ -34,15 +34,15 @@ RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
 
 
 def start_node(**config: Any) -> NodeProcess:
-    """With a port for STUN."""
+    """Start a node that has a STUN listener."""
     node = NodeProcess({"auth": {"allow_anonymous": True}, **config})
     address = f"udp:127.0.0.1:{free_port()}"
     node.config["listeners"].append({"name": "stun", "address": address, "transport": "stun"})
     return node.start()
 
 
-class Scenes:
-    """What is tried on each event loop; a subclass says how to connect and to sleep."""
+class ConversationChecks:
+    """The checks that run on both event loops. Subclasses implement ``connect`` and ``sleep``."""
 
     def __init__(self, case: SynchronousTestCase, url: str) -> None:
         self.case = case
@@ -50,15 +50,12 @@ class Scenes:
         self.clients: list[Client] = []
 
     async def connect(self, user: str, options: ClientOptions | None) -> Client:
-        """A client."""
         raise NotImplementedError
 
     async def sleep(self) -> None:
-        """A moment."""
         raise NotImplementedError
 
     async def client(self, user: str, options: ClientOptions | None = None) -> Client:
-        """One that is closed at the end."""
         self.clients.append(await self.connect(user, options))
         return self.clients[-1]
 
@@ -66,7 +63,7 @@ class Scenes:
         await until(condition, sleep=lambda seconds: self.sleep())
 
     async def pair(self, set_up: Callable[[Direct], object], options: ClientOptions | None = None) -> list[Direct]:
-        """Ann's and Bob's side of one conversation; ``set_up`` gets Bob's."""
+        """Return Ann's and Bob's ends of a new conversation. ``set_up`` is called with Bob's."""
         ann, bob = await self.client("ann", options), await self.client("bob", options)
         taken: list[Direct] = []
 
@@ -79,18 +76,24 @@ class Scenes:
         await self.until(lambda: taken)
         return [direct, taken[0]]
 
-    async def all(self) -> None:
-        """Each scene, with clients of its own."""
-        bad = self.refusals, self.bad_signals, self.leaving
-        for scene in (self.talk, self.bytes_in_bulk, self.pause, self.greeting, self.beside_a_refusal, *bad):
+    async def run_all(self) -> None:
+        bad = self.check_refusals, self.check_invalid_signals, self.check_disconnect_fails_pending_call
+        for check in (
+            self.check_conversation,
+            self.check_bulk_transfer,
+            self.check_backpressure,
+            self.check_early_message,
+            self.check_early_message_survives_refusal,
+            *bad,
+        ):
             try:
-                await scene()
+                await check()
             finally:
                 while self.clients:
                     await self.clients.pop().close()
 
-    async def talk(self) -> None:
-        """Pushes keep their order while the path changes; pulls are answered; a close delivers what was sent."""
+    async def check_conversation(self) -> None:
+        """Pushes stay in order while the path changes, calls are answered, and closing delivers what was sent."""
         got: list[int] = []
         ann, bob = await self.pair(lambda direct: direct.on_push("n", lambda event: got.append(event.value)))
         self.case.assertEqual((ann.user, bob.user, bob.info), ("bob", "ann", {"why": 1}))
@@ -111,8 +114,8 @@ class Scenes:
         with self.case.assertRaises(errors.ConnectionClosed):
             bob.tell("n", 1)
 
-    async def bytes_in_bulk(self) -> None:
-        """More than all windows hold passes unchanged, by both ways; one message that is too large is refused."""
+    async def check_bulk_transfer(self) -> None:
+        """More data than the windows hold arrives intact on both paths. An oversized message is rejected."""
         for options, path in ((RELAYED, "node"), (None, "direct")):
             sent, got = hashlib.sha256(), hashlib.sha256()
             ann, _ = await self.pair(lambda to: to.on_push("b", lambda event: got.update(event.value)), options)  # noqa: B023
@@ -128,8 +131,8 @@ class Scenes:
             while self.clients:
                 await self.clients.pop().close()
 
-    async def pause(self) -> None:
-        """A receiver that pauses takes the sender's room, then its queue; all comes when it goes on."""
+    async def check_backpressure(self) -> None:
+        """A paused receiver fills the sender's window and then its queue. Everything arrives after it resumes."""
         got: list[bytes] = []
         ann, bob = await self.pair(lambda direct: direct.on_push("b", lambda event: got.append(event.value)), RELAYED)
         bob.pause()
@@ -145,8 +148,8 @@ class Scenes:
         await ann.push("end")
         self.case.assertEqual(len(got), len(room))
 
-    async def greeting(self) -> None:
-        """What the callee sends at once waits for the caller's callbacks; of two that accept, one is told the end."""
+    async def check_early_message(self) -> None:
+        """The callee's first message waits for the caller's callbacks, and arrives once even if two sessions accept."""
         ann = await self.client("ann")
         ended: list[Direct] = []
 
@@ -163,8 +166,8 @@ class Scenes:
         await self.until(lambda: got)
         self.case.assertEqual(got, [("first", "bob")])
 
-    async def beside_a_refusal(self) -> None:
-        """What comes before a call's answer is kept for it when another call fails meanwhile."""
+    async def check_early_message_survives_refusal(self) -> None:
+        """A message that overtakes an invitation's response stays buffered when another invitation fails."""
         ann, bob = await self.client("ann", RELAYED), await self.client("bob", RELAYED)
         bob.on_direct(lambda direct: direct.tell("hello"))
 
@@ -180,8 +183,7 @@ class Scenes:
         (await calls.call({"user": "bob"}, WAIT_S)).on_push("hello", got.append)
         await self.until(lambda: got)
 
-    async def refusals(self) -> None:
-        """Each reason has its error."""
+    async def check_refusals(self) -> None:
         ann, bob = await self.client("ann"), await self.client("bob")
         with self.case.assertRaisesRegex(errors.NoReceiver, "user nobody is not connected"):
             await ann.direct("nobody")
@@ -197,8 +199,8 @@ class Scenes:
         with self.case.assertRaisesRegex(errors.Refused, "accepts direct connections"):
             await ann.direct("bob", info="please")
 
-    async def bad_signals(self) -> None:
-        """They end that conversation with a sentence, and nothing else."""
+    async def check_invalid_signals(self) -> None:
+        """An invalid signal closes only its own conversation, with an explanation."""
         ann, bob = await self.client("ann"), await self.client("bob")
         taken: list[Direct] = []
         bob.on_direct(taken.append)
@@ -213,8 +215,7 @@ class Scenes:
                 direct.paths.signalled(json.dumps(signal).encode())
             self.case.assertIn(words, str(await direct.wait_closed()))
 
-    async def leaving(self) -> None:
-        """When the other client closes, who waits for an answer is told."""
+    async def check_disconnect_fails_pending_call(self) -> None:
         asked: list[object] = []
 
         async def never(pull: object) -> None:
@@ -228,9 +229,7 @@ class Scenes:
         self.case.assertEqual(len(asked), 1)
 
 
-class OnAsyncio(Scenes):
-    """With ``relay.client.aio``."""
-
+class OnAsyncio(ConversationChecks):
     async def connect(self, user: str, options: ClientOptions | None) -> Client:
         return await aio.connect(self.url, user=user, options=options)
 
@@ -238,9 +237,7 @@ class OnAsyncio(Scenes):
         await asyncio.sleep(0.01)
 
 
-class OnTwisted(Scenes):
-    """With ``relay.client.tx``."""
-
+class OnTwisted(ConversationChecks):
     async def connect(self, user: str, options: ClientOptions | None) -> Client:
         return await tx.connect(reactor, self.url, user=user, options=options)
 
@@ -249,8 +246,6 @@ class OnTwisted(Scenes):
 
 
 class Conversations(TestCase):
-    """The same scenes on both event loops."""
-
     timeout = 4 * WAIT_S
 
     def setUp(self):
@@ -258,29 +253,27 @@ class Conversations(TestCase):
         self.addCleanup(self.node.close)
 
     def test_conversation_works_on_asyncio(self):
-        """In a thread: the reactor may have this one's event loop."""
-        scenes: Coroutine[Any, Any, None] = OnAsyncio(self, self.node.tcp).all()
-        return deferToThread(asyncio.run, asyncio.wait_for(scenes, 3 * WAIT_S))
+        """This runs in a thread, because the reactor may own the main thread's event loop."""
+        checks: Coroutine[Any, Any, None] = OnAsyncio(self, self.node.tcp).run_all()
+        return deferToThread(asyncio.run, asyncio.wait_for(checks, 3 * WAIT_S))
 
     def test_conversation_works_on_twisted(self):
-        """On the reactor of the tests."""
-        return Deferred.fromCoroutine(OnTwisted(self, self.node.tcp).all())
+        return Deferred.fromCoroutine(OnTwisted(self, self.node.tcp).run_all())
 
 
 class WithWorkers(SynchronousTestCase):
-    """STUN and TURN are worker 0's alone."""
+    """Only worker 0 serves STUN and TURN."""
 
     def test_clients_of_both_workers_get_turn_servers(self):
-        """Clients of two workers talk; both are told the servers, and TURN takes the credentials of both."""
         node = start_node(workers=2, direct={"turn": {"addresses": ["127.0.0.1"], "allow": ["127.0.0.1"]}})
         self.addCleanup(node.close)
-        asyncio.run(asyncio.wait_for(self.on_both(node), 3 * WAIT_S))
+        asyncio.run(asyncio.wait_for(self.check_across_workers(node), 3 * WAIT_S))
 
-    async def on_both(self, node: NodeProcess) -> None:
+    async def check_across_workers(self, node: NodeProcess) -> None:
         async with AsyncExitStack() as stack:
-            await self.talk(*await connect_to_each_worker(stack, node.tcp, node.tcp, user="ann"))
+            await self.check_conversation(*await connect_to_each_worker(stack, node.tcp, node.tcp, user="ann"))
 
-    async def talk(self, one: Client, other: Client) -> None:
+    async def check_conversation(self, one: Client, other: Client) -> None:
         other.on_direct(lambda direct: direct.register("echo", lambda pull: pull.value))
         direct = await one.direct(session=other.welcome.session)
         self.assertEqual((await direct.pull("echo", b"\xff")).value, b"\xff")

@@ -38,15 +38,13 @@ PEERS = tuple(ClusterPeer(node=node, address=f"tcp:n{node}:1") for node in (1, 2
 
 
 def hello(node: int, *features: str, address: str = "7400") -> Hello:
-    """Of a node that dials node 1."""
+    """Return the hello of a node that dials node 1."""
     return Hello(VERSION, "relay", node, b"", 1, 1, address, (), bytes(NONCE_BYTES), features=features)
 
 
 class Tokens(SynchronousTestCase):
-    """In the handshake."""
-
-    def shake(self, key: bytes, ticket: JoinTokenClaims) -> bool:
-        """Whether who has ``key`` and says ``ticket`` gets a link to a node with the secret."""
+    def handshake_succeeds(self, key: bytes, ticket: JoinTokenClaims) -> bool:
+        """Return whether a member with ``key`` and ``ticket`` can link to a node that has the secret."""
 
         def secret_for(said: Hello) -> bytes:
             found = ticket_of(said)
@@ -63,18 +61,17 @@ class Tokens(SynchronousTestCase):
         return member.done and voter.done
 
     def test_token_is_bound_to_expiry_and_cluster(self):
-        """A token is good with its own end, for its own cluster."""
         ticket, key = read_token(TOKEN + "\n")
-        self.assertTrue(self.shake(key, ticket))
-        self.assertFalse(self.shake(key, ticket._replace(ends_s=2000)))
-        self.assertFalse(self.shake(read_token(make_token(SECRET, "other", 1000, b"abcd"))[1], ticket))
+        self.assertTrue(self.handshake_succeeds(key, ticket))
+        self.assertFalse(self.handshake_succeeds(key, ticket._replace(ends_s=2000)))
+        self.assertFalse(self.handshake_succeeds(read_token(make_token(SECRET, "other", 1000, b"abcd"))[1], ticket))
 
 
 class Door(SynchronousTestCase):
-    """Whom a node lets in, and whom a member dials."""
+    """Tests which members a node admits, and which nodes a member dials."""
 
     def dynamic_members(self, **settings: Any) -> DynamicMembers:
-        """Whose links never start."""
+        """Return a ``DynamicMembers`` whose links are never started."""
         self.clock = Clock()
         self.ended: list[str] = []
         config = Cluster(**settings)
@@ -82,7 +79,6 @@ class Door(SynchronousTestCase):
         return DynamicMembers(config, self.raft, self.messages, lambda: 0.0, self.clock.seconds, self.ended.append)
 
     def test_invalid_join_is_refused(self):
-        """A token that has ended, or under a voter's number; an address of any kind; one member too many."""
         voter, ticket = self.dynamic_members(node=1, peers=PEERS), read_token(TOKEN)[0].feature
         self.assertIsNone(voter.check(hello(MEMBER, ticket)))
         self.assertIn("but is not a member", str(voter.check(hello(2, ticket))))
@@ -94,7 +90,7 @@ class Door(SynchronousTestCase):
         self.assertIn("single-node", str(self.dynamic_members(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
 
     def test_token_cannot_claim_another_nodes_number(self):
-        """A token gets no link under the number of who has the secret or another token, until that one is forgotten."""
+        """The number becomes free again once its owner has been forgotten."""
         voter = self.dynamic_members(node=1, peers=PEERS)
         voter.start((), 1)
         self.addCleanup(voter.stop)
@@ -110,7 +106,6 @@ class Door(SynchronousTestCase):
         self.assertIsNone(voter.check(other))
 
     def test_node_leaves_when_its_token_expires(self):
-        """Of its token, with a sentence."""
         member = self.dynamic_members(node=MEMBER, token=TOKEN)
         member.start((), 1)
         self.addCleanup(member.stop)
@@ -120,7 +115,7 @@ class Door(SynchronousTestCase):
         self.assertEqual(self.ended, [ENDED])
 
     def test_hubs_are_always_dialled(self):
-        """Hubs always, for both purposes; other members while there are few, and neither has a token."""
+        """Other members are dialled only while there are few of them, and only if neither side uses a token."""
         roles = {1: HUB, 2: HUB, MEMBERS[1]: 0, MEMBERS[2]: LEAF}
         known = {node: PathAdvertisement(node, 0, 1, role, f"tcp:n{node}:1") for node, role in roles.items()}
         known[3] = PathAdvertisement(3, 0, 1, HUB, "unix:somewhere")
@@ -133,7 +128,6 @@ class Door(SynchronousTestCase):
             self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
 
     def test_invalid_settings_are_reported(self):
-        """Of the section."""
         secret = SECRET.decode()
         for settings, part in (
             ({"secret": secret}, "cluster.peers: missing"),
@@ -148,10 +142,8 @@ class Door(SynchronousTestCase):
 
 
 class Learners(SynchronousTestCase):
-    """The leader's part."""
-
     def test_learners_are_added_and_removed_when_absent(self):
-        """Members are added, never promoted, and removed when they have stayed away; other learners are left alone."""
+        """Members are never promoted, and learners that were added by hand are left alone."""
         nodes = GroupCluster(3)
         group = nodes.elect().group()
         nodes.call(group.add_learner, 4)
@@ -173,7 +165,7 @@ class Learners(SynchronousTestCase):
 
 
 class Nodes(SynchronousTestCase):
-    """Real processes; one start for all, as it takes most of the time."""
+    """The steps share one cluster, because starting it takes most of the time."""
 
     def setUp(self) -> None:
         self.settings: dict[str, Any] = {"channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}]}
@@ -185,109 +177,107 @@ class Nodes(SynchronousTestCase):
                 node.start()
         self.first = self.nodes.nodes[1]
 
-    def member(self, **section: Any) -> NodeProcess:
-        """One that knows the address of node 2."""
+    def start_member(self, **section: Any) -> NodeProcess:
+        """Start a member that knows only node 2's address."""
         port = self.nodes.nodes[2].config["cluster"]["listen"].split(":")[1]
         own = {"name": "test", "find": [f"127.0.0.1:{port}"], "listen": "tcp:0:interface=127.0.0.1", "look_s": 0.2}
         node = NodeProcess({"cluster": own | section, **self.settings})
         self.addCleanup(node.close)
         return node.start()
 
-    def ask(self, operation: str, at: NodeProcess | None = None, **request: Any) -> Any:
-        """By default at node 1."""
-
-        async def asked() -> Any:
+    def call_admin(self, operation: str, at: NodeProcess | None = None, **request: Any) -> Any:
+        async def call() -> Any:
             async with await connect((at or self.first).tcp) as client:
                 return (await client.pull(f"$admin.cluster.{operation}", request)).value
 
-        return asyncio.run(asked())
+        return asyncio.run(call())
 
-    def well(self, count: int) -> Any:
-        """The status when all is well with so many nodes."""
+    def wait_until_healthy(self, count: int) -> Any:
+        """Wait until the cluster is healthy with ``count`` nodes, and return its status."""
         found: Any = None
 
-        def is_well() -> bool:
+        def is_healthy() -> bool:
             nonlocal found
-            time.sleep(0.2)  # each look costs all nodes some work
-            found = self.ask("status")
+            time.sleep(0.2)  # each poll makes work for every node
+            found = self.call_admin("status")
             learners = {len(each["learners"]) for view in found["views"] for each in view["sees"]["groups"]}
             return bool(found["well"] and found["answered"] == count and learners == {count - 3})
 
         try:
-            self.first.wait_until(is_well)
+            self.first.wait_until(is_healthy)
         except AssertionError:
             self.fail(found)
         return found
 
-    def command(self, *more: str) -> subprocess.CompletedProcess[str]:
-        """``relay cluster status``."""
+    def run_status_command(self, *more: str) -> subprocess.CompletedProcess[str]:
         words = [sys.executable, "-c", "from relay.cli.main import main; main()", "cluster", "status"]
         return subprocess.run([*words, "--url", self.first.tcp, *more], capture_output=True, text=True, check=False)
 
     def test_nodes_join_and_leave_without_trace(self):
-        """Two join, with the secret and with a token, and have everything; they go, and nothing is left of them."""
-        self.well(3)
-        asyncio.run(self.before())
+        """One member joins with the secret, and one with a token."""
+        self.wait_until_healthy(3)
+        asyncio.run(self.publish_backlog())
         made = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h"])
-        one, other = self.member(secret=SECRET.decode()), self.member(token=made.output.strip())
-        groups = self.ask("show", at=other)["groups"]
+        one, other = self.start_member(secret=SECRET.decode()), self.start_member(token=made.output.strip())
+        groups = self.call_admin("show", at=other)["groups"]
         self.assertEqual([bool(each["learners"]) for each in groups], [True] * 4, "it is ready when it has joined")
-        self.first.wait_until(lambda: self.behind_hubs() == ["member"] * 2)  # who has a token is reached by a hub
-        asyncio.run(self.talk(one, other))
-        shown = self.command("--wait", "60")
+        self.first.wait_until(lambda: self.behind_hubs() == ["member"] * 2)  # a token holder is reached through a hub
+        asyncio.run(self.check_messaging(one, other))
+        shown = self.run_status_command("--wait", "60")
         self.assertEqual(shown.returncode, 0, shown.stdout + shown.stderr)
         self.assertRegex(shown.stdout, r"(?s)member.* via [123].*85 slots.*all is well")
         one.signal(signal.SIGKILL)
         self.assertEqual(other.stop(), 0)
-        self.well(3)
+        self.wait_until_healthy(3)
         known = json.loads((self.first.folder / "data" / "cluster" / "identity.json").read_text())["known"]
         self.assertEqual(sorted(known), ["2", "3"])
         self.replace_a_voter()
 
     def behind_hubs(self) -> list[str]:
-        """What those are that a node does not dial; for a moment also a member that a voter has yet to dial back."""
-        seen = [each for view in self.well(5)["views"] for each in view["sees"]["nodes"]]
+        """Return the roles of the peers that are reached through a hub.
+
+        These briefly include a member that a voter has not dialled back yet.
+        """
+        seen = [each for view in self.wait_until_healthy(5)["views"] for each in view["sees"]["nodes"]]
         return [each["member"] for each in seen if each["via"] and not each["address"]]
 
     def replace_a_voter(self) -> None:
-        """The status fails from the loss of a node until no group counts it any more, on any node."""
+        """The status reports a failure until every Raft group on every node has dropped the lost voter."""
         self.nodes.nodes[3].signal(signal.SIGKILL)
-        shown = self.command()
+        shown = self.run_status_command()
         self.assertEqual(shown.returncode, 1, shown.stdout + shown.stderr)
         self.assertIn("node 3 does not answer", shown.stdout)
         self.nodes.nodes[4].start()
         for change, node, voters in (("add", 4, "123"), ("promote", 4, "1234"), ("remove", 3, "124")):
-            self.first.wait_until(partial(self.changed, change, node, voters))
-        groups = [each for view in self.well(3)["views"] for each in view["sees"]["groups"]]
+            self.first.wait_until(partial(self.try_change, change, node, voters))
+        groups = [each for view in self.wait_until_healthy(3)["views"] for each in view["sees"]["groups"]]
         self.assertEqual([each["voters"] for each in groups], [["1", "2", "4"]] * 12)
-        self.first.wait_until(lambda: self.tried("transfer", node=4, group=3) == {"leader": "4"})
+        self.first.wait_until(lambda: self.try_call_admin("transfer", node=4, group=3) == {"leader": "4"})
         with self.assertRaises(NotFound):
-            self.first.wait_until(lambda: self.tried("transfer", node=4, group=9) is not None)
+            self.first.wait_until(lambda: self.try_call_admin("transfer", node=4, group=9) is not None)
 
-    def changed(self, change: str, node: int, voters: str) -> bool:
-        """Ask for a change of the first group; whether it is so, by this call or an earlier one."""
-        self.tried(change, node=node)
-        keys = self.ask("show")["groups"][0]
+    def try_change(self, change: str, node: int, voters: str) -> bool:
+        """Request a membership change, and return whether it has taken effect."""
+        self.try_call_admin(change, node=node)
+        keys = self.call_admin("show")["groups"][0]
         return "".join(keys["voters"]) == voters and "4" in keys["voters"] + keys["learners"]
 
-    def tried(self, operation: str, **request: Any) -> Any:
-        """None when it was refused: a node has to catch up first, there is an election, or the leader is late."""
+    def try_call_admin(self, operation: str, **request: Any) -> Any:
+        """Return the response, or None if the request failed temporarily, as it does during an election."""
         try:
-            return self.ask(operation, **request)
+            return self.call_admin(operation, **request)
         except RelayError as error:
             if not (isinstance(error, Conflict | Unavailable) or error.outcome == "unknown"):
                 raise
             time.sleep(0.1)
             return None
 
-    async def before(self) -> None:
-        """What members have to catch up with."""
+    async def publish_backlog(self) -> None:
         async with await connect(self.first.tcp, user="ann") as ann:
             for channel in CHANNELS:
                 await when_available(partial(ann.publish, channel, "before"))
 
-    async def talk(self, one: NodeProcess, other: NodeProcess) -> None:
-        """From member to member."""
+    async def check_messaging(self, one: NodeProcess, other: NodeProcess) -> None:
         async with await connect(one.tcp, user="ann") as ann, await connect(other.tcp, user="bob") as bob:
             got: list[Any] = []
             for channel in CHANNELS:
@@ -296,15 +286,15 @@ class Nodes(SynchronousTestCase):
                 found = await bob.history(channel)
                 self.assertEqual([each.value for each in found.events], ["before", "after", "last"])
             await bob.subscribe("room", lambda event: got.append(event.value))
-            await until_reached(ann, got)
+            await publish_until_received(ann, got)
             await when_available(partial(ann.enqueue, QUEUES[0], "job"))
             async for delivery in bob.consume(QUEUES[0], ack="explicit", credits=1):
                 self.assertEqual(delivery.value, "job")
                 break
 
 
-async def until_reached(client: Any, got: list[Any]) -> None:
-    """A node that is busy hears of a subscription later than its client does."""
+async def publish_until_received(client: Any, got: list[Any]) -> None:
+    """Publish until an event arrives, because a busy node may learn of a subscription after its client does."""
 
     async def publish() -> None:
         while not got:

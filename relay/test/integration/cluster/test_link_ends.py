@@ -17,11 +17,11 @@ from relay.test.support.fixtures.links import anybody, framed, hello_of, side
 from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
 
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 class Acceptor(Protocol):
-    """A node that shakes hands, and then reads nothing of its first link."""
+    """A peer that completes the handshake, and then stops reading from its first link."""
 
     def __init__(self, links: list[Acceptor]) -> None:
         self.links = links
@@ -29,11 +29,9 @@ class Acceptor(Protocol):
         self.deframer = Deframer(HELLO_BYTES_MAX)
 
     def connectionMade(self) -> None:
-        """Noted."""
         self.links.append(self)
 
     def dataReceived(self, data: bytes) -> None:
-        """The handshake."""
         transport: Any = self.transport
         if self.handshake.done:
             return
@@ -44,14 +42,14 @@ class Acceptor(Protocol):
 
 
 class UvEnds(ReactorTestCase):
-    """Links on relay's reactor."""
+    """Runs on relay's reactor."""
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(transport_module, "POLL_INTERVAL_S", LOOK_S)
+        self.patch(transport_module, "POLL_INTERVAL_S", POLL_INTERVAL_S)
 
-    async def begin(self) -> tuple[TcpTransport, list[Acceptor]]:
-        """A node whose only link stands, and is paused: the other side takes nothing."""
+    async def start_with_paused_link(self) -> tuple[TcpTransport, list[Acceptor]]:
+        """Start a node whose only link is paused, because the peer does not read."""
         links: list[Acceptor] = []
         port = self.reactor.listenTCP(0, Factory.forProtocol(lambda: Acceptor(links)), interface="127.0.0.1")
         node = TcpTransport(
@@ -79,10 +77,8 @@ class UvEnds(ReactorTestCase):
         return node, links
 
     def test_stray_byte_ends_only_its_link(self):
-        """A byte that somebody puts on a link whose transport waits for the other side ends it, and only it."""
-
         async def body() -> None:
-            node, links = await self.begin()
+            node, links = await self.start_with_paused_link()
             first = node.dialers[2].link
             assert first is not None
             wire: Any = links[0].transport
@@ -94,10 +90,8 @@ class UvEnds(ReactorTestCase):
         self.drive(body)
 
     def test_link_that_cannot_flush_is_closed(self):
-        """So does one that was told to close when its output is sent, and never can."""
-
         async def body() -> None:
-            node, _ = await self.begin()
+            node, _ = await self.start_with_paused_link()
             first = node.dialers[2].link
             assert first is not None and first.transport is not None
             first.ended = True
@@ -109,7 +103,7 @@ class UvEnds(ReactorTestCase):
 
 
 class EpollEnds(UvEnds):
-    """The same on Twisted's."""
+    """Runs the same tests on Twisted's reactor."""
 
     def setUp(self) -> None:
         super().setUp()

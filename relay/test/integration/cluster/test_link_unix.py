@@ -15,10 +15,8 @@ from relay.test.support.fixtures.reactor import ReactorTestCase
 
 
 class UnixLinks(ReactorTestCase):
-    """On relay's reactor."""
-
     def test_links(self):
-        """Two nodes find each other by the paths of their sockets, for both purposes."""
+        """Two nodes link by socket path, both for Raft and for messages."""
         folder = Path(self.mktemp()).resolve()
         folder.mkdir()
         paths = {node: f"{folder}/{node}" for node in (1, 2)}

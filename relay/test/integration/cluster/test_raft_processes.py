@@ -13,10 +13,8 @@ from relay.test.campaigns.raft_processes import ANSWER_S, Processes, failover_s
 
 
 class ProcessTests(SynchronousTestCase):
-    """One cluster for all, as its start takes most of the time."""
-
     def put(self, cluster: Processes, text: str) -> Any:
-        """Write until it is acknowledged; the result."""
+        """Retry a write until it is acknowledged, and return its result."""
         until = time.monotonic() + ANSWER_S
         while time.monotonic() < until:
             for node in cluster.nodes.values():
@@ -27,18 +25,18 @@ class ProcessTests(SynchronousTestCase):
         raise TimeoutError(text)
 
     def test_cluster_survives_failover_and_replacement(self):
-        """Everything that only processes show."""
+        """The steps share one cluster, because starting it takes most of the time."""
         cluster = Processes()
         self.addCleanup(cluster.close)
         cluster.start()
         leader = cluster.leader()
         first = self.put(cluster, "first")
 
-        # SIGKILL of the leader: another one acknowledges, and what was acknowledged before is there.
+        # Kill the leader. Another node takes over, and acknowledged writes survive.
         print(f"\nkill -9 of the leader: {failover_s(cluster) * 1000:.0f} ms until a write is acknowledged")
         self.assertGreater(self.put(cluster, "second"), first)
 
-        # SIGTERM of the leader: handed over, and the process ends by itself with its log closed.
+        # Terminate the leader. It transfers leadership, closes its log and exits.
         leader = cluster.leader()
         term = leader.ask("status")["term"]
         self.assertEqual(leader.end(signal.SIGTERM), 0)
@@ -56,7 +54,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertIn("came back with another data directory", emptied.log.read_text())
         del cluster.nodes[emptied.node]
 
-        # Its place is taken by a new id, as a learner first.
+        # A node with a new ID replaces it, as a learner at first.
         joined = cluster.nodes[4] = cluster.make(4, joining=True)
         joined.start().read()
         leader = cluster.leader()
@@ -69,7 +67,7 @@ class ProcessTests(SynchronousTestCase):
         cluster.level()
         self.put(cluster, "third")
 
-        # With the file of the new voters it goes on where it was, though it founded nothing.
+        # It restarts with a file that lists the new voters, although it was not a founder.
         joined.end()
         peers = [{**peer, "voter": True} for peer in cluster.peers(4) if peer["node"] != emptied.node]
         cluster.nodes[4] = cluster.make(4, change={"peers": peers})
@@ -77,7 +75,6 @@ class ProcessTests(SynchronousTestCase):
         cluster.level()
 
     def test_mismatched_configuration_aborts_startup(self):
-        """A file that names other voters, another node or another cluster: one clear line, and status 1."""
         cluster = Processes(1)
         self.addCleanup(cluster.close)
         cluster.start()

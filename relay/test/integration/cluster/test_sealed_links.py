@@ -38,26 +38,22 @@ COMMAND = b"put accounts/alice 1000000 and tell nobody"
 PROPOSAL = encode_propose(Propose(1, 2, 3, [COMMAND]))
 SECRET = "e2baa539e5eb98b2ea39d5e20e1920d01e8987fd42a842be3ac200683b26c0fa"
 RECORD = "00197f82790871e34e316c5a28740604e6d59aeb8a24447e694832"
-"""The vector's, as they were when it was made."""
+"""The test vector's secret and record, which must never change."""
 
 
 class Sealing(SynchronousTestCase):
-    """What is sealed, and how."""
-
     def test_commands_are_encrypted_on_the_wire(self):
-        """Of commands that pass between two nodes, in either direction, nothing is on the wire."""
         for nodes in ((1, 2), (2, 1)):
             pair = Pair(nodes=nodes)
             self.assertTrue(pair.outgoing.send(BULK, PROPOSAL))
             pair.pump()
             self.assertEqual(pair.got, [PROPOSAL])
             for passed in pair.passed:
-                self.assertIn(b"tcp:h", passed)  # the hello: it is captured
+                self.assertIn(b"tcp:h", passed)  # proves that the capture works
                 for part in (COMMAND, COMMAND[:8], PROPOSAL[:8], LENGTH.pack(len(PROPOSAL))):
                     self.assertNotIn(part, passed)
 
     def test_frames_are_plain_without_secret(self):
-        """Without a secret, which loopback allows, frames are on the wire as they are, and the hello has no key."""
         pair = Pair((b"", b""))
         pair.outgoing.send(BULK, PROPOSAL)
         pair.pump()
@@ -68,7 +64,6 @@ class Sealing(SynchronousTestCase):
 
     @given(st.lists(st.binary(min_size=1, max_size=60), max_size=8), st.lists(st.integers(1, 90), max_size=20))
     def test_frames_are_independent_of_chunking(self, frames: list[bytes], cuts: list[int]) -> None:
-        """However the sealed stream is cut, the frames are the same."""
         pair = Pair()
         stream = b"".join(pair.records(*frames))
         for size in (*cuts, len(stream)):
@@ -77,7 +72,7 @@ class Sealing(SynchronousTestCase):
         self.assertEqual(pair.got, frames)
 
     def test_large_frame_is_split_into_records(self):
-        """The largest frame goes in records that are small enough to be held before any of it is believed."""
+        """Records are small, because each must be buffered in full before it can be authenticated."""
         pair = Pair()
         frames = [bytes([size % 251]) * size for size in (RECORD_BYTES_MAX - 4, RECORD_BYTES_MAX, FRAME_BYTES_MAX, 1)]
         stream = b"".join(pair.records(*frames))
@@ -90,7 +85,7 @@ class Sealing(SynchronousTestCase):
             stream = stream[size:]
 
     def test_frames_are_encrypted_in_send_order(self):
-        """What waits is sealed when it is written: a heartbeat that passes entries opens before them."""
+        """A queued frame is encrypted only when it is written, so a heartbeat can overtake log entries."""
         pair = Pair()
         pair.outgoing.pauseProducing()
         pair.outgoing.send(BULK, b"entries")
@@ -101,7 +96,6 @@ class Sealing(SynchronousTestCase):
         self.assertEqual(pair.got, [b"heartbeat", b"entries"])
 
     def test_keys_rotate_without_ending_link(self):
-        """Keys change after so many records, and the link goes on."""
         with mock.patch.object(link_module, "RECORDS_MAX", 4):
             pair = Pair()
         frames = [bytes([number]) * 50 for number in range(1, 20)]
@@ -115,21 +109,21 @@ class Sealing(SynchronousTestCase):
         self.assertEqual([secrets.count(each) for each in dict.fromkeys(secrets)], [3, 3, 3, 3, 3, 3, 1])
 
     def test_record_limit_is_below_aes_gcm_limits(self):
-        """The bound of a link's records is far below those of AES-GCM (2^32 records; RFC 8446: 2^24.5 of 16 KiB)."""
+        """AES-GCM allows 2^32 records, and RFC 8446 allows 2^24.5 records of 16 KiB."""
         pair = Pair()
         assert pair.outgoing._sealer is not None
         self.assertEqual(pair.outgoing._sealer.records_max, link_module.RECORDS_MAX)
         self.assertLessEqual(link_module.RECORDS_MAX, 2**24)
 
     def test_handshake_secrets_are_discarded(self):
-        """Neither end keeps what gave its keys: they would open what was sent before they were stolen."""
+        """An attacker who stole them later could decrypt earlier traffic."""
         pair = Pair()
         for end in (pair.outgoing, pair.incoming):
             self.assertIsNone(end.handshake.take_keys())
             self.assertEqual(end.handshake._ephemeral, b"")
 
     def test_keys_and_record_match_vector(self):
-        """The keys and a record, composed from the page with the library's primitives, and as they were once."""
+        """Derives the keys and a record independently, by following the documented format."""
         ours, theirs = (X25519PrivateKey.from_private_bytes(bytes([each]) * 32) for each in (66, 64))
         hellos = []
         for node, to, private in ((1, 2, ours), (2, 1, theirs)):
@@ -158,10 +152,12 @@ class Sealing(SynchronousTestCase):
 
 
 class Tampering(SynchronousTestCase):
-    """Somebody is on the wire, and changes what passes there."""
+    """An attacker modifies the bytes on the wire."""
 
-    def ends(self, pair: Pair, *data: bytes, got: list[bytes], why: str = "was modified in transit") -> None:
-        """The acceptor took ``got`` only of what came, and ended the link with a reason of one line."""
+    def assert_link_ends(
+        self, pair: Pair, *data: bytes, got: list[bytes], why: str = "was modified in transit"
+    ) -> None:
+        """Feed ``data`` to the acceptor. Assert that it delivers only ``got``, and closes with a one-line reason."""
         for each in data:
             pair.incoming.dataReceived(each)
         self.assertEqual(pair.got, got)
@@ -172,27 +168,26 @@ class Tampering(SynchronousTestCase):
         self.assertNotIn("\n", reason)
 
     def test_any_flipped_bit_ends_link(self):
-        """A bit turned over, in the length or behind it, ends the link once the record seems whole, or at once."""
         (record,) = Pair().records(b"frame")
         for bit in range(8 * len(record)):
             pair = Pair()
             changed = (int.from_bytes(record) ^ 1 << bit).to_bytes(len(record))
             more = pair.records(*(b"x" * 8192 for _ in range(4)))
-            self.ends(pair, changed, *more, got=[], why="secure channel: a record")
+            self.assert_link_ends(pair, changed, *more, got=[], why="secure channel: a record")
 
     def test_truncated_record_is_rejected(self):
-        """A record that lacks its end does not open with what follows, nor when the connection ends."""
         (record,) = Pair().records(b"frame")
         for size in range(1, len(record)):
             pair = Pair()
             _, after = pair.records(b"frame", b"after" * 5)
-            self.ends(pair, record[:size] + after + bytes(RECORD_BYTES_MAX), got=[], why="secure channel: a record")
+            self.assert_link_ends(
+                pair, record[:size] + after + bytes(RECORD_BYTES_MAX), got=[], why="secure channel: a record"
+            )
             pair = Pair()
             pair.incoming.dataReceived(record[:size])
             self.assertEqual((pair.lost()[0], pair.got), ("", []))
 
     def test_dropped_replayed_or_reordered_record_ends_link(self):
-        """A record left out, sent again or moved ends the link behind the last one in its place."""
         one, two, three = Pair().records(b"1", b"2", b"3")
         for sent, good in (
             ((one, three), [b"1"]),
@@ -200,10 +195,9 @@ class Tampering(SynchronousTestCase):
             ((two, one), []),
             ((one, two, one), [b"1", b"2"]),
         ):
-            self.ends(Pair(), *sent, got=good)
+            self.assert_link_ends(Pair(), *sent, got=good)
 
     def test_reflected_record_is_rejected(self):
-        """A node's own records do not come back to it: nothing comes behind the acceptor's proof."""
         for frames in ((b"frame",), (b"x",), (b"x" * 300,)):
             pair = Pair()
             (record,) = pair.records(*frames)
@@ -212,12 +206,11 @@ class Tampering(SynchronousTestCase):
             self.assertIn("after the handshake", pair.lost()[1])
 
     def test_records_are_rejected_on_the_other_link(self):
-        """Nor do they open on the link of the same two nodes on which it is the acceptor."""
+        """Two nodes have one link in each direction, with different keys."""
         (record,) = Pair(nodes=(1, 2)).records(b"frame")
-        self.ends(Pair(nodes=(2, 1)), record, got=[])
+        self.assert_link_ends(Pair(nodes=(2, 1)), record, got=[])
 
     def test_records_of_other_direction_are_rejected(self):
-        """What is sealed with the keys of the acceptor's direction does not open as the dialler's."""
         pair, dialler = Pair(), side(b"s", hello_of(1), anybody, 2)
         acceptor = side(b"s", hello_of(2), anybody)
         proof = dialler.receive(acceptor.receive(dialler.begin()) or b"")
@@ -227,11 +220,13 @@ class Tampering(SynchronousTestCase):
         self.assertEqual((ours.sending, ours.receiving), (theirs.receiving, theirs.sending))
         self.assertNotEqual(ours.sending, ours.receiving)
         self.assertEqual(pair.records(b"frame"), [StreamSealer(1, ours.sending).seal(framed(b"frame"))])
-        self.ends(pair, StreamSealer(1, theirs.sending).seal(framed(b"frame")), got=[])
+        self.assert_link_ends(pair, StreamSealer(1, theirs.sending).seal(framed(b"frame")), got=[])
 
     def test_unencrypted_frame_is_rejected(self):
-        """A frame in clear is none: behind the handshake, or in the read that ends it."""
-        self.ends(Pair(), framed(PROPOSAL), framed(b"x" * RECORD_BYTES_MAX), got=[], why="secure channel: a record")
+        """The frame arrives either after the handshake, or in the same read as its last message."""
+        self.assert_link_ends(
+            Pair(), framed(PROPOSAL), framed(b"x" * RECORD_BYTES_MAX), got=[], why="secure channel: a record"
+        )
         for added in (framed(PROPOSAL), framed(PROPOSAL)[:9]):
             pair = Pair(shakes=False)
             hello = pair.written()
@@ -240,7 +235,7 @@ class Tampering(SynchronousTestCase):
             pair.incoming.dataReceived(pair.written() + added)
             self.assertEqual((pair.got, pair.incoming.ended), ([], True))
             answer = pair.written(1)
-            (proof,) = Deframer(HELLO_BYTES_MAX).add(answer)  # alone: a refusal would be in clear, too
+            (proof,) = Deframer(HELLO_BYTES_MAX).add(answer)  # no refusal follows, as it would be unencrypted
             self.assertEqual(msgspec.msgpack.decode(proof)[0], 2)
             pair.outgoing.dataReceived(answer + added)
             self.assertTrue(pair.outgoing.ended)
@@ -248,33 +243,34 @@ class Tampering(SynchronousTestCase):
             self.assertEqual(pair.lost(), ["received unexpected data immediately after the handshake"] * 2)
 
     def test_oversized_or_empty_frame_ends_link(self):
-        """A frame that is too long or empty ends the link, though whoever sealed it knows the secret."""
+        """This holds even though the sender knows the secret."""
         for length in (0, FRAME_BYTES_MAX + 1):
             pair = Pair()
             assert pair.outgoing._sealer is not None
-            self.ends(pair, pair.outgoing._sealer.seal(LENGTH.pack(length)), got=[], why=f"a frame of {length} bytes")
+            self.assert_link_ends(
+                pair, pair.outgoing._sealer.seal(LENGTH.pack(length)), got=[], why=f"a frame of {length} bytes"
+            )
 
     @given(st.binary(min_size=1, max_size=200))
     def test_garbage_yields_no_frames(self, data: bytes) -> None:
-        """Whatever comes, no frame comes of it."""
         pair = Pair()
         pair.incoming.dataReceived(data)
         self.assertEqual(pair.got, [])
 
 
 @implementer(IRaftReceiver)
-class Commands:
-    """Sends one command to each node that it is linked to, and passes on what comes."""
+class CommandSender:
+    """Sends one command to each linked node, and reports the frames that it receives."""
 
-    def __init__(self, transport: TcpTransport, came: Callable[[bytes], object]) -> None:
+    def __init__(self, transport: TcpTransport, on_frame: Callable[[bytes], object]) -> None:
         self.transport = transport
-        self.came = came
+        self.on_frame = on_frame
 
     def linked(self, node: int) -> None:
         self.transport.send(node, BULK, PROPOSAL)
 
     def received(self, node: int, frame: bytes) -> None:
-        self.came(frame)
+        self.on_frame(frame)
 
     def unlinked(self, node: int) -> None:
         pass
@@ -284,12 +280,9 @@ class Commands:
 
 
 class Sockets(TestCase):
-    """Two nodes, over TCP."""
-
     timeout = 60
 
-    def node(self, node: int, came: Callable[[bytes], object]) -> tuple[TcpTransport, Any]:
-        """A node's links, and its port."""
+    def start_node(self, node: int, on_frame: Callable[[bytes], object]) -> tuple[TcpTransport, Any]:
         transport = TcpTransport(
             global_reactor,
             b"s",
@@ -300,7 +293,7 @@ class Sockets(TestCase):
             lambda: 0.0,
             token_bytes,
         )
-        transport.set_receiver(Commands(transport, came))
+        transport.set_receiver(CommandSender(transport, on_frame))
         reactor: Any = global_reactor
         port = reactor.listenTCP(0, AcceptFactory(transport), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
@@ -308,24 +301,23 @@ class Sockets(TestCase):
         return transport, port
 
     async def test_commands_are_encrypted_on_real_sockets(self):
-        """Of commands that two nodes send one another nothing comes on any of their sockets, and both arrive."""
         wire = bytearray()
         for kind in (IncomingLink, OutgoingLink):
 
-            def noted(link: Any, data: bytes, taken: Any = kind.dataReceived) -> None:
+            def capture(link: Any, data: bytes, taken: Any = kind.dataReceived) -> None:
                 wire.extend(data)
                 taken(link, data)
 
-            self.patch(kind, "dataReceived", noted)
+            self.patch(kind, "dataReceived", capture)
         both: Deferred[None] = Deferred()
         got: list[bytes] = []
 
-        def came(frame: bytes) -> None:
+        def on_frame(frame: bytes) -> None:
             got.append(frame)
             if len(got) == 2:
                 both.callback(None)
 
-        (one, port_one), (two, port_two) = (self.node(node, came) for node in (1, 2))
+        (one, port_one), (two, port_two) = (self.start_node(node, on_frame) for node in (1, 2))
         one.add(2, f"tcp:127.0.0.1:{port_two.getHost().port}")
         two.add(1, f"tcp:127.0.0.1:{port_one.getHost().port}")
         one.start()

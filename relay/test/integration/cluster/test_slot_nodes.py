@@ -28,58 +28,54 @@ WAIT_S = 30.0
 T = TypeVar("T")
 
 
-class Work:
-    """``put``: one message after the other, into all queues in turn; ``take``: done as they come."""
+class QueueWorkload:
+    """Enqueues numbers into all queues in turn, and consumes and acknowledges them."""
 
     def __init__(self, putting: Client, taking: Client) -> None:
-        self.putting = putting
-        self.taking = taking
+        self.producer = putting
+        self.consumer = taking
         self.ending = False
         self.stored: list[tuple[str, int]] = []
         self.done: set[tuple[str, int]] = set()
-        self.again = self.after_ack = self.refused = 0
+        self.redelivered = self.after_ack = self.refused = 0
 
     async def put(self) -> None:
-        """Until ``proceed`` is done."""
         number = 0
         while not self.ending:
             number += 1
             queue = QUEUES[number % len(QUEUES)]
             try:
-                await self.putting.enqueue(queue, number)
+                await self.producer.enqueue(queue, number)
             except RelayError:
                 self.refused += 1
             else:
                 self.stored.append((queue, number))
 
     async def take(self, queue: str) -> None:
-        """Acknowledge each, and wait until that is stored."""
         seen: set[int] = set()
-        async for delivery in self.taking.consume(queue, ack="explicit", credits=10):
-            self.again += delivery.value in seen
+        async for delivery in self.consumer.consume(queue, ack="explicit", credits=10):
+            self.redelivered += delivery.value in seen
             self.after_ack += (queue, delivery.value) in self.done
             seen.add(delivery.value)
             await delivery.ack()
             self.done.add((queue, delivery.value))
 
-    async def proceed(self) -> None:
-        """Until every queue had more messages, put and done."""
+    async def finish(self) -> None:
+        """Wait until every queue has received more messages, and then stop the producer."""
         before = len(self.stored)
         await until(lambda: len(self.stored) > before + 10 * len(QUEUES))
         self.ending = True
 
 
 class Nodes(SynchronousTestCase):
-    """Real processes; one start for all, as it takes most of the time."""
-
     def test_clients_see_acknowledged_data_after_node_death(self):
-        """Everything that clients see."""
+        """The steps share one cluster, because starting it takes most of the time."""
         channels = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
-        with cluster(before=self.fill, channels=channels) as self.nodes:
+        with cluster(before=self.store_old_data, channels=channels) as self.nodes:
             asyncio.run(self.scenario(self.nodes))
 
-    def fill(self, nodes: ClusterProcesses) -> None:
-        """The first node was on its own before, and has something."""
+    def store_old_data(self, nodes: ClusterProcesses) -> None:
+        """Give the first node data from an earlier run as a single node."""
         data = nodes.nodes[1].config["data"]
         store = SqliteStore(f"{data}/relay.db", Store(), lambda: int(time.time() * 1000), os.urandom)
         store.open()
@@ -92,29 +88,28 @@ class Nodes(SynchronousTestCase):
         store.queues.settle([QueueSettlement("default", "old", 2, DEAD, 4, reason="broken")], None)
         store.run_once()
         store.stop()
-        self.before = append.offset, append.epoch
+        self.old_position = append.offset, append.epoch
 
     async def scenario(self, nodes: ClusterProcesses) -> None:
-        """In turn."""
-        await nodes.founded(*CHANNELS)  # what is proposed before there are leaders may end with an unknown outcome
+        await nodes.founded(*CHANNELS)  # earlier proposals could end with an unknown outcome
         async with await connect(nodes.url(1), user="ann") as ann, await connect(nodes.url(3), user="eve") as eve:
             for channel in CHANNELS:
                 first = await when_available(partial(ann.publish, channel, 0))
                 assert first is not None
                 self.assertEqual(first.offset, 1)
-            await self.take_over(eve)
-            await self.share(ann, eve)
+            await self.check_old_data(eve)
+            await self.check_shared_order(ann, eve)
             async with await connect(nodes.url(2), user="ann") as also_ann:
-                await self.queues(ann, also_ann, eve)
-            await self.lose_a_node(nodes, ann, eve)
-            await self.last_values(nodes, ann, eve)
+                await self.check_queues(ann, also_ann, eve)
+            await self.check_node_loss(nodes, ann, eve)
+            await self.check_last_values(nodes, ann, eve)
 
-    async def take_over(self, eve: Client) -> None:
-        """What one node had before is there for the clients of another, under its old place."""
+    async def check_old_data(self, eve: Client) -> None:
+        """Check that the first node's old data is available through another node, at the same positions."""
         await until_response(lambda: eve.history("kept.old"), lambda found: found.events)
         found = await eve.history("kept.old")
         self.assertEqual([(each.offset, each.value) for each in found.events], [(1, "before")])
-        self.assertEqual((1, found.epoch), self.before)
+        self.assertEqual((1, found.epoch), self.old_position)
         await until_response(lambda: eve.queue("old", "info"), lambda info: (info["waiting"], info["dead"]) == (2, 1))
         consumption = eve.consume("old", ack="explicit", credits=1)
         taken = []
@@ -128,8 +123,7 @@ class Nodes(SynchronousTestCase):
         (dead,) = (await eve.queue("old", "dead"))["messages"]
         self.assertEqual((dead["reason"], dead["deliveries"]), ("broken", 4))
 
-    async def share(self, ann: Client, eve: Client) -> None:
-        """One order and one offset for clients of both nodes; an answer to one is an answer for all."""
+    async def check_shared_order(self, ann: Client, eve: Client) -> None:
         here: list[Event] = []
         there: list[Event] = []
         await ann.subscribe("kept.0", here.append)
@@ -143,8 +137,7 @@ class Nodes(SynchronousTestCase):
         assert last is not None
         self.assertEqual((await eve.history("kept.0", after=100)).events[-1].value, "last")
 
-    async def queues(self, ann: Client, also_ann: Client, eve: Client) -> None:
-        """What is put on one node is taken on another, whichever leads the queue; what is not done comes again."""
+    async def check_queues(self, ann: Client, also_ann: Client, eve: Client) -> None:
         for queue in QUEUES:
             put = await when_available(partial(ann.enqueue, queue, "first", idempotency_key="k"))
             same = await also_ann.enqueue(queue, "first", idempotency_key="k")
@@ -165,8 +158,8 @@ class Nodes(SynchronousTestCase):
             info = await ann.queue(queue, "info")
             self.assertEqual((info["waiting"], info["dead"]), (0, 0))
 
-    async def lose_a_node(self, nodes: ClusterProcesses, ann: Client, eve: Client) -> None:
-        """While ann and eve publish, the node of bob is killed; each channel goes on, and bob misses nothing."""
+    async def check_node_loss(self, nodes: ClusterProcesses, ann: Client, eve: Client) -> None:
+        """Kill Bob's node while Ann and Eve publish. Every channel continues, and Bob misses nothing."""
         bob = await connect(nodes.url(2), user="bob")
         seen = {channel: await bob.history(channel, limit=1000) for channel in CHANNELS}
         stored: dict[str, list[tuple[int, int]]] = {channel: [] for channel in CHANNELS}
@@ -189,7 +182,7 @@ class Nodes(SynchronousTestCase):
             for channel in CHANNELS
             for first, client in enumerate((ann, eve))
         ]
-        work = Work(ann, eve)
+        work = QueueWorkload(ann, eve)
         publishing.append(asyncio.ensure_future(work.put()))
         taking = [asyncio.ensure_future(work.take(queue)) for queue in QUEUES]
         try:
@@ -199,14 +192,14 @@ class Nodes(SynchronousTestCase):
             before = {channel: len(each) for channel, each in stored.items()}
             await until(lambda: all(len(stored[channel]) > before[channel] + 4 for channel in CHANNELS))
             took_ms = (time.monotonic() - killed) * 1000
-            await work.proceed()
+            await work.finish()
         finally:
             ending = work.ending = True
         await asyncio.gather(*publishing)
         await until(lambda: len(work.done) >= len(work.stored) or any(each.done() for each in taking))
-        self.assertEqual([each.result() for each in taking if each.done()], [])  # raises what has ended one
+        self.assertEqual([each.result() for each in taking if each.done()], [])  # re-raises errors
         self.assertEqual(sorted(work.done), sorted(work.stored))
-        print(f"\n{len(work.stored)} messages of queues, {work.again} delivered twice, {work.refused} refused")
+        print(f"\n{len(work.stored)} messages of queues, {work.redelivered} delivered twice, {work.refused} refused")
         self.assertEqual((work.after_ack, work.refused), (0, 0))
         for each in taking:
             each.cancel()
@@ -216,14 +209,14 @@ class Nodes(SynchronousTestCase):
             for channel in CHANNELS:
                 missed: list[tuple[int | None, int]] = []
                 since = seen[channel].events[-1].offset or 0, seen[channel].epoch
-                subscription = await again_here.subscribe(channel, partial(_note, missed), since=since)
+                subscription = await again_here.subscribe(channel, partial(_record, missed), since=since)
                 self.assertIs(subscription.recovered, True)
-                await until(partial(_are, missed, len(stored[channel])))
+                await until(partial(_has_at_least, missed, len(stored[channel])))
                 self.assertEqual(missed, sorted(stored[channel]))
         await bob.close()
 
-    async def last_values(self, nodes: ClusterProcesses, ann: Client, eve: Client) -> None:
-        """A node that was away knows the last values of all channels when it is back, with and without history."""
+    async def check_last_values(self, nodes: ClusterProcesses, ann: Client, eve: Client) -> None:
+        """Check that a restarted node learns the last values of channels with and without history."""
         wanted = {f"pos.{n}": n for n in range(50)} | {"kept.0": "retained"}
         for name, body in wanted.items():
             await ann.publish(name, body, flags=("retained",))
@@ -238,9 +231,9 @@ class Nodes(SynchronousTestCase):
             self.assertEqual(found, wanted)
 
 
-def _note(missed: list[tuple[int | None, int]], event: Event) -> None:
+def _record(missed: list[tuple[int | None, int]], event: Event) -> None:
     missed.append((event.offset, event.value))
 
 
-def _are(missed: list[tuple[int | None, int]], count: int) -> bool:
+def _has_at_least(missed: list[tuple[int | None, int]], count: int) -> bool:
     return len(missed) >= count

@@ -30,8 +30,6 @@ NOW = 1_700_000_000.0
 
 
 class CallOutTests(SynchronousTestCase):
-    """What is asked, and what the answers mean."""
-
     def setUp(self):
         self.clock = Clock()
         self.agent = FakeAgent()
@@ -41,12 +39,11 @@ class CallOutTests(SynchronousTestCase):
         made = CallOut(**{"url": URL, **config})
         return CallOutAuthenticator(made, agent=self.agent, clock=self.clock, unix_time=lambda: NOW)
 
-    def ask(self, hello: Hello, **config: Any) -> Deferred[Any]:
+    def authenticate(self, hello: Hello, **config: Any) -> Deferred[Any]:
         found: Any = self.authenticator(**config).authenticate(hello, self.peer)
         return Deferred.fromCoroutine(found)
 
     def test_request_has_hello_but_no_resume_secret(self):
-        """The URL gets the hello, and where it came from; not the secret of a session that is to be resumed."""
         hello = Hello(
             user="ann",
             token="t",
@@ -57,7 +54,7 @@ class CallOutTests(SynchronousTestCase):
             info={"a": [1]},
             resume=Resume("s-1", "resume secret"),
         )
-        self.ask(hello, secret="bearer secret")
+        self.authenticate(hello, secret="bearer secret")
         method, url, headers, body = self.agent.seen[0]
         self.assertEqual((method, url), (b"POST", URL.encode()))
         self.assertEqual(headers.getRawHeaders("Authorization"), ["Bearer bearer secret"])
@@ -82,8 +79,7 @@ class CallOutTests(SynchronousTestCase):
         )
 
     def test_identity_is_taken_from_response(self):
-        """200: user, realm, device, permissions, subscriptions, expiry and token id are taken from the answer."""
-        waiting = self.ask(Hello(token="t"))
+        waiting = self.authenticate(Hello(token="t"))
         answer = {
             "user": 42,
             "realm": "tenant",
@@ -103,16 +99,15 @@ class CallOutTests(SynchronousTestCase):
         self.assertFalse(identity.permissions.allows("publish", "x"))
 
     def test_response_with_only_user_gets_defaults(self):
-        """A user is enough: the configured permissions, the listener's realm, no expiry; "" stays unbound."""
+        """The defaults are the configured permissions, the listener's realm and no expiry."""
         for user in ("ann", ""):
-            waiting = self.ask(Hello(), permissions=Permit(publish=("a",)))
+            waiting = self.authenticate(Hello(), permissions=Permit(publish=("a",)))
             self.agent.answer(200, json.dumps({"user": user}).encode())
             identity = self.successResultOf(waiting)
             self.assertEqual((identity.user, identity.realm, identity.expires_at), (user, "", None))
             self.assertTrue(identity.permissions.allows("publish", "a"))
 
     def test_refusal_text_is_sanitized(self):
-        """401 and 403 refuse with the text of the answer, shortened and without control characters."""
         for code, body, text in [
             (401, b"wrong password", "wrong password"),
             (403, b'{"message": "account closed"}', "account closed"),
@@ -120,12 +115,11 @@ class CallOutTests(SynchronousTestCase):
             (403, b"", "unauthenticated"),
             (403, b"[" * 10_000, "[" * REASON_CHARACTERS_MAX),
         ]:
-            waiting = self.ask(Hello())
+            waiting = self.authenticate(Hello())
             self.agent.answer(code, body)
             self.assertEqual(str(self.failureResultOf(waiting, Unauthenticated).value), text)
 
     def test_bad_response_leaves_login_undecided(self):
-        """Everything else cannot be told now: other statuses, no or a broken answer, one that makes no sense."""
         answers: list[Any] = [
             lambda: self.agent.answer(500, b"{}"),
             lambda: self.agent.answer(204, b""),
@@ -145,24 +139,22 @@ class CallOutTests(SynchronousTestCase):
             lambda: self.clock.advance(5),
         ]
         for answer in answers:
-            waiting = self.ask(Hello())
+            waiting = self.authenticate(Hello())
             answer()
             self.assertTrue(self.failureResultOf(waiting, AuthUnavailable).value.temporary)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_oversized_response_is_cut_off(self):
-        """An answer over ``response_bytes_max`` is cut off while it comes."""
-        waiting = self.ask(Hello(), response_bytes_max=100)
+        waiting = self.authenticate(Hello(), response_bytes_max=100)
         response = self.agent.answer(200, b"x" * 60, b"x" * 41, ends=False)
         self.failureResultOf(waiting, AuthUnavailable)
         self.assertTrue(response.body.aborted)
-        waiting = self.ask(Hello(), response_bytes_max=100)
+        waiting = self.authenticate(Hello(), response_bytes_max=100)
         response = self.agent.answer(200, b'{"user": "ann"}'.ljust(100))
         self.assertEqual(self.successResultOf(waiting).user, "ann")
 
     def test_timeout_covers_response_body(self):
-        """The time-out is for the whole answer."""
-        waiting = self.ask(Hello(), timeout_s=2)
+        waiting = self.authenticate(Hello(), timeout_s=2)
         response = self.agent.answer(200, b"{", ends=False)
         self.clock.advance(1.9)
         self.assertNoResult(waiting)
@@ -171,7 +163,6 @@ class CallOutTests(SynchronousTestCase):
         self.assertTrue(response.body.aborted)
 
     def test_pending_is_bounded(self):
-        """Over ``pending_max`` questions under way, the next one is told to come later."""
         authenticator = self.authenticator(pending_max=2)
         waiting = []
         for _ in range(2):
@@ -185,7 +176,6 @@ class CallOutTests(SynchronousTestCase):
         found.close()
 
     def test_invalid_settings_abort_startup(self):
-        """A URL of another kind, an unread secret or a bad pattern stops the start."""
         verifyObject(IAuthenticator, self.authenticator())
         wrong: list[dict[str, Any]] = [
             {"url": "ftp://x/"},
@@ -198,27 +188,26 @@ class CallOutTests(SynchronousTestCase):
 
 
 class Issuer(Resource):
-    """A server with keys, a call-out, and answers that are no good. ``asked``: paths, in order."""
+    """A server whose behaviour depends on the path. It records the paths in ``requested``."""
 
     isLeaf = True
 
     def __init__(self) -> None:
         super().__init__()
-        self.asked: list[str] = []
+        self.requested: list[str] = []
         self.hanging: list[Any] = []
         self.closing = False
         self.closed = 0
-        self._met: set[Any] = set()
+        self._used_channels: set[Any] = set()
 
     def render(self, request: Any) -> Any:
-        """Every path is one behaviour."""
         path = request.path.decode()
-        if self.closing and request.channel in self._met:
+        if self.closing and request.channel in self._used_channels:
             self.closed += 1
             request.channel.transport.abortConnection()
             return NOT_DONE_YET
-        self._met.add(request.channel)
-        self.asked.append(path)
+        self._used_channels.add(request.channel)
+        self.requested.append(path)
         if path == "/keys":
             return key_set(jwk("ES256", "k"))
         if path == "/auth":
@@ -240,8 +229,6 @@ class Issuer(Resource):
 
 
 class RealServerTests(TestCase):
-    """The same over sockets: Twisted's own client and server."""
-
     def setUp(self):
         reactor: Any = global_reactor
         self.reactor = reactor
@@ -260,17 +247,15 @@ class RealServerTests(TestCase):
         return AuthenticatorChain(Auth(**config), self.reactor, self.agent, threads, (), lambda: NOW)
 
     async def test_keys_are_fetched_once(self) -> None:
-        """A token is verified with a key from the URL; the second token needs no request."""
         authentication = self.authentication(jwt=(Jwt(algorithms=("ES256",), jwks_url=self.url("/keys")),))
         found: Any = authentication.identify(Hello(token=sign({"sub": "ann"}, "ES256", kid="k")), FakePeer())
         identity = await found
         self.assertEqual((identity.user, identity.realm), ("ann", "default"))
         again: Any = authentication.identify(Hello(token=sign({"sub": "bob"}, "ES256", kid="k")), FakePeer())
         self.assertEqual(again.user, "bob")
-        self.assertEqual(self.issuer.asked, ["/keys"])
+        self.assertEqual(self.issuer.requested, ["/keys"])
 
     async def test_url_decides_login(self) -> None:
-        """A hello is decided by the URL."""
         authentication = self.authentication(http=(CallOut(url=self.url("/auth")),))
         found: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
         identity = await found
@@ -282,27 +267,26 @@ class RealServerTests(TestCase):
         self.assertEqual(str(error), "not with that password")
 
     async def test_request_is_retried_on_new_connection(self) -> None:
-        """A server closes kept connections when the next question comes on them: it is asked on a new one."""
+        """The server closes each pooled connection when the next request arrives on it."""
         authentication = self.authentication(http=(CallOut(url=self.url("/auth")),))
 
-        async def ask() -> str:
+        async def log_in() -> str:
             found: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
             return str((await found).user)
 
-        both = [Deferred.fromCoroutine(ask()) for _ in range(2)]
+        both = [Deferred.fromCoroutine(log_in()) for _ in range(2)]
         self.assertEqual([await each for each in both], ["ann", "ann"])
         self.issuer.closing = True
-        self.assertEqual([await ask() for _ in range(3)], ["ann"] * 3)
+        self.assertEqual([await log_in() for _ in range(3)], ["ann"] * 3)
         self.assertEqual(self.issuer.closed, 2)
 
     async def test_unreachable_url_leaves_login_undecided(self) -> None:
-        """A URL where nobody is cannot decide."""
         url = self.url("/auth")
         await self.port.stopListening()
         found: Any = self.authentication(http=(CallOut(url=url),)).identify(Hello(), FakePeer())
         await self.assertFailure(Deferred.fromCoroutine(found), AuthUnavailable)
 
-    async def fetched(self, path: str, timeout_s: float = 5.0) -> FetchResponse:
+    async def fetch_path(self, path: str, timeout_s: float = 5.0) -> FetchResponse:
         return await fetch(
             self.agent,
             self.reactor,
@@ -315,30 +299,25 @@ class RealServerTests(TestCase):
         )
 
     async def test_redirects_are_not_followed(self) -> None:
-        """Where an answer points to is not asked."""
-        self.assertEqual((await self.fetched("/redirect")).status, 302)
-        self.assertEqual(self.issuer.asked, ["/redirect"])
+        self.assertEqual((await self.fetch_path("/redirect")).status, 302)
+        self.assertEqual(self.issuer.requested, ["/redirect"])
 
     async def test_endless_response_closes_connection(self) -> None:
-        """An answer that is too large is cut off, and the connection with it; its status is known."""
-        answer = await self.fetched("/endless")
+        answer = await self.fetch_path("/endless")
         self.assertEqual((answer.status, answer.problem), (200, "the answer has more than 10000 bytes"))
         self.assertLessEqual(len(answer.body), 10_000)
-        await self.gone(0)
+        await self.wait_for_disconnect(0)
 
     async def test_refusal_counts_despite_endless_body(self) -> None:
-        """A refusal is one however long its text is."""
         found: Any = self.authentication(http=(CallOut(url=self.url("/refusal")),)).identify(Hello(), FakePeer())
         error = await self.assertFailure(Deferred.fromCoroutine(found), Unauthenticated)
         self.assertEqual(str(error), "x" * REASON_CHARACTERS_MAX)
-        await self.gone(0)
+        await self.wait_for_disconnect(0)
 
     async def test_timeout_closes_connection(self) -> None:
-        """After the time-out the connection is closed."""
-        waiting = Deferred.fromCoroutine(self.fetched("/hang", timeout_s=0.05))
+        waiting = Deferred.fromCoroutine(self.fetch_path("/hang", timeout_s=0.05))
         await self.assertFailure(waiting, FetchFailed)
-        await self.gone(0)
+        await self.wait_for_disconnect(0)
 
-    async def gone(self, number: int) -> None:
-        """The server sees that the client has left."""
+    async def wait_for_disconnect(self, number: int) -> None:
         await self.assertFailure(self.issuer.hanging[number], Exception)

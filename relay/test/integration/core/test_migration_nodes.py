@@ -12,22 +12,18 @@ from relay.test.support.polling import until, when_available
 from relay.test.support.scenarios.migration import (
     MigrationCase,
     Traffic,
-    _has_published_more_than,
+    has_published_more_than,
 )
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
 
 
 class MovingNodes(MigrationCase):
-    """Real processes; one start for all."""
-
     def test_sessions_migrate_between_real_nodes(self):
-        """Everything that clients see."""
         channels = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
         with cluster(channels=channels) as nodes:
             asyncio.run(self.scenario(nodes))
 
     async def scenario(self, nodes: ClusterProcesses) -> None:
-        """In turn."""
         ports = {node: urlsplit(nodes.url(node)).port or 0 for node in nodes.nodes}
         balancers = [BadNetwork(("127.0.0.1", ports[node])) for node in (1, 3)]
         for each in balancers:
@@ -41,7 +37,7 @@ class MovingNodes(MigrationCase):
                         balancer.target = "127.0.0.1", ports[other]
                 self.assertEqual(await asyncio.to_thread(nodes.nodes[node].stop), 0)
                 await asyncio.to_thread(nodes.nodes[node].start)
-                await until(partial(_has_published_more_than, traffic, traffic.published + 10))
+                await until(partial(has_published_more_than, traffic, traffic.published + 10))
             return "2 restarts"
 
         try:

@@ -16,12 +16,10 @@ from relay.test.support.servers.node_process import NodeProcess
 MESSAGES = 300
 CREDITS = 20
 WAIT_S = 40.0
-STAYS = ClientOptions(backoff_s_max=0.2, request_timeout_s=WAIT_S)
+RECONNECTING = ClientOptions(backoff_s_max=0.2, request_timeout_s=WAIT_S)
 
 
 class Killed(SynchronousTestCase):
-    """SIGKILL, and a start on the same data."""
-
     def setUp(self):
         self.node = NodeProcess(
             {
@@ -33,31 +31,31 @@ class Killed(SynchronousTestCase):
         self.node.start()
 
     def kill(self) -> None:
-        """The node's end, without a word."""
         assert self.node.process is not None
         self.node.signal(signal.SIGKILL)
         self.node.process.wait()
 
     def test_nothing_is_lost(self):
-        """What was acknowledged to a producer is there, what a consumer's ack was answered for does not come again;
-        a consumer that lived through it goes on by itself, and a key that was sent again is stored once."""
-        asyncio.run(asyncio.wait_for(self.through_a_kill(), WAIT_S * 2))
+        """Acknowledged messages survive the kill, and confirmed acks are not redelivered.
 
-    async def through_a_kill(self) -> None:
-        """The test."""
-        certain: set[int] = set()
+        The consumer resumes by itself, and a repeated idempotency key is stored once.
+        """
+        asyncio.run(asyncio.wait_for(self.work_through_a_kill(), WAIT_S * 2))
+
+    async def work_through_a_kill(self) -> None:
+        confirmed_acks: set[int] = set()
         seen: dict[int, int] = {}
         answered: set[int] = set()
         acking: set[int] = set()
         cut_off: set[int] = set()
 
         async def work(delivery: Delivery) -> None:
-            self.assertNotIn(delivery.value, certain, "an answered ack came again")
+            self.assertNotIn(delivery.value, confirmed_acks, "an answered ack came again")
             seen[delivery.value] = seen.get(delivery.value, 0) + 1
             acking.add(delivery.value)
             try:
                 await delivery.ack()
-                certain.add(delivery.value)
+                confirmed_acks.add(delivery.value)
             except RelayError:
                 cut_off.add(delivery.value)
             acking.discard(delivery.value)
@@ -68,8 +66,8 @@ class Killed(SynchronousTestCase):
             answered.add(number)
 
         async with (
-            await connect(self.node.tcp, user="ann", options=STAYS) as producer,
-            await connect(self.node.tcp, user="bob", options=STAYS) as worker,
+            await connect(self.node.tcp, user="ann", options=RECONNECTING) as producer,
+            await connect(self.node.tcp, user="bob", options=RECONNECTING) as worker,
         ):
             await worker.consume("jobs", work, credits=CREDITS, ack="explicit")
             first = [asyncio.ensure_future(put(producer, number)) for number in range(MESSAGES // 2)]
@@ -85,11 +83,11 @@ class Killed(SynchronousTestCase):
                 await asyncio.sleep(0.01)
             self.assertEqual((answered, set(seen)), (set(range(MESSAGES)),) * 2)
             # An ack makes room for the next message before it is stored, so more than CREDITS may be cut off.
-            self.assertEqual(certain | cut_off, set(range(MESSAGES)))
-            self.assertGreater(len(certain), MESSAGES // 2)
+            self.assertEqual(confirmed_acks | cut_off, set(range(MESSAGES)))
+            self.assertGreater(len(confirmed_acks), MESSAGES // 2)
 
     def test_queue_state_survives_kill(self):
-        """Deliveries, dead messages with their reason, a pause, an inbox, and what is scheduled."""
+        """Covers delivery counts, dead messages, a pause, an inbox and scheduled messages."""
 
         async def before() -> None:
             async with await connect(self.node.tcp, user="ann") as ann:
@@ -125,5 +123,5 @@ class Killed(SynchronousTestCase):
         asyncio.run(asyncio.wait_for(after(), WAIT_S))
         metrics = self.node.metrics()
         self.assertEqual((metrics["relay_queues"], metrics["relay_queue_delivered_total"]), (2, 3))
-        self.assertFalse([name for name in metrics if name.startswith("relay_cluster")])  # it is alone
+        self.assertFalse([name for name in metrics if name.startswith("relay_cluster")])
         self.assertEqual(self.node.stop(), 0)

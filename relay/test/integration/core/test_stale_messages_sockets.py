@@ -21,58 +21,56 @@ from relay.wire.message import Message
 STATES = 200
 STATE_BYTES = 20_000
 ARRIVE_MAX = 60
-"""Of 4 MB: what is under way, in the client's kernel and in ours, is less than 1.2 MB; without a bound it is all."""
+"""Of the 4 MB sent, less than 1.2 MB may be in flight in the two kernels' buffers."""
 
 
 @implementer(ILocalProvider)
-class Moves:
-    """A handler in the node that notes who pushes what."""
+class PushRecorder:
+    """A handler in the node that records each push and its sender."""
 
     def __init__(self, moves: list[tuple[str, bytes]]) -> None:
         self._moves = moves
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
-        """Nobody asks."""
+        pass
 
     def push(self, session: Session, message: Message) -> None:
-        """Note it."""
         self._moves.append((session.user, message.body))
 
 
 class Stalled(TestCase):
-    """One node for all transports."""
-
     timeout = 60
 
     async def setUp(self):  # type: ignore[override]  # trial waits for it
-        """Listen."""
         self.folder = tempfile.mkdtemp(prefix="relay")
         self.addCleanup(shutil.rmtree, self.folder)
         self.node = ClientNode(reactor, self.folder)
         await self.node.start(tls=True)
         self.addCleanup(self.node.stop)
 
-    def say(self, number: int, **fields: Any) -> None:
-        """A state, by code in the node."""
+    def publish_state(self, number: int, **fields: Any) -> None:
         body = b"%d %s" % (number, b"." * STATE_BYTES)
         named = {kinds.FIELD_NUMBERS[name]: value for name, value in fields.items()}
         self.node.router.channels.send("default", Message(kinds.PUBLISH, "arena", body, fields=named))
 
     async def stall(self, scheme: str, states: int = STATES, **fields: Any) -> tuple[list[int], int]:
-        """The numbers that a client gets that reads nothing while so many states pass, and how many it is told of."""
+        """Stall a client while states are published.
+
+        Return the numbers it receives, and the count reported as skipped.
+        """
         arrived: list[int] = []
         gaps: list[int] = []
         options = ClientOptions(tls=TlsFiles(ca=self.node.certificate))
         client: Client = await connect(reactor, self.node.url(scheme), user="slow", on_gap=gaps.append, options=options)
         await client.subscribe("arena", lambda event: arrived.append(int(event.body.split()[0])))
-        self.say(0, **fields)
+        self.publish_state(0, **fields)
         while not arrived:
             await self.node.turn()
         transport: Any = client._driver._adapter.transport  # type: ignore[union-attr]
         below = transport._transport
         below.pauseProducing()
         for number in range(1, states + 1):
-            self.say(number, **fields)
+            self.publish_state(number, **fields)
             if number % 10 == 0:
                 await self.node.turn()
         below.resumeProducing()
@@ -83,17 +81,15 @@ class Stalled(TestCase):
         return arrived, sum(gaps)
 
     async def test_stalled_client_gets_newest_state(self) -> None:
-        """By the key alone, whatever the policy: over TCP, TLS, WebSocket, both, and the secure channel."""
         for scheme in ("tcp", "tls", "ws", "wss", "secure"):
             arrived, _ = await self.stall(scheme, conflation_key="state")
             self.assertEqual(arrived[-1], STATES, scheme)
             self.assertLess(len(arrived), ARRIVE_MAX, scheme)
 
     async def test_unacknowledged_pushes_reach_handler(self) -> None:
-        """Pushes without an answer reach code in the node, over datagrams too; too large a one is refused here."""
         moves: list[tuple[str, bytes]] = []
         refused: list[str] = []
-        self.node.hub.local["arena.move"] = Moves(moves)
+        self.node.hub.local["arena.move"] = PushRecorder(moves)
         options = ClientOptions(tls=TlsFiles(ca=self.node.certificate))
         for scheme in ("tcp", "ws", "udp", "quic"):
             client: Client = await connect(
@@ -115,7 +111,6 @@ class Stalled(TestCase):
         self.assertEqual(moves, [])
 
     async def test_oversized_unreliable_message_is_reported_as_skipped(self) -> None:
-        """A client over UDP is told that something unreliable was left out; the session goes on, and can be resumed."""
         arrived: list[bytes] = []
         gaps: list[int] = []
         states: list[tuple[str, bool]] = []
@@ -139,19 +134,18 @@ class Stalled(TestCase):
         await client.close()
 
     async def test_close_is_quick_on_every_transport(self) -> None:
-        """Over whatever transport, also those that have no end of their own."""
+        """This includes the datagram transports, which have no close of their own."""
         options = ClientOptions(tls=TlsFiles(ca=self.node.certificate))
         for scheme in ("tcp", "udp", "udps", "kcp", "quic"):
-            took: list[float] = []
-            for _ in range(3):  # the best of them: this process may stall
+            durations: list[float] = []
+            for _ in range(3):  # use the fastest, because this process may stall
                 client: Client = await connect(reactor, self.node.url(scheme), options=options)
                 await client.publish("x", 1)
                 began = reactor.seconds()
                 await client.close()
-                took.append(reactor.seconds() - began)
-            self.assertLess(min(took), 1.0, scheme)
+                durations.append(reactor.seconds() - began)
+            self.assertLess(min(durations), 1.0, scheme)
 
     async def test_messages_without_key_all_arrive(self) -> None:
-        """Messages without a key arrive, each."""
-        arrived, left_out = await self.stall("tcp", 40)
-        self.assertEqual((len(arrived), left_out), (41, 0))
+        arrived, skipped = await self.stall("tcp", 40)
+        self.assertEqual((len(arrived), skipped), (41, 0))

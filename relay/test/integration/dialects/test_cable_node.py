@@ -34,7 +34,7 @@ WAIT_S: Final = 60
 
 @functools.cache
 def node() -> tuple[NodeProcess, int]:
-    """One for all of them, and its port for TCP, UDP and both APIs."""
+    """Return the shared node, and its port for TCP, UDP and both APIs."""
     roles = {"operate": KEY, "admin": ADMIN_KEY}
     keys = [{"name": role, "role": role, "hash": hash_of(key)} for role, key in roles.items()]
     found = NodeProcess({"api": {"keys": keys}})
@@ -50,7 +50,7 @@ def node() -> tuple[NodeProcess, int]:
 
 
 class BackEnds(SynchronousTestCase):
-    """The user ``u7`` has a client by TCP and one by UDP."""
+    """The user ``u7`` has one TCP client and one UDP client."""
 
     def setUp(self) -> None:
         _, self.port = node()
@@ -60,14 +60,13 @@ class BackEnds(SynchronousTestCase):
             client.settimeout(WAIT_S)
             client.connect(("127.0.0.1", self.port))
             client.sendall(connect("u7", str(number)))
-        self.assert_got(ACCEPTED)
+        self.assert_clients_receive(ACCEPTED)
 
-    def assert_got(self, packet: bytes) -> None:
-        """It is the next that each client gets."""
+    def assert_clients_receive(self, packet: bytes) -> None:
         self.assertEqual([each.recv(len(packet)) for each in self.clients], [packet] * 2)
 
-    def ask(self, path: str, body: Any = None, key: str = KEY, **headers: str) -> tuple[int, Any]:
-        """Status and body of the answer."""
+    def request(self, path: str, body: Any = None, key: str = KEY, **headers: str) -> tuple[int, Any]:
+        """Return the status and body of an HTTP response."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
         self.addCleanup(connection.close)
         data = json.dumps(body).encode() if isinstance(body, dict) else body
@@ -78,43 +77,42 @@ class BackEnds(SynchronousTestCase):
         return answer.status, json.loads(said) if "json" in answer.headers["content-type"] else said.decode()
 
     def test_http_back_end_paths_work(self) -> None:
-        """Each path does what Cable's does."""
         both, member = (200, {"total": 2, "success": 2}), {"uid": "u7", "channels": {"c1": "owner"}}
-        self.assertEqual((self.ask("/health", key=""), self.ask("/inspect")[0]), ((200, "ok"), 200))
-        self.assertEqual([self.ask(f"/isOnline?uid={each}")[1]["online"] for each in ("u7", "u8")], [True, False])
-        self.assertEqual(self.ask("/sendToUser", b"hi", message_uid="u7", message_kind="0"), both)
-        self.assert_got(TO_USER)
-        self.assertEqual(self.ask("/sendToUser", b"hi", message_uid="u8"), (200, {"total": 0, "success": 0}))
-        self.assertEqual(self.ask("/sendToAll", b"hi", message_kind="2"), both)
-        self.assert_got(b"\x20\x04\x02\0hi")
-        self.assertEqual(self.ask("/joinChannel", member), (200, "ok"))
-        self.assertEqual((self.ask("/listChannels?uid=u7")[1], self.ask("/listUsers")[1]), ({"c1": "owner"}, ["u7"]))
-        self.assertEqual(self.ask("/sendToChannel", b"hi", message_channel="c1", message_kind="1"), both)
-        self.assert_got(TO_CHANNEL)
-        self.assertEqual((self.ask("/leaveChannel", member)[0], self.ask("/listChannels?uid=u7")[1]), (200, {}))
-        self.assertEqual(self.ask("/kickUser?uid=u7"), (200, "ok"))
-        self.assert_got(KICKED)
+        self.assertEqual((self.request("/health", key=""), self.request("/inspect")[0]), ((200, "ok"), 200))
+        self.assertEqual([self.request(f"/isOnline?uid={each}")[1]["online"] for each in ("u7", "u8")], [True, False])
+        self.assertEqual(self.request("/sendToUser", b"hi", message_uid="u7", message_kind="0"), both)
+        self.assert_clients_receive(TO_USER)
+        self.assertEqual(self.request("/sendToUser", b"hi", message_uid="u8"), (200, {"total": 0, "success": 0}))
+        self.assertEqual(self.request("/sendToAll", b"hi", message_kind="2"), both)
+        self.assert_clients_receive(b"\x20\x04\x02\0hi")
+        self.assertEqual(self.request("/joinChannel", member), (200, "ok"))
+        self.assertEqual(
+            (self.request("/listChannels?uid=u7")[1], self.request("/listUsers")[1]), ({"c1": "owner"}, ["u7"])
+        )
+        self.assertEqual(self.request("/sendToChannel", b"hi", message_channel="c1", message_kind="1"), both)
+        self.assert_clients_receive(TO_CHANNEL)
+        self.assertEqual((self.request("/leaveChannel", member)[0], self.request("/listChannels?uid=u7")[1]), (200, {}))
+        self.assertEqual(self.request("/kickUser?uid=u7"), (200, "ok"))
+        self.assert_clients_receive(KICKED)
 
     def test_unauthorized_request_has_no_effect(self) -> None:
-        """Without a key, from a page, beyond the key's role, or with something missing: nothing happens."""
         for status, found in (
-            (401, self.ask("/kickUser?uid=u7", key="")),
-            (400, self.ask("/kickUser")),
-            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="cross-site")),
-            (403, self.ask("/kickNode", {"id": 2})),
-            (403, self.ask("/kickUser?uid=u7", sec_fetch_site="same-site")),
-            (400, self.ask("/sendToUser", b"hi")),
-            (400, self.ask("/sendToAll", b"hi", message_kind="256")),
-            (400, self.ask("/joinChannel", b"{")),
-            (400, self.ask("/joinChannel", {"uid": "u7", "channels": {}})),
+            (401, self.request("/kickUser?uid=u7", key="")),
+            (400, self.request("/kickUser")),
+            (403, self.request("/kickUser?uid=u7", sec_fetch_site="cross-site")),
+            (403, self.request("/kickNode", {"id": 2})),
+            (403, self.request("/kickUser?uid=u7", sec_fetch_site="same-site")),
+            (400, self.request("/sendToUser", b"hi")),
+            (400, self.request("/sendToAll", b"hi", message_kind="256")),
+            (400, self.request("/joinChannel", b"{")),
+            (400, self.request("/joinChannel", {"uid": "u7", "channels": {}})),
         ):
             self.assertEqual(found[0], status, found)
         for client in self.clients:
             client.sendall(PING)
-        self.assert_got(PONG)
+        self.assert_clients_receive(PONG)
 
     def test_grpc_back_end_methods_work(self) -> None:
-        """So does each method."""
         channel = grpc.insecure_channel(f"127.0.0.1:{self.port}", [("grpc.enable_http_proxy", 0)])
         self.addCleanup(channel.close)
 
@@ -128,15 +126,15 @@ class BackEnds(SynchronousTestCase):
             call("KickUser", user, key="")
         self.assertEqual(refused.exception.code(), grpc.StatusCode.UNAUTHENTICATED)
         self.assertEqual((call("IsOnline", user), call("SendToUser", user, (4, b"hi"))), (flat((1, 1)), both))
-        self.assert_got(TO_USER)
+        self.assert_clients_receive(TO_USER)
         self.assertEqual(call("SendToAll", (2, 2), (3, b"hi")), both)
-        self.assert_got(b"\x20\x04\x02\0hi")
+        self.assert_clients_receive(b"\x20\x04\x02\0hi")
         self.assertEqual((call("JoinChannel", user, (2, role)), call("ListChannels", user)), (b"", flat((1, role))))
         self.assertEqual(call("SendToChannel", (1, b"c1"), (3, 1), (4, b"hi")), both)
-        self.assert_got(TO_CHANNEL)
+        self.assert_clients_receive(TO_CHANNEL)
         self.assertEqual([call("LeaveChannel", user, (2, role)), call("ListChannels", user)], [b"", b""])
         call("KickUser", user)
-        self.assert_got(KICKED)
+        self.assert_clients_receive(KICKED)
 
     def test_grpc_starts_and_stops_listeners_by_network(self) -> None:
         """This opens the standby listener with its own access rules, and leaves the one with the API alone."""

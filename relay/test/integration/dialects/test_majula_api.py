@@ -33,15 +33,13 @@ RPC = "/majula/rpc/c1?target_node=node1&provider=calc&fun=add"
 
 
 def rpc(fun: str, provider: str = "init", node: str = "node1", **args: object) -> dict[str, object]:
-    """The package of a call."""
+    """Return the message for a call."""
     return {"method": "RPC", "fun": fun, "invokeid": 3, "args": {"_target_node": node, "_provider": provider, **args}}
 
 
 class Requests(WebCase):
-    """Over HTTP."""
-
     def test_publish_and_subscribe(self) -> None:
-        """Topics are channels; a request with a client's id takes nothing from that client."""
+        """An HTTP request that uses a connected client's ID does not disturb that client."""
         eve, ann = self.core.guest("eve"), self.socket("/majula/ws/ann")
         eve.send(kinds.SUBSCRIBE, "t")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
@@ -58,7 +56,6 @@ class Requests(WebCase):
         self.assertEqual(self.taken(stream), b": ping\n\n")
 
     def test_send_reaches_clients_users_and_nodes(self) -> None:
-        """To a client that listens, to a user of relay, and to another node."""
         stream, far = self.begin("/majula/h/bob"), self.core.guest("majula:node2")
         self.taken(stream)
         said = {"status": "sent", "source_client": "a", "target_node": "node1", "target_client": "bob", "message": "m"}
@@ -69,7 +66,6 @@ class Requests(WebCase):
         self.assertEqual([(each.name, each.body) for each in far.take()], [("bob", b'"m"')])
 
     def test_rpc_replies_match_their_requests(self) -> None:
-        """The answer comes when the provider has given it, each to its own request."""
         eve = self.core.guest("eve")
         eve.send(kinds.REGISTER, "calc.add")
         first, second = self.begin(f"{RPC}&b=6&api_key=publish", b'{"a":5}'), self.begin(f"{RPC}&args=%7B%7D")
@@ -84,7 +80,7 @@ class Requests(WebCase):
         self.assertEqual(self.said(second), (200, said | failed))
 
     def test_init_provider_has_builtin_functions(self) -> None:
-        """The provider ``init`` has Majula's functions; a procedure takes the place of a sample."""
+        """A registered procedure overrides the built-in function of the same name."""
 
         def result(fun: str, **args: object) -> object:
             return self.ask(f"/majula/rpc?target_node=node1&provider=init&fun={fun}", args)[1]["result"]
@@ -107,7 +103,6 @@ class Requests(WebCase):
         self.assertEqual(self.ask("/majula/list_rpc?target_node=node1&provider=calc"), (200, listed))
 
     def test_errors_use_majula_wording(self) -> None:
-        """In Majula's words, where it has some."""
         for target, body, status, error in (
             ("sub", None, 400, "missing topic"),
             ("pub?topic=t", None, 400, "missing topic or msg"),
@@ -136,10 +131,7 @@ class Requests(WebCase):
 
 
 class Admitted(WebCase):
-    """Who may."""
-
     def test_remote_hosts_need_a_key(self) -> None:
-        """Other machines need a key, and one with the role for what they do."""
         for target, status in (
             (PUB, 401),
             (f"{PUB}&api_key=publish", 200),
@@ -162,7 +154,6 @@ class Admitted(WebCase):
         self.assertEqual(self.said(wrong)[0], 401)
 
     def test_local_client_has_anonymous_access(self) -> None:
-        """It needs no key where anonymous clients need none, and may no more than they."""
         for sections, status in (
             ({"auth": Auth(anonymous=Anonymous(permissions=Permit()))}, 403),
             ({"auth": Auth(anonymous=Anonymous(enabled=False))}, 401),
@@ -173,7 +164,6 @@ class Admitted(WebCase):
             self.assertEqual(self.ask(PUB)[0], status, sections)
 
     def test_cross_origin_page_is_not_local(self) -> None:
-        """A page of another origin in a browser on this machine is not this machine, however it asks."""
         self.use({"websocket": WebSocket(origins=("https://app.example",))})
         eve = self.core.guest("eve")
         eve.send(kinds.SUBSCRIBE, "t")
@@ -201,17 +191,13 @@ class Admitted(WebCase):
 
 
 class Packages(WebCase):
-    """Over WebSocket."""
-
     def test_captured_call_gives_captured_result(self) -> None:
-        """The captured call has the captured result."""
         said = b'{"method":"RPC","fun":"add","invokeid":3,'
         said += b'"args":{"_target_node":"node1","_provider":"init","a":5,"b":6}}'
         result = {"method": "RPC_RESULT", "fun": "add", "invokeid": 3, "result": {"sum": 11}}
         self.assertEqual(self.socket("/majula/ws").send(said), [result])
 
     def test_publisher_receives_own_publication(self) -> None:
-        """One's own subscription gets a publication, too; methods that are unknown are passed over."""
         ann, said = self.socket("/majula/ws/ann"), {"method": "PUBLISH", "topic": "a.*", "args": {"n": 1}}
         for method in ("REGISTER_CLIENT", "HEARTBEAT", "SUBSCRIBE"):
             self.assertEqual(ann.send({"method": method, "topic": "a.*"}), [])
@@ -221,7 +207,6 @@ class Packages(WebCase):
         self.assertEqual(ann.send(said), [])
 
     def test_private_messages_are_delivered(self) -> None:
-        """Between clients and users, and from a linked node."""
         ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
         ann.send({"method": "SEND", "args": {"target_node": "node1", "target_client": "eve", "content": {"n": 1}}})
         (push,) = eve.take()
@@ -232,7 +217,6 @@ class Packages(WebCase):
         self.assertEqual(ann.take(), [{"method": "PRIVATE_MESSAGE", "args": each} for each in expected])
 
     def test_client_function_becomes_procedure(self) -> None:
-        """A client's function is a procedure until it is unregistered; an error in a result is a failure."""
         calc, ann, eve = self.socket("/majula/ws/calc"), self.socket("/majula/ws/ann"), self.core.guest("eve")
         calc.send({"method": "REGISTER_RPC", "fun": "add", "args": {"note": "adds"}})
         seq = eve.send(kinds.PULL, "calc.add", {"a": 1})
@@ -250,7 +234,6 @@ class Packages(WebCase):
         self.assertIn("no provider", ann.send(rpc("add", "calc"))[0]["detail"])
 
     def test_call_for_other_node_reaches_its_user(self) -> None:
-        """A call for another node goes to its user; only so many wait."""
         self.use(limits=Limits(pending_pulls_max=1))
         ann, far = self.socket("/majula/ws/ann"), self.core.guest("majula:node2")
         ann.send(rpc("whoami", node="node2"))
@@ -259,7 +242,7 @@ class Packages(WebCase):
         self.assertEqual(ann.take()[0]["result"], {"id": "node2"})
 
     def test_deep_json_does_not_harm_receivers(self) -> None:
-        """JSON that is nested as deep as can just be read costs its receivers nothing."""
+        """The JSON is nested to just below the depth at which parsing fails."""
         ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
         for depth in (99, 100, *range(sys.getrecursionlimit() - 150, sys.getrecursionlimit())):
@@ -270,14 +253,12 @@ class Packages(WebCase):
         self.assertIn("at most 100 levels", said[0]["result"]["error"])
 
     def test_duplicate_id_or_quit_closes_connection(self) -> None:
-        """A second connection with an id closes the first; QUIT closes, too."""
         first, second = self.socket("/majula/ws/ann"), self.socket("/majula/ws/ann")
         self.assertEqual((first.take(), first.closed), ([], (4000 + kinds.REPLACED, ANY)))
         second.send({"method": "QUIT"})
         self.assertEqual((second.take(), second.closed, self.core.hub.sessions), ([], (1000, ANY), {}))
 
     def test_garbage_does_not_close_connection(self) -> None:
-        """It is answered or passed over, and the connection goes on."""
         ann = self.socket("/majula/ws/ann?api_key=operate")
         texts = st.sampled_from(["", "node1", "init", "add", "randint", "allrpcs", "**", "$raft", "\0", "x" * 300])
         values = st.none() | st.integers() | st.floats(allow_nan=False) | texts
@@ -303,7 +284,7 @@ class Packages(WebCase):
 
 
 class Groups(WebCase):
-    """Keys and elections, on a cluster in memory."""
+    """Tests keys and elections on an in-memory cluster."""
 
     def setUp(self) -> None:
         self.use(api=Api(keys=KEYS, this_machine="operate"), limits=Limits(pending_pulls_max=1))
@@ -314,28 +295,28 @@ class Groups(WebCase):
         self.own = RaftElections(self.cluster.keys[2], "node.2")
 
     def elections(self) -> RaftElections:
-        """Of the second member, which does not lead."""
+        """Return the elections of the second node, which is a follower."""
         return self.own
 
-    def done(self, path: str, **args: object) -> tuple[int, Any]:
-        """The answer, when the cluster has had its time."""
+    def cluster_request(self, path: str, **args: object) -> tuple[int, Any]:
+        """Send a request, let the cluster run, and return the response."""
         transport = self.begin(f"/majula/{path}", json.dumps({"group": "g"} | args).encode())
         self.cluster.run(0.2)
         return self.said(transport)
 
     def test_write_at_follower_is_acknowledged(self) -> None:
-        """A write at a follower is done when it is answered."""
         said = {"status": "ok", "group": "g", "key": "k"}
         written = (200, said | {"result": {"success": True, "message": ANY}})
-        self.assertEqual(self.done("raft/put", key="k", value={"n": 1}), written)
+        self.assertEqual(self.cluster_request("raft/put", key="k", value={"n": 1}), written)
         pair = self.cluster.keys[1].state.keys.get("majula/g/k")
         self.assertEqual(pair and pair.value, b'{"n":1}')
-        self.assertEqual(self.done("raft/get", key="k"), (200, said | {"result": {"success": True, "value": {"n": 1}}}))
-        self.assertEqual(self.done("raft/delete", key="k"), written)
-        self.assertEqual(self.done("raft/get", key="k"), (500, {"error": "leveldb: not found"}))
+        self.assertEqual(
+            self.cluster_request("raft/get", key="k"), (200, said | {"result": {"success": True, "value": {"n": 1}}})
+        )
+        self.assertEqual(self.cluster_request("raft/delete", key="k"), written)
+        self.assertEqual(self.cluster_request("raft/get", key="k"), (500, {"error": "leveldb: not found"}))
 
     def test_groups_work_over_websocket(self) -> None:
-        """The same by WebSocket, for so many at a time."""
         ann, said = self.socket("/majula/ws/ann"), {"invokeid": 7, "args": {"group": "g", "key": "k", "value": 1}}
         ann.send(said | {"method": "PUT_IN_GROUP"})
         self.assertIn("limits.pending_pulls_max", ann.send(said | {"method": "GET_FROM_GROUP"})[0]["result"]["error"])
@@ -346,24 +327,22 @@ class Groups(WebCase):
         self.assertEqual(ann.send({"method": "GET_ELECTION_STATUS"}), [status])
 
     def test_node_leads_until_it_resigns(self) -> None:
-        """The node is on duty until it gives up; then it stands by."""
         joined = {"status": "ok", "group": "g", "config": {"BaseOvertimeT": 1000, "GroupName": "g"}}
-        self.assertEqual(self.done("elect/join", base_overtime_t=1000), (200, joined))
-        self.assertEqual(self.done("elect/join"), (500, {"error": "candidate for group g already exists"}))
+        self.assertEqual(self.cluster_request("elect/join", base_overtime_t=1000), (200, joined))
+        self.assertEqual(self.cluster_request("elect/join"), (500, {"error": "candidate for group g already exists"}))
         other = RaftElections(self.cluster.keys[3], "node.3").campaign("majula.g", lambda _: None)
         stats = {"id": "node1", "state": 2, "group": "g", "heartbeat_count": 0, "state_changes": 1, "is_duty": True}
-        self.assertEqual(self.done("elect/status"), (200, {"status": "ok", "group": "g", "stats": stats}))
-        self.assertEqual(self.done("elect/giveup"), (200, {"status": "ok", "group": "g", "action": "giveup"}))
-        self.assertEqual((self.done("elect/status")[1]["stats"]["state"], other.state), (1, "on-duty"))
-        self.assertEqual(self.done("elect/leave")[1]["action"], "leave")
-        self.assertEqual(self.done("elect/status"), (404, {"error": "选举组不存在"}))
+        self.assertEqual(self.cluster_request("elect/status"), (200, {"status": "ok", "group": "g", "stats": stats}))
+        self.assertEqual(
+            self.cluster_request("elect/giveup"), (200, {"status": "ok", "group": "g", "action": "giveup"})
+        )
+        self.assertEqual((self.cluster_request("elect/status")[1]["stats"]["state"], other.state), (1, "on-duty"))
+        self.assertEqual(self.cluster_request("elect/leave")[1]["action"], "leave")
+        self.assertEqual(self.cluster_request("elect/status"), (404, {"error": "选举组不存在"}))
 
 
 class Running(SynchronousTestCase):
-    """A node with all of it, which is a cluster of its own."""
-
     def test_node_serves_api_and_signaling(self) -> None:
-        """The API, the signaling server and its port for datagrams are served."""
         port, link = free_port(), free_port()
         peers = [{"node": 1, "address": f"tcp:127.0.0.1:{link}"}]
         cluster = {"name": "one", "node": 1, "listen": f"tcp:{link}:interface=127.0.0.1", "peers": peers}

@@ -46,17 +46,17 @@ REACTOR: Any = reactor
 
 
 class Visitor(Protocol):
-    """Keeps what comes."""
+    """A connection that records what it receives."""
 
     def __init__(self) -> None:
-        self.got = bytearray()
-        self.over = False
+        self.received = bytearray()
+        self.is_closed = False
 
     def dataReceived(self, data: bytes) -> None:
-        self.got += data
+        self.received += data
 
     def connectionLost(self, reason: object = None) -> None:
-        self.over = True
+        self.is_closed = True
 
 
 class InProcess(TestCase):
@@ -65,7 +65,7 @@ class InProcess(TestCase):
     timeout = 4 * WAIT_S
 
     def start(self, name: str, *listeners: Listener, proxy: Proxy | None = None, **options: Any) -> NodeServices:
-        """A node, whose seconds pass only in ``until``."""
+        """Start a node whose periodic work runs only during ``until``."""
         majula = Majula(node=name, token=TOKEN, idle_timeout_s=3600, call_timeout_s=3600, **options)
         timing = Timing(drain_s=0, unready_s=0, close_timeout_s=0.2, handshake_timeout_s=600)
         api = Api(this_machine="admin")
@@ -89,8 +89,7 @@ class InProcess(TestCase):
 
         await until(condition, interval_s=0.02, sleep=sleep_and_tick)
 
-    async def linked(self, one: NodeServices, other: NodeServices) -> None:
-        """Wait until the two nodes are neighbours."""
+    async def wait_until_linked(self, one: NodeServices, other: NodeServices) -> None:
         first, second = (each[MajulaService].network for each in (one, other))
         pairs = ((first, second), (second, first))
         await self.until(lambda: all(far.options.node in near.neighbours.newest for near, far in pairs), one, other)
@@ -100,18 +99,16 @@ class InProcess(TestCase):
         visitor: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", port), Visitor())
         head = f"GET {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Connection: close\r\n\r\n"
         visitor.transport.write(head.encode())
-        await self.until(lambda: visitor.over)
-        return int(visitor.got[9:12]), visitor.got.partition(b"\r\n\r\n")[2].decode()
+        await self.until(lambda: visitor.is_closed)
+        return int(visitor.received[9:12]), visitor.received.partition(b"\r\n\r\n")[2].decode()
 
     def certificate(self) -> tuple[str, str]:
-        """Create a certificate for 127.0.0.1 and its key."""
         folder = Path(self.mktemp())
         folder.mkdir()
         return make_certificate(str(folder))
 
 
 def listener(port: int, *protocols: str, **options: Any) -> Listener:
-    """Return a listener on the loopback interface."""
     return Listener(address=f"tcp:{port}:interface=127.0.0.1", protocols=protocols, **options)
 
 
@@ -142,7 +139,7 @@ class DynamicProxy(InProcess):
         link, self.web = free_port(), free_port()
         c = self.start("c", listener(link, "majula"), targets=tuple(MajulaTarget(address=each) for each in servers))
         b = self.start("b", listener(self.web, *protocols), peers=(f"tcp://127.0.0.1:{link}",), **options)
-        await self.linked(b, c)
+        await self.wait_until_linked(b, c)
         return b
 
     async def map(self, action: str, url: str, node: str = "c") -> tuple[int, Any]:
@@ -189,7 +186,7 @@ class DynamicProxy(InProcess):
         b = await self.link([server], "majula", "http")
         sdk: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", self.web), Visitor())
         sdk.transport.write(request_head("/majula/ws/ann", "", {"Host": "localhost"}))
-        await self.until(lambda: b" 101 " in sdk.got)
+        await self.until(lambda: b" 101 " in sdk.received)
         maps = b[MajulaService].make_maps()
         args = {"mapped_path": "/app", "remote_node": "c", "remote_url": f"http://{server}"}
         for extra in ("null", '{"v": "2"}'):
@@ -199,7 +196,7 @@ class DynamicProxy(InProcess):
                 await self.until(lambda status=status: bool(maps.execute("list", {})) == (status == 200))
                 self.assertEqual((await self.get(self.web, "/app?v=2"))[0], status)
         sdk.transport.loseConnection()
-        await self.until(lambda: sdk.over)
+        await self.until(lambda: sdk.is_closed)
 
     async def test_errors(self) -> None:
         """An unreachable backend gives 502, and a map of the root leaves the API usable."""
@@ -237,15 +234,13 @@ class DynamicProxy(InProcess):
 
 
 class Links(InProcess):
-    """Links over TLS and through a signaling server."""
-
     async def test_tls_peer_is_verified(self) -> None:
         port, (certificate, key) = free_port(), self.certificate()
         peers = (f"tls://127.0.0.1:{port}",)
         with capturedLogs() as logged:
             a = self.start("a", listener(port, "majula", tls=Tls(certificate=certificate, key=key)))
             self.start("c", peers=peers, tls=MajulaTls(ca=self.certificate()[0]))
-            await self.linked(a, self.start("b", peers=peers, tls=MajulaTls(ca=certificate)))
+            await self.wait_until_linked(a, self.start("b", peers=peers, tls=MajulaTls(ca=certificate)))
             await self.until(lambda: any("certificate verify failed" in formatEvent(each) for each in logged))
         self.assertEqual(list(a[MajulaService].network.members), ["b"])
 
@@ -262,9 +257,9 @@ class Links(InProcess):
         options = {"url": f"ws://127.0.0.1:{port}/ws", "udp_port": port, "listen": "127.0.0.1:0", "reconnect_s": 0.1}
         a, c = (self.start(each, signaling=MajulaSignalingClient(**options)) for each in "ac")
         b = self.start("b", listener(web, "majula", "http"), signaling=MajulaSignalingClient(peers=("a",), **options))
-        await self.linked(a, b)
+        await self.wait_until_linked(a, b)
         self.assertIn('"connecting"', (await self.get(web, "/majula/connect_to_node?target_node_id=c"))[1])
-        await self.linked(c, b)
+        await self.wait_until_linked(c, b)
         signaling = b[MajulaService].signaling
         assert signaling is not None
         self.assertTrue((await signaling.connect("c")).startswith("127.0.0.1:"))
@@ -277,7 +272,6 @@ class ThreeNodes(InProcess):
     """``b`` dials ``a`` by KCP, and ``c`` dials it by TCP."""
 
     async def test_tunnel_reaches_only_listed_targets(self) -> None:
-        """From a port of ``b`` to a service behind ``c``, two connections at once; an unlisted target is reset."""
         tcp, kcp, good, bad = (free_port() for _ in range(4))
         service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")
         self.addCleanup(service.stopListening)
@@ -302,14 +296,15 @@ class ThreeNodes(InProcess):
         sent = [Random(1).randbytes(400_000), b"the other's"]
         for visitor, data in zip(visitors, sent, strict=False):
             visitor.transport.write(data)
-        await self.until(lambda: [len(each.got) for each in visitors[:2]] == [*map(len, sent)] and visitors[2].over)
-        self.assertEqual([each.got for each in visitors], [*sent, b""])
+        await self.until(
+            lambda: [len(each.received) for each in visitors[:2]] == [*map(len, sent)] and visitors[2].is_closed
+        )
+        self.assertEqual([each.received for each in visitors], [*sent, b""])
         for visitor in visitors:
             visitor.transport.loseConnection()
         await self.until(lambda: not any(each[MajulaService].network.streams.stubs for each in (b, c)))
 
     async def test_api_opens_tunnel_and_transfers_files(self) -> None:
-        """``b`` is asked over HTTP for a tunnel to ``c`` and for a file in each direction."""
         link, web, port, other = (free_port() for _ in range(4))
         service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")
         self.addCleanup(service.stopListening)
@@ -338,9 +333,9 @@ class ThreeNodes(InProcess):
         async def ask(query: str, words: str) -> None:
             head = f"GET /majula/{query}&remote_node=c HTTP/1.1\r\nHost: localhost\r\n\r\n"
             visitor = await visit(web, head.encode())
-            await self.until(lambda: visitor.got.endswith(b"}"))
+            await self.until(lambda: visitor.received.endswith(b"}"))
             visitor.transport.loseConnection()
-            self.assertIn(words, visitor.got.decode())
+            self.assertIn(words, visitor.received.decode())
 
         (here / "one").write_bytes(data)
         await ask("upload?local_path=one&remote_path=two", "upload dispatched")
@@ -362,13 +357,13 @@ class ThreeNodes(InProcess):
         await starts.execute("frp/register", said | {"remote_node": "c", "code": "echo"})
         self.assertEqual((await starts.execute("frp/start", {"code": "echo"}))["status"], "ok")
         visitor = await visit(port, b"hello")
-        await self.until(lambda: visitor.got == b"hello")
+        await self.until(lambda: visitor.received == b"hello")
         visitor.transport.loseConnection()
         await self.until(lambda: not any(each[MajulaService].network.streams.stubs for each in (b, c)))
 
 
-class Far:
-    """A node ``n1`` on a connection that relay has dialled."""
+class FakeMajulaNode:
+    """Plays the Majula node ``n1`` on a connection that relay has dialled."""
 
     def __init__(self, reader: Reader, writer: Writer) -> None:
         self._reader = reader
@@ -377,12 +372,11 @@ class Far:
         writer.write(frames.write(frames.register("n1", TOKEN, int(time()), id(self)), 4096))
 
     def send(self, frame: Frame) -> None:
-        """To relay."""
         frame.source, frame.to, frame.version_seq = "n1", "relay", next(self._numbers)
         self.writer.write(frames.write(frame, 4096))
 
     async def next(self, type_: int) -> Any:
-        """``Data`` of the next message of this type."""
+        """Return the ``Data`` of the next message of this type."""
         while True:
             head = await self._reader.readexactly(4)
             frame = frames.read(await self._reader.readexactly(int.from_bytes(head[1:])))
@@ -390,21 +384,17 @@ class Far:
                 return json.loads(frame.data)
 
     async def open(self, function: str, **params: str) -> str:
-        """relay's stub."""
+        """Open a stream, and return the ID of relay's stub."""
         self.send(frames.json_frame(frames.REQUEST, {"Fun": function, "Params": {"stub_id": "s", **params}}, "init"))
         return str((await self.next(frames.RESPONSE))["Result"]["peer_stub_id"])
 
-    def piece(self, stub: str, data: bytes) -> None:
-        """The first of a stream."""
+    def send_first_chunk(self, stub: str, data: bytes) -> None:
         self.send(frames.json_frame(frames.DATA, {"stub_id": stub, "seq": 1, "data": b64encode(data).decode()}))
 
 
 class Process(Scene):
-    """A node that runs."""
-
     @scene
     async def test_dialled_link_reconnects_and_carries_streams(self) -> None:
-        """relay dials again after a lost link; the node reaches a client's tunnel, and uploads a file."""
         links: asyncio.Queue[tuple[Reader, Writer]] = asyncio.Queue()
         server = await asyncio.start_server(lambda *ends: links.put_nowait(ends), "127.0.0.1", 0)
         self.stack.callback(server.close)
@@ -419,16 +409,16 @@ class Process(Scene):
         self.addCleanup(self.node.close)
         await asyncio.to_thread(self.node.start)
         (await links.get())[1].close()
-        far = Far(*await links.get())
+        far = FakeMajulaNode(*await links.get())
         self.stack.callback(far.writer.close)
         await self.expose(await self.tunnels("ann"), saying(b"!"), name="demo")
         stub = await far.open("_frp_dynamic_connect", tcp_target="tunnel:demo")
         self.assertEqual(b64decode((await far.next(frames.DATA))["data"]), b"!")
-        far.piece(stub, b"?")
+        far.send_first_chunk(stub, b"?")
         while (got := await far.next(frames.DATA))["seq"] != 2:
             pass
         self.assertEqual(b64decode(got["data"]), b"?")
-        far.piece(await far.open("_open_file_dynamic", filename="a.txt", mode="w"), b"hello")
+        far.send_first_chunk(await far.open("_open_file_dynamic", filename="a.txt", mode="w"), b"hello")
         far.send(Frame(frames.CLOSE, "s"))
         file = self.node.folder / "exchange" / "a.txt"
         await until(file.exists)

@@ -25,7 +25,7 @@ def receive(connection):
     return frames.read(V6, data, len(data))
 
 
-def ask(connection, route):
+def call(connection, route):
     connection.sendall(frames.write(V6, Frame(CALL, b"1", route, PLAIN, b"x", {"relay.channel": "news"})))
     return receive(connection)
 
@@ -62,12 +62,12 @@ class ProxyTests(SynchronousTestCase):
     def test_calls_are_forwarded_while_the_server_is_connected(self):
         """relay tries again after a rejected login or a lost connection, and grants the server nothing else."""
         self.assertEqual(self.accept(Status(401, "Unauthorized")).recv(1), b"")
-        self.assertEqual(ask(self.client, "/math/echo").status.code, 404)
+        self.assertEqual(call(self.client, "/math/echo").status.code, 404)
         body = bytes(range(256)) * 400
         request = frames.write(V6, Frame(CALL, b"7", "/math/echo", PLAIN, body))
         for _ in range(2):
             server = self.accept()
-            self.assertEqual(ask(server, "/relay/publish").status.code, 401)
+            self.assertEqual(call(server, "/relay/publish").status.code, 401)
             self.client.sendall(request)
             asked = receive(server)
             self.assertEqual((asked.route, asked.body), ("/math/echo", body))

@@ -28,21 +28,18 @@ AUTH: dict[str, Any] = {
 
 
 class Backend(SynchronousTestCase):
-    """A node that knows its users by a service."""
-
     def setUp(self) -> None:
         self.node = NodeProcess({"auth": AUTH})
         self.addCleanup(self.node.close)
         self.node.start()
 
     def client(self) -> WampSocket:
-        """One that has not said hello."""
+        """Return a client that has not sent HELLO yet."""
         client = WampSocket(self.node.stream)
         self.addCleanup(client.close)
         return client
 
-    def begin(self) -> None:
-        """Start the service."""
+    def start_service(self) -> None:
         command = [sys.executable, "-m", "relay.test.interop.peers.wamp_backend", self.node.websocket, SECRET]
         service = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.addCleanup(service.wait)
@@ -52,15 +49,13 @@ class Backend(SynchronousTestCase):
         self.assertEqual(service.stdout.readline(), "ready\n")
 
     def test_back_end_authenticates_and_authorizes(self) -> None:
-        """Who comes in, and what they may do."""
-        # Nobody can be asked yet: clients are told nothing, so that they come back by themselves.
+        # Without the service, clients are disconnected with no error, so that they retry by themselves.
         self.assertRaises(ConnectionError, self.client().with_ticket, "joe", "secret!!!")
-        self.begin()
+        self.start_service()
         self.check_logins()
         self.check_permissions()
 
     def check_logins(self) -> None:
-        """By each method."""
         joe = self.client()
         self.assertEqual(joe.with_ticket("joe", "secret!!!")[0], 2)
         found = [joe.details[key] for key in ("authid", "authrole", "authmethod", "authextra")]
@@ -88,7 +83,7 @@ class Backend(SynchronousTestCase):
         self.assertEqual(keyed.ask(48, {}, "com.example.asked")[0], 50)
 
     def check_permissions(self) -> None:
-        """Asked for each request, but for what may be kept; others are not asked about."""
+        """The authorizer is called for each request, unless it allowed its answer to be cached."""
         joe = self.client()
         joe.with_ticket("joe", "secret!!!")
         for code, options in ((16, {"acknowledge": True}), (32, {}), (64, {}), (48, {})):

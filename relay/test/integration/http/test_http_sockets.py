@@ -25,48 +25,50 @@ T = TypeVar("T")
 MIB = 1_048_576
 LARGE = 64 * MIB
 GROWTH_MAX = 24 * MIB
-"""What a process may grow by while four times as much passes through it."""
+"""How much the process may grow while the large bodies pass through it."""
 
 
-async def count(request: Request) -> Response:
-    """Answers with the size of the body."""
+async def respond_with_body_size(request: Request) -> Response:
     size = 0
     async for piece in request:
         size += len(piece)
     return Response(b"%d" % size)
 
 
-async def much(request: Request) -> Response:
-    """Answers with as many bytes as the query says."""
+async def respond_with_large_body(request: Request) -> Response:
+    """Respond with the number of bytes given in the query."""
 
-    async def give() -> AsyncGenerator[bytes, None]:
+    async def chunks() -> AsyncGenerator[bytes, None]:
         for _ in range(int(request.query) // MIB):
             yield b"x" * MIB
 
-    return Response(give())
+    return Response(chunks())
 
 
 class SocketTests(TestCase):
-    """One server, and Python's own client in a thread."""
-
     def setUp(self) -> None:
         wheel = TimerWheel(reactor)
         wheel.start()
         self.addCleanup(wheel.stop)
         large = RouteLimits(body_bytes_max=10**10, body_s=None)
-        routes = Site([Route("PUT", "/", count, large), Route("GET", "/", much), Route("PUT", "/small", count)])
+        routes = Site(
+            [
+                Route("PUT", "/", respond_with_body_size, large),
+                Route("GET", "/", respond_with_large_body),
+                Route("PUT", "/small", respond_with_body_size),
+            ]
+        )
         self.factory: Any = WrappingFactory(HttpFactory(routes, reactor, wheel))
         self.port = reactor.listenTCP(0, self.factory, interface="127.0.0.1")
         self.addCleanup(self.port.stopListening)
-        self.addCleanup(lambda: Deferred.fromCoroutine(self.settled()))
+        self.addCleanup(lambda: Deferred.fromCoroutine(self.wait_for_disconnects()))
 
-    async def settled(self) -> None:
-        """When the server has noticed that its clients have gone."""
+    async def wait_for_disconnects(self) -> None:
         while self.factory.protocols:
             await deferLater(reactor, 0.001)
 
     async def call(self, function: Callable[[http.client.HTTPConnection], T]) -> T:
-        """What ``function`` returns, in a thread, with a connection."""
+        """Call ``function`` with an HTTP connection in a thread, and return its result."""
 
         def run() -> T:
             connection = http.client.HTTPConnection("127.0.0.1", self.port.getHost().port, timeout=60)
@@ -78,8 +80,6 @@ class SocketTests(TestCase):
         return await deferToThread(run)
 
     async def test_large_bodies_stream_both_ways(self):
-        """Bodies larger than any buffer pass both ways on one connection, and the node does not keep them."""
-
         def exchange(connection: http.client.HTTPConnection) -> tuple[bytes, int]:
             connection.request("PUT", "/", (b"x" * MIB for _ in range(LARGE // MIB)), encode_chunked=True)
             told = connection.getresponse().read()
@@ -95,7 +95,7 @@ class SocketTests(TestCase):
         self.assertLess(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - before, GROWTH_MAX)
 
     async def test_client_can_read_rejection_of_large_upload(self):
-        """Who sends too much reads why: no reset overtakes the refusal."""
+        """A TCP reset must not overtake the response."""
 
         def send(connection: http.client.HTTPConnection) -> int:
             connection.request("PUT", "/small", io.BytesIO(b"x" * 900_000), {"Content-Length": "900000"})

@@ -34,59 +34,56 @@ from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES, ChunkPart, Offer, check_
 
 
 class BetweenClients(Transfers):
-    """Both are there."""
-
     @scene
     async def test_files_of_any_size_transfer(self) -> None:
-        """Empty, one chunk exactly, several; sent again, a file is there at once; another is never put in its place."""
+        """Sending the same file again succeeds at once, but a different file never replaces it."""
         asked: list[Incoming] = []
         await self.receiver("r1", lambda incoming: not asked.append(incoming))  # type: ignore[func-returns-value]
         ann = await self.client("ann")
         for name, content in {"empty": b"", "one": CONTENT[:CHUNK_BYTES], "größe 3.bin": CONTENT}.items():
             for _ in range(2):
                 self.assertIsNone(await send(ann, self.file(name, content), "r1", direct=False))
-            self.has(name, content)
+            self.assert_received(name, content)
         await self.refused(errors.Conflict, "has another one", send(ann, self.file("one", b"other"), "r1"))
-        self.has("one", CONTENT[:CHUNK_BYTES])
-        self.assertEqual(self.names(), ["empty", "größe 3.bin", "one"])
+        self.assert_received("one", CONTENT[:CHUNK_BYTES])
+        self.assertEqual(self.inbox_names(), ["empty", "größe 3.bin", "one"])
         self.assertEqual(asked[0], Incoming("ann", "empty", 0, False))
 
     @scene
     async def test_declined_or_away(self) -> None:
-        """The sender is told, and nothing is written."""
+        """The sender gets an error, and nothing is written."""
         await self.receiver("r2", lambda _: False)
         ann = await self.client("ann")
         await self.refused(errors.Refused, "has declined a.bin", send(ann, self.file(), "r2"))
         await self.refused(errors.NoReceiver, "run `relay receive` there", send(ann, self.file(), "nobody"))
-        self.assertEqual(self.names(), [])
+        self.assertEqual(self.inbox_names(), [])
 
     @scene
     async def test_chunks_use_direct_path(self) -> None:
-        """Chunks take the direct path once it stands; the user's client that takes files is found among others."""
         receiver = await self.receiver("r3")
         await self.client("r3")
         directs: list[Any] = []
         ann = await self.client("ann")
         call, offered = ann.direct, receiver.offered
 
-        async def remembered(*given: Any, **more: Any) -> Any:
+        async def record_conversation(*given: Any, **more: Any) -> Any:
             directs.append(await call(*given, **more))
             return directs[-1]
 
-        async def slowly(user: str, offer: Offer) -> Any:
+        async def accept_once_direct(user: str, offer: Offer) -> Any:
             await until(lambda: directs and directs[-1].path == "direct")
             return await offered(user, offer)
 
-        self.patch(ann, "direct", remembered)
-        self.patch(receiver, "offered", slowly)
+        self.patch(ann, "direct", record_conversation)
+        self.patch(receiver, "offered", accept_once_direct)
         sent: set[str] = set()
         await send(ann, self.file(), "r3", on_progress=lambda progress: sent.add(progress.path))
-        self.has()
+        self.assert_received()
         self.assertIn("direct", sent)
 
     @scene
     async def test_transfer_resumes_after_breaks(self) -> None:
-        """Ten times a side is gone, and a new one begins: the file is right; a break costs what was under way."""
+        """The two sides are restarted ten times in turn. Only the chunks in flight are sent again."""
         content = random.Random(2).randbytes(24 * CHUNK_BYTES)
         path, line, done = self.file(content=content), Line(self.node.stream), [0]
         url = f"tcp://127.0.0.1:{await self.service(line.serve)}"
@@ -110,12 +107,11 @@ class BetweenClients(Transfers):
         await until(lambda: done[0] == 10)
         await sides[1]
         sides[0].cancel()
-        self.has(content=content)
+        self.assert_received(content=content)
         self.assertLess(line.passed - len(content), 10 * (CHUNK_BYTES + WINDOW_BYTES))
 
     @scene
     async def test_receive_command_fetches_files(self) -> None:
-        """``relay receive`` fetches what was stored, takes what is sent, and ends after its count."""
         await send(await self.client("ann"), self.file("stored.txt", b"kept"), "r5", store="away")
         receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--count", "2", "--user", "r5")
         self.assertEqual((await receiver.event("received"))["user"], "ann")
@@ -123,12 +119,12 @@ class BetweenClients(Transfers):
         sender = await self.command("send", str(self.file()), "--to", "r5", "--user", "ann")
         await sender.event("sent")
         self.assertEqual([await each.process.wait() for each in (sender, receiver)], [0, 0])
-        self.has()
-        self.has("stored.txt", b"kept")
+        self.assert_received()
+        self.assert_received("stored.txt", b"kept")
 
     @scene
     async def test_killed_receiver(self) -> None:
-        """A sender hears at once that ``relay receive`` is gone: it does not wait for a session that nobody resumes."""
+        """The sender fails at once, instead of waiting for the receiver's session to resume."""
         receiver = await self.command("receive", str(self.inbox), "--from", "ann", "--user", "r6")
         await receiver.event("ready")
         receiver.process.kill()
@@ -137,67 +133,65 @@ class BetweenClients(Transfers):
         with self.assertRaises(errors.NoReceiver):
             try:
                 await ask()
-            except errors.ProviderLost:  # the node has seen the end of the connection only now
+            except errors.ProviderLost:  # the node has only just noticed the disconnect
                 await ask()
 
 
 class Liars(Transfers):
-    """Senders that speak the calls themselves."""
+    """Tests senders that make the protocol's calls themselves, with invalid arguments."""
 
     async def offer(self, name: str, size: int, root: str, user: str) -> Callable[..., Any]:
-        """Offer a file to a new receiver; what sends a piece of it, or without arguments says ``done``."""
+        """Offer a file to a new receiver. Return a function that sends a piece, or ``file.done`` if given no data."""
         await self.receiver(user)
         eve = await self.client("eve")
         transfer = (await eve.pull("file.offer", Offer(name, size, root), user=user)).value["transfer"]
 
-        def say(chunk: int = 0, offset: int = 0, digest: bytes = b"", data: bytes = b"", by: Client = eve) -> Any:
+        def send_piece(
+            chunk: int = 0, offset: int = 0, digest: bytes = b"", data: bytes = b"", by: Client = eve
+        ) -> Any:
             if not data:
                 return by.pull("file.done", transfer, user=user)
             return by.pull("file.data", write_piece(ChunkPart(transfer, chunk, offset, digest, data)), user=user)
 
-        return say
+        return send_piece
 
     @scene
     async def test_path_traversal_is_refused(self) -> None:
-        """What leads out of the folder is refused by the receiver and by the store."""
         await self.receiver("l1")
         eve = await self.client("eve")
         for name in ("../a", str(self.out / "a"), "a/b", "..\\a", ".profile"):
             offer = {"name": name, "size": 0, "root": root_of(b""), "to": "l1"}
             await self.refused(errors.BadName, "is refused", eve.pull("file.offer", offer, user="l1"))
             await self.refused(errors.BadName, "is refused", eve.pull("$files.offer", offer))
-        self.assertEqual((self.names(), os.listdir(self.out)), ([], []))
+        self.assertEqual((self.inbox_names(), os.listdir(self.out)), ([], []))
 
     @scene
     async def test_wrong_size_is_rejected(self) -> None:
-        """More than was offered, less, and more than the disk has."""
-        say = await self.offer("a", 5, root_of(sha(b"12345")), "l2")
-        await self.refused(errors.BadBody, "more than the 5 bytes", say(0, 0, sha(b"123456"), b"123456"))
-        await self.refused(errors.BadBody, "more than the 5 bytes", say(1, 0, sha(b"1"), b"1"))
-        await self.refused(errors.BadBody, "only 0 of the 5 bytes", say())
+        send_piece = await self.offer("a", 5, root_of(sha(b"12345")), "l2")
+        await self.refused(errors.BadBody, "more than the 5 bytes", send_piece(0, 0, sha(b"123456"), b"123456"))
+        await self.refused(errors.BadBody, "more than the 5 bytes", send_piece(1, 0, sha(b"1"), b"1"))
+        await self.refused(errors.BadBody, "only 0 of the 5 bytes", send_piece())
         usage = shutil.disk_usage(self.inbox)._replace(free=99)
         self.patch(shutil, "disk_usage", lambda _: usage)
         await self.refused(errors.LimitExceeded, "no room", self.offer("b", 100, root_of(b""), "l2"))
 
     @scene
     async def test_wrong_hashes_are_rejected(self) -> None:
-        """A chunk against its hash; hashes against the root, which deletes all; a piece from another user."""
-        say = await self.offer("a", 5, root_of(sha(b"12345")), "l3")
-        await self.refused(errors.BadBody, "does not match its hash", say(0, 0, sha(b"12345"), b"54321"))
+        send_piece = await self.offer("a", 5, root_of(sha(b"12345")), "l3")
+        await self.refused(errors.BadBody, "does not match its hash", send_piece(0, 0, sha(b"12345"), b"54321"))
         other = await self.client("mallory")
-        await self.refused(errors.NotFound, "does not know", say(0, 0, sha(b"54321"), b"54321", other))
-        await say(0, 0, sha(b"54321"), b"54321")
-        await self.refused(errors.Refused, "do not match the root hash", say())
-        self.assertEqual(self.names(), [])
+        await self.refused(errors.NotFound, "does not know", send_piece(0, 0, sha(b"54321"), b"54321", other))
+        await send_piece(0, 0, sha(b"54321"), b"54321")
+        await self.refused(errors.Refused, "do not match the root hash", send_piece())
+        self.assertEqual(self.inbox_names(), [])
 
     @scene
     async def test_symlinks_are_not_followed(self) -> None:
-        """A link in the place of the file or of its part is not followed."""
         target, ann = self.file("target", b"untouched"), await self.client("ann")
         offer = Offer("a.bin", 5, root_of(sha(b"12345")))
         async with Receiver(await self.client("l4"), self.inbox, lambda _: True) as receiver:
             await receiver.offered("ann", offer)
-        [part] = self.names()
+        [part] = self.inbox_names()
         (self.inbox / part).unlink()
         await self.receiver("l4")
         for name in (part, "a.bin"):
@@ -207,7 +201,7 @@ class Liars(Transfers):
 
     @scene
     async def test_a_disk_that_fills_up(self) -> None:
-        """The sender is told; when there is room, what was verified is not sent again."""
+        """The sender gets an error. Once there is space again, verified chunks are not resent."""
         await self.receiver("l5")
         ann, write, seen = await self.client("ann"), os.pwrite, list[Progress]()
 
@@ -220,19 +214,19 @@ class Liars(Transfers):
         await self.refused(errors.LimitExceeded, "disk is full", send(ann, self.file(), "l5", direct=False))
         patch.restore()
         await send(ann, self.file(), "l5", on_progress=seen.append)
-        self.has()
+        self.assert_received()
         self.assertEqual(seen[0].done, 2 * CHUNK_BYTES)
 
     @scene
     async def test_a_file_that_changes(self) -> None:
-        """The sender gives up, and says what may be the cause."""
+        """The sender gives up, and names the likely cause."""
         path = self.file()
         await self.receiver("l6", lambda _: bool(self.file(content=bytes(len(CONTENT)))))
         await self.refused(errors.BadBody, "the file may have changed", send(await self.client("ann"), path, "l6"))
 
     @scene
     async def test_transfers_max(self) -> None:
-        """A further one has to wait; those that run share the window."""
+        """Running transfers share the window, and one more is rejected."""
         self.patch(receiving, "TRANSFERS_MAX", 2)
         self.patch(receiving, "IDLE_S", 1e6)
         receiver = await self.receiver("l7")
@@ -243,7 +237,7 @@ class Liars(Transfers):
 
     @scene
     async def test_unanswered_offers(self) -> None:
-        """Those of one sender leave room for others; when they are declined, it has its places again."""
+        """One sender's pending offers do not block other senders, and stop counting once they are declined."""
         verdict = asyncio.get_running_loop().create_future()
         receiver = Receiver(await self.client("l8"), self.inbox, lambda incoming: incoming.user == "ann" or verdict)
         await self.stack.enter_async_context(receiver)
@@ -258,11 +252,9 @@ class Liars(Transfers):
 
 
 class InTheStore(Transfers):
-    """The receiver is away."""
-
     @scene
     async def test_stored_and_fetched(self) -> None:
-        """Only its receiver finds it, who is told if there; afterwards it is gone."""
+        """Only the recipient is notified and can read the file. Fetching deletes it."""
         ann, eve, told = await self.client("ann"), await self.client("eve"), list[Any]()
         (await self.client("s1")).on_push("$files.stored", lambda event: told.append(event.value["id"]))
         stored = await send(ann, self.file(), "s1", store="away", keep_s=3600)
@@ -276,13 +268,12 @@ class InTheStore(Transfers):
         receiver = await self.receiver("s1")
         self.assertEqual(await receiver.waiting(), [stored])
         await receiver.fetch(stored)
-        self.has()
+        self.assert_received()
         self.assertEqual(await receiver.waiting(), [])
         self.assertEqual(list((self.node.folder / "data/files").glob(f"{stored.id}*")), [])
 
     @scene
     async def test_storing_and_sending_need_permissions(self) -> None:
-        """To store a file for a user needs ``push``, to send it ``call``."""
         joe = await self.client("", token=token("joe", permissions={"push": ["s2"]}))
         await self.refused(errors.Denied, "`push` for user s3", send(joe, self.file(), "s3", store="always"))
         await self.refused(errors.Denied, "`call`", send(joe, self.file(), "s2"))
@@ -290,25 +281,28 @@ class InTheStore(Transfers):
 
 
 class Shelves(SynchronousTestCase):
-    """The store by itself, with a clock that the test sets."""
+    """Tests the file store alone, with a clock that the test sets."""
 
     def setUp(self) -> None:
-        """A folder."""
         self.folder, self.now = temporary(self), 1000.0
 
-    def shelf(self, **settings: Any) -> FileRepository:
-        """As after a start."""
-        shelf = FileRepository(FileStore(**settings), self.folder, maybeDeferred, lambda: self.now, lambda _: None)
-        shelf.load()
-        return shelf
+    def load_repository(self, **settings: Any) -> FileRepository:
+        """Return a repository that has just loaded the directory, as after a restart."""
+        repository = FileRepository(FileStore(**settings), self.folder, maybeDeferred, lambda: self.now, lambda _: None)
+        repository.load()
+        return repository
 
-    def begin(self, shelf: FileRepository, user: str, name: str, size: int, keep_s: float = 0, root: str = "") -> Any:
-        """The coroutine of a new file."""
-        return shelf.begin(Identity(user, "default", Permissions(EVERYTHING), "test"), "bob", name, size, root, keep_s)
+    def begin_upload(
+        self, repository: FileRepository, user: str, name: str, size: int, keep_s: float = 0, root: str = ""
+    ) -> Any:
+        return repository.begin(
+            Identity(user, "default", Permissions(EVERYTHING), "test"), "bob", name, size, root, keep_s
+        )
 
     def test_each_quota_is_enforced(self) -> None:
-        """Each is reached, and named."""
-        shelf = self.shelf(user_bytes_max=100, bytes_max=150, user_files_max=2, files_max=3, uploads_max=1)
+        repository = self.load_repository(
+            user_bytes_max=100, bytes_max=150, user_files_max=2, files_max=3, uploads_max=1
+        )
         steps = [
             ("ann", 101, "user_bytes_max"),
             ("ann", 100, ""),
@@ -320,85 +314,84 @@ class Shelves(SynchronousTestCase):
         ]
         for user, size, setting in steps:
             if setting:
-                failure = self.failureResultOf(self.begin(shelf, user, "a", size), errors.LimitExceeded)
+                failure = self.failureResultOf(self.begin_upload(repository, user, "a", size), errors.LimitExceeded)
                 self.assertIn(setting, str(failure.value))
             else:
-                self.successResultOf(self.begin(shelf, user, "a", size))
-        first, second, _ = shelf.files.values()
-        self.successResultOf(shelf.write(first, PartialFile.have))
-        self.assertIn("uploads_max", str(self.failureResultOf(shelf.write(second, PartialFile.have)).value))
+                self.successResultOf(self.begin_upload(repository, user, "a", size))
+        first, second, _ = repository.files.values()
+        self.successResultOf(repository.write(first, PartialFile.have))
+        self.assertIn("uploads_max", str(self.failureResultOf(repository.write(second, PartialFile.have)).value))
         self.now += IDLE_S
-        self.successResultOf(shelf.sweep())
-        self.successResultOf(shelf.write(second, PartialFile.have))
+        self.successResultOf(repository.sweep())
+        self.successResultOf(repository.write(second, PartialFile.have))
 
     def test_only_arriving_files_hold_places(self) -> None:
-        """More for a file that is deleted, or whole, keeps nobody from uploading."""
-        shelf = self.shelf(uploads_max=1)
-        deleted, whole, other = (self.successResultOf(self.begin(shelf, "ann", name, 0)) for name in "abc")
-        self.successResultOf(shelf.remove(deleted))
-        self.successResultOf(shelf.finish(whole))
-        self.failureResultOf(shelf.write(deleted, PartialFile.have), errors.NotFound)
-        self.failureResultOf(shelf.write(whole, PartialFile.have), errors.Conflict)
-        self.successResultOf(shelf.finish(other))
+        """A write to a deleted or finished file does not count towards ``uploads_max``."""
+        repository = self.load_repository(uploads_max=1)
+        deleted, whole, other = (self.successResultOf(self.begin_upload(repository, "ann", name, 0)) for name in "abc")
+        self.successResultOf(repository.remove(deleted))
+        self.successResultOf(repository.finish(whole))
+        self.failureResultOf(repository.write(deleted, PartialFile.have), errors.NotFound)
+        self.failureResultOf(repository.write(whole, PartialFile.have), errors.Conflict)
+        self.successResultOf(repository.finish(other))
 
     def test_no_descriptor_at_the_end(self) -> None:
-        """What has come stays, and is finished later; a file with another root does not."""
-        shelf = self.shelf()
-        kept = self.successResultOf(self.begin(shelf, "ann", "a", 5))
-        self.successResultOf(shelf.write(kept, lambda part: part.append(b"12345")))
+        """If finishing fails for lack of descriptors, it can be retried. A file with a wrong root hash is deleted."""
+        repository = self.load_repository()
+        kept = self.successResultOf(self.begin_upload(repository, "ann", "a", 5))
+        self.successResultOf(repository.write(kept, lambda part: part.append(b"12345")))
 
         def fail(*_: object) -> None:
             raise OSError(errno.EMFILE, "Too many open files")
 
         patch = self.patch(os, "open", fail)
-        refused = Deferred.fromCoroutine(shelf.finish(kept))
+        refused = Deferred.fromCoroutine(repository.finish(kept))
         patch.restore()
         self.failureResultOf(refused, errors.Refused)
-        self.successResultOf(shelf.finish(kept))
-        false = self.successResultOf(self.begin(shelf, "ann", "b", 0, root="0" * 64))
-        self.failureResultOf(shelf.finish(false), errors.Refused)
-        self.assertEqual(list(shelf.files.values()), [kept])
+        self.successResultOf(repository.finish(kept))
+        corrupt = self.successResultOf(self.begin_upload(repository, "ann", "b", 0, root="0" * 64))
+        self.failureResultOf(repository.finish(corrupt), errors.Refused)
+        self.assertEqual(list(repository.files.values()), [kept])
 
     def test_room_for_the_rest_of_the_node(self) -> None:
-        """A file that would take it is refused, and leaves nothing."""
-        shelf = self.shelf(free_bytes_min=2**52)
-        self.assertIn("no room", str(self.failureResultOf(self.begin(shelf, "ann", "a", 1)).value))
-        self.assertEqual((shelf.files, os.listdir(self.folder)), ({}, []))
+        """A file that would leave less than ``free_bytes_min`` is rejected."""
+        repository = self.load_repository(free_bytes_min=2**52)
+        self.assertIn("no room", str(self.failureResultOf(self.begin_upload(repository, "ann", "a", 1)).value))
+        self.assertEqual((repository.files, os.listdir(self.folder)), ({}, []))
 
     def test_stored_files_expire(self) -> None:
-        """A whole file goes after its time, which the node limits, an unfinished one after its own; starts too."""
-        shelf = self.shelf(keep_s_max=500, unfinished_s=200)
+        repository = self.load_repository(keep_s_max=500, unfinished_s=200)
         for name, keep_s in (("short", 100), ("long", 9999)):
-            self.successResultOf(shelf.finish(self.successResultOf(self.begin(shelf, "ann", name, 0, keep_s))))
-        self.successResultOf(self.begin(shelf, "ann", "unfinished", 1))
+            self.successResultOf(
+                repository.finish(self.successResultOf(self.begin_upload(repository, "ann", name, 0, keep_s)))
+            )
+        self.successResultOf(self.begin_upload(repository, "ann", "unfinished", 1))
         for now, left in ((1099, {"short", "long", "unfinished"}), (1100, {"long", "unfinished"}), (1200, {"long"})):
-            self.now, shelf = now, self.shelf()
-            self.successResultOf(shelf.sweep())
-            self.assertEqual({each.record.name for each in shelf.files.values()}, left)
+            self.now, repository = now, self.load_repository()
+            self.successResultOf(repository.sweep())
+            self.assertEqual({each.record.name for each in repository.files.values()}, left)
         self.now = 1500
-        self.successResultOf(shelf.sweep())
+        self.successResultOf(repository.sweep())
         self.assertEqual(os.listdir(self.folder), [])
 
     def test_an_upload_outlives_the_node(self) -> None:
-        """It goes on at the byte that was confirmed, and has the root of the whole."""
-        shelf, at = self.shelf(), CHUNK_BYTES + 7
-        kept: StoredFile = self.successResultOf(self.begin(shelf, "ann", "a", len(CONTENT)))
-        self.successResultOf(shelf.write(kept, lambda part: part.append(CONTENT[:at])))
-        self.assertEqual(self.successResultOf(shelf.sync_upload(kept)), at)
-        shelf = self.shelf()
-        [kept] = shelf.files.values()
-        self.assertEqual(self.successResultOf(shelf.write(kept, lambda part: part.offset)), at)
-        self.successResultOf(shelf.write(kept, lambda part: part.append(CONTENT[at:])))
-        self.successResultOf(shelf.finish(kept))
+        """After a restart, the upload continues at the confirmed offset."""
+        repository, at = self.load_repository(), CHUNK_BYTES + 7
+        kept: StoredFile = self.successResultOf(self.begin_upload(repository, "ann", "a", len(CONTENT)))
+        self.successResultOf(repository.write(kept, lambda part: part.append(CONTENT[:at])))
+        self.assertEqual(self.successResultOf(repository.sync_upload(kept)), at)
+        repository = self.load_repository()
+        [kept] = repository.files.values()
+        self.assertEqual(self.successResultOf(repository.write(kept, lambda part: part.offset)), at)
+        self.successResultOf(repository.write(kept, lambda part: part.append(CONTENT[at:])))
+        self.successResultOf(repository.finish(kept))
         hashes = b"".join(sha(CONTENT[n : n + CHUNK_BYTES]) for n in range(0, len(CONTENT), CHUNK_BYTES))
         self.assertEqual(kept.record.root, sha(hashes).hex())
 
 
 class Parts(SynchronousTestCase):
-    """What needs no node."""
-
     def test_a_torn_chunk(self) -> None:
-        """A wrong byte on the disk costs its chunk, and no other."""
+        """A corrupt byte on disk invalidates only its own chunk."""
         path = temporary(self) / "part"
         part = PartialFile(path, len(CONTENT))
         part.append(CONTENT)
@@ -411,7 +404,6 @@ class Parts(SynchronousTestCase):
         self.assertEqual((part.have(), part.done), (bytes([0b1101]), len(CONTENT) - CHUNK_BYTES))
 
     def test_unsafe_file_names_are_refused(self) -> None:
-        """Those that mean something else somewhere, or show as another."""
         hidden = ("a\nb", "a\0", "a\u202egpj.exe")
         for name in ("", ".", "..", "C:a", "-rf", "a ", "a.", "NUL", "com1.txt", "ü" * 101, *hidden):
             self.assertRaises(errors.BadName, check_file_name, name)
@@ -419,7 +411,6 @@ class Parts(SynchronousTestCase):
             check_file_name(name)
 
     def test_progress_bar_fits_terminal(self) -> None:
-        """It has part, size, rate, time left and path, fits the terminal, and shows no control character."""
         line = line_of(Progress("a.bin", 500_000_000, 2_000_000_000, "direct"), 20e6, 100)
         self.assertEqual(line, "a.bin  [###---------]  25% of 2.0 GB  20.0 MB/s  1:15 left  directly")
         line = line_of(Progress("n" * 200, 0, 1, "waiting", "\x1b[2J"), 0, 80)

@@ -42,19 +42,17 @@ from relay.wire.tunnels import frames
 
 
 async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
-    """Send all of ``data``, end, and read to the end."""
+    """Send ``data``, half-close, and return everything that arrives."""
     writer.write(data)
-    with contextlib.suppress(OSError):  # it was reset, which reading says
+    with contextlib.suppress(OSError):  # the read below reports the reset
         writer.write_eof()
     return await reader.read()
 
 
 class Tcp(Scene):
-    """Connections."""
-
     @scene
     async def test_every_carrier(self) -> None:
-        """Bytes pass both ways, with half-close, over TCP, TLS, the secure channel and a WebSocket's port."""
+        """Bytes and half-closes pass over TCP, TLS, the secure channel and a WebSocket listener's port."""
         node = self.node
         secure = f"tcp://127.0.0.1:{node.secure}?key=first-use"
         for url in (node.tcp, f"tls://127.0.0.1:{node.tls}", secure, node.websocket):
@@ -67,7 +65,7 @@ class Tcp(Scene):
 
     @scene
     async def test_the_service_ends_first(self) -> None:
-        """It still gets what the visitor sends afterwards."""
+        """After it has half-closed, the service still receives what the visitor sends."""
         got: asyncio.Future[bytes] = asyncio.Future()
 
         async def ends(reader: Reader, writer: Writer) -> None:
@@ -82,7 +80,7 @@ class Tcp(Scene):
 
     @scene
     async def test_a_visitor_that_reads_nothing(self) -> None:
-        """It holds up its own service and no other visitor; the operator sees the bytes."""
+        """It stalls only its own stream, and the operator sees the byte counts."""
 
         async def floods(reader: Reader, writer: Writer) -> None:
             while True:
@@ -102,7 +100,7 @@ class Tcp(Scene):
 
     @scene
     async def test_nobody_listens(self) -> None:
-        """The visitor is reset, and the client says why."""
+        """The visitor's connection is reset, and the client reports the cause."""
         visits: list[str] = []
         client = await self.client("ann")
         with socket.socket() as closed:
@@ -114,7 +112,6 @@ class Tcp(Scene):
 
     @scene
     async def test_the_service_learns_who_visits(self) -> None:
-        """By the PROXY protocol."""
         tunnel = await self.expose(await self.tunnels("ann"), proxy_protocol=1)
         reader, writer = await self.visit(tunnel, "127.0.0.9")
         ports = writer.get_extra_info("sockname")[1], tunnel.wanted.port
@@ -122,7 +119,6 @@ class Tcp(Scene):
 
     @scene
     async def test_address_lists(self) -> None:
-        """Who is not allowed, or denied, is turned away."""
         tunnels = await self.tunnels("ann")
         tunnel = await self.expose(tunnels, saying(b"!"), allow=("127.0.1.0/24",), deny=("127.0.1.2",))
         found = [await self.first(tunnel, host) for host in ("127.0.1.1", "127.0.1.2", "127.0.2.1")]
@@ -131,11 +127,9 @@ class Tcp(Scene):
 
 
 class Away(Scene):
-    """Connections and sessions that end."""
-
     @scene
     async def test_streams_outlive_connections(self) -> None:
-        """The line breaks five times in the middle of a transfer; who connects meanwhile is served afterwards."""
+        """The connection breaks five times during a transfer. A visitor who connects meanwhile is served afterwards."""
         line = Line(self.node.stream)
         tunnel = await self.expose(await self.tunnels("ann", f"tcp://127.0.0.1:{await self.service(line.serve)}"))
         reader, writer = await self.visit(tunnel)
@@ -153,7 +147,7 @@ class Away(Scene):
 
     @scene
     async def test_a_session_that_is_ended(self) -> None:
-        """Nothing passes any more, and its ticket opens nothing: not for itself, not for another user."""
+        """Its streams are closed, and its ticket stops working for every user."""
         client, admin = await self.client("ann"), await self.client("admin")
         lease = (await client.pull("$tunnel.carrier")).value
         hello = frames.HELLO.pack(frames.PREFACE, lease["ticket"].encode(), 0)
@@ -168,14 +162,14 @@ class Away(Scene):
         self.assertEqual(await exchange(*await self.visit(self.node.stream), hello), frames.WELCOME.pack(False, 0))
         other = await self.client("eve")
         self.assertNotEqual((await other.pull("$tunnel.carrier", lease["ticket"])).value["ticket"], lease["ticket"])
-        # The same user in a new session goes on with it.
+        # The same user gets the port back in a new session.
         again = await self.client("ann")
         self.assertEqual((await again.pull("$tunnel.carrier", lease["ticket"])).value, {**lease, "tunnels": [1]})
         self.assertEqual((await again.pull("$tunnel.open", wanted)).value["port"], port)
 
     @scene
     async def test_a_client_that_breaks_the_rules(self) -> None:
-        """One that opens a stream towards the node is told so, and loses its carrier."""
+        """A client that opens a stream towards the node gets an error and is disconnected."""
         lease = (await (await self.client("eve")).pull("$tunnel.carrier")).value
         reader, writer = await self.visit(self.node.stream)
         writer.write(frames.HELLO.pack(frames.PREFACE, lease["ticket"].encode(), 0))
@@ -186,7 +180,7 @@ class Away(Scene):
 
     @scene
     async def test_restart_of_the_client(self) -> None:
-        """A new command takes name and port; the old one serves its open stream, and then ends by itself."""
+        """A new client takes over the name and port. The old one finishes its open stream and exits."""
         target = str(await self.service(saying(b"o")))
         old = await self.command("expose", "tcp", target, "--name", "restarted", "--user", "ann")
         port = int((await old.event("open"))["url"].rpartition(":")[2])
@@ -200,8 +194,10 @@ class Away(Scene):
 
     @scene
     async def test_restart_of_the_node(self) -> None:
-        """The new node gets name and port while a stream ends in the old one. It has a proxy in front, and keeps a
-        client that is away for a moment only."""
+        """The new node takes over the name and port while a stream finishes on the old one.
+
+        It also expects the PROXY protocol, and forgets disconnected clients quickly.
+        """
         old = self.node = TunnelNode({"tunnels": {"quota": {"ports": ["22000-22999"]}, "drain_s": 600}})
         new = TunnelNode()
         new.web = old.web
@@ -236,11 +232,9 @@ class Away(Scene):
 
 
 class Names(Scene):
-    """Who may have what."""
-
     @scene
     async def test_not_anothers(self) -> None:
-        """Neither name nor port of another user's tunnel, also not by sharing; they are free when it is closed."""
+        """A user cannot take or share the name or port of another user's tunnel until it is closed."""
         ann, eve = await self.tunnels("ann"), await self.tunnels("eve")
         tunnel = await self.expose(ann, saying(b"a"), name="anns", balance="round_robin")
         for balance in ("alone", "round_robin"):
@@ -252,7 +246,6 @@ class Names(Scene):
 
     @scene
     async def test_exposing_needs_permission(self) -> None:
-        """``expose`` says which names; without it there is no carrier."""
         tunnels = await self.tunnels("", token=token("joe", permissions={"expose": ["*.{user}"]}))
         await self.expose(tunnels, name="api.joe")
         await self.refused(errors.Denied, "allowed: *.joe", self.expose(tunnels, name="api.ann"))
@@ -261,7 +254,7 @@ class Names(Scene):
 
     @scene
     async def test_ports_of_users_and_tokens(self) -> None:
-        """They get their own, and nobody else does."""
+        """A port range that is reserved for a user or a token is denied to all others."""
         owner, ann = await self.tunnels("owner"), await self.tunnels("ann")
         special = await self.tunnels("", token=token("ann", jti="special", permissions={"expose": ["**"]}))
         self.assertIn((await self.expose(owner)).wanted.port, range(21000, 21100))
@@ -271,14 +264,13 @@ class Names(Scene):
 
     @scene
     async def test_quota_spans_all_clients_of_user(self) -> None:
-        """Tunnels and connections of a user count over all of its clients."""
         tunnel = await self.expose(await self.tunnels("few"), saying(b"!"))
         await self.refused(errors.LimitExceeded, "tunnels_max", self.expose(await self.tunnels("few")))
         self.assertEqual([await self.first(tunnel) for _ in range(3)], [b"!", b"!", b""])
 
     @scene
     async def test_bytes_of_a_day(self) -> None:
-        """The stream that goes beyond them is cut off."""
+        """The stream that exceeds the daily quota is cut off."""
         tunnel = await self.expose(await self.tunnels("daily"), digest)
         self.assertEqual(len(await exchange(*await self.visit(tunnel), bytes(90_000))), 32)
         with contextlib.suppress(ConnectionError):
@@ -286,7 +278,6 @@ class Names(Scene):
 
     @scene
     async def test_operator_opens_only_allowed_tunnels(self) -> None:
-        """They open what the client allows and nothing else, and close it; other clients cannot ask."""
         target, admin = await self.service(saying(b"!")), await self.client("admin")
         client = await self.client("device")
         tunnels = await self.stack.enter_async_context(Tunnels(client, allow=[target]))
@@ -304,20 +295,20 @@ class Names(Scene):
 
 
 class Balancing(Scene):
-    """Several clients behind one name."""
-
-    async def two(self, name: str, balance: str, weight: int = 1) -> Tunnel:
-        """Clients that say ``a``, with that weight, and ``b``."""
+    async def expose_two(self, name: str, balance: str, weight: int = 1) -> Tunnel:
+        """Expose two services under one name. They respond with ``a``, which has ``weight``, and with ``b``."""
         await self.expose(await self.tunnels("ann"), saying(b"a"), name=name, balance=balance, weight=weight)
         return await self.expose(await self.tunnels("ann"), saying(b"b"), name=name, balance=balance)
 
     @scene
     async def test_each_balancing_policy_works(self) -> None:
-        """In turn, by weight, and by the visitor's address."""
-        turns, weighted = await self.two("turns", "round_robin", 3), await self.two("weights", "weighted", 3)
+        turns, weighted = (
+            await self.expose_two("turns", "round_robin", 3),
+            await self.expose_two("weights", "weighted", 3),
+        )
         self.assertEqual(b"".join([await self.first(turns) for _ in range(4)]), b"abab")
         self.assertEqual(Counter([await self.first(weighted) for _ in range(8)]), {b"a": 6, b"b": 2})
-        sticky = await self.two("sticky", "sticky")
+        sticky = await self.expose_two("sticky", "sticky")
         rounds = [[await self.first(sticky, f"127.0.3.{n}") for n in range(1, 41)] for _ in range(2)]
         self.assertEqual((rounds[0], set(rounds[0])), (rounds[1], {b"a", b"b"}))
         other = self.expose(await self.tunnels("ann"), name="sticky", balance="weighted")
@@ -325,7 +316,6 @@ class Balancing(Scene):
 
     @scene
     async def test_unhealthy_service_gets_no_connections(self) -> None:
-        """A client whose service fails its checks gets no visitors until it passes them again."""
         self.patch(services, "CHECK_S", WAIT_S)
         status = [b"200"]
 
@@ -345,26 +335,22 @@ class Balancing(Scene):
 
 
 class Udp(Scene):
-    """Datagrams."""
-
-    async def datagrams(self) -> Tunnel:
-        """A tunnel to a service that sends each back."""
-        service, loop = self.bound(), asyncio.get_running_loop()
+    async def expose_udp_echo(self) -> Tunnel:
+        service, loop = self.udp_socket(), asyncio.get_running_loop()
         loop.add_reader(service, lambda: service.sendto(*service.recvfrom(65_535)))
         self.stack.callback(loop.remove_reader, service)
         self.line = Line(self.node.stream)
         tunnels = await self.tunnels("ann", f"tcp://127.0.0.1:{await self.service(self.line.serve)}")
         return await tunnels.expose(Exposure(kind="udp", target=service.getsockname()[1]))
 
-    def bound(self) -> socket.socket:
-        """One on loopback."""
+    def udp_socket(self) -> socket.socket:
         made = self.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         made.bind(("127.0.0.1", 0))
         made.setblocking(False)
         return made
 
-    async def answered(self, visitor: socket.socket, tunnel: Tunnel, data: bytes) -> None:
-        """Send ``data`` until it comes back, as programs on UDP do."""
+    async def send_until_echoed(self, visitor: socket.socket, tunnel: Tunnel, data: bytes) -> None:
+        """Send ``data`` repeatedly until it is echoed, because datagrams can be lost."""
         while True:
             visitor.sendto(data, ("127.0.0.1", tunnel.wanted.port))
             with contextlib.suppress(TimeoutError):
@@ -374,43 +360,42 @@ class Udp(Scene):
 
     @scene
     async def test_beside_the_carrier(self) -> None:
-        """Datagrams of every size pass, each visitor's to itself, while the carrier has no connection at all."""
-        tunnel = await self.datagrams()
+        """Datagrams of any size use the direct UDP path, even while the multiplexed connection is down."""
+        tunnel = await self.expose_udp_echo()
         await until(lambda: tunnel.flows is not None and tunnel.flows.beside)
-        visitors = [self.bound(), self.bound()]
-        await self.answered(visitors[0], tunnel, b"first")
+        visitors = [self.udp_socket(), self.udp_socket()]
+        await self.send_until_echoed(visitors[0], tunnel, b"first")
         self.line.cut()
         for size in (0, 1, 1500, 65_507):
-            await asyncio.gather(*(self.answered(each, tunnel, DATA[n : n + size]) for n, each in enumerate(visitors)))
+            await asyncio.gather(
+                *(self.send_until_echoed(each, tunnel, DATA[n : n + size]) for n, each in enumerate(visitors))
+            )
         self.line.up = True
 
     @scene
     async def test_through_the_carrier(self) -> None:
-        """Where the client's UDP does not reach the node."""
-        self.patch(udp_flows, "PROBE", 1)  # the node takes no probe for one
-        tunnel = await self.datagrams()
+        """If the client's UDP does not reach the node, datagrams use the multiplexed connection."""
+        self.patch(udp_flows, "PROBE", 1)  # the node no longer recognizes the probes
+        tunnel = await self.expose_udp_echo()
         before = self.line.passed
-        await self.answered(self.bound(), tunnel, DATA[:65_507])
+        await self.send_until_echoed(self.udp_socket(), tunnel, DATA[:65_507])
         self.assertGreater(self.line.passed - before, 2 * 65_507)
 
     @scene
     async def test_flows_max(self) -> None:
-        """A further address is not served, and counted."""
-        tunnel, admin = await self.datagrams(), await self.client("admin")
-        visitors = [self.bound() for _ in range(5)]
+        """Datagrams from one more address are dropped and counted."""
+        tunnel, admin = await self.expose_udp_echo(), await self.client("admin")
+        visitors = [self.udp_socket() for _ in range(5)]
         for visitor in visitors[:4]:
-            await self.answered(visitor, tunnel, b"hello")
+            await self.send_until_echoed(visitor, tunnel, b"hello")
         while not (shown := (await listed(admin, tunnel.wanted.name))[0])["refused"]:
             visitors[4].sendto(b"hello", ("127.0.0.1", tunnel.wanted.port))
         self.assertEqual(shown["opened"], 4)
 
 
 class Forwarding(Scene):
-    """From client to client."""
-
     @scene
     async def test_streams_continue_on_direct_path(self) -> None:
-        """Streams begin at once, and go on when the direct path stands."""
         paths: list[str] = []
         bob = await self.stack.enter_async_context(Forwards(await self.client("bob")))
         ann = Forwards(await self.client("ann"), on_path=lambda _, path: paths.append(path))
@@ -429,7 +414,6 @@ class Forwarding(Scene):
 
     @scene
     async def test_only_named_users_reach_service(self) -> None:
-        """Only who is named reaches a service, and only that one; it has no public port."""
         target, port = await self.service(digest), free_port()
         file = Path(self.mktemp() + ".yaml")
         file.write_text(f"expose:\n  - {{kind: tcp, target: {target}, name: hash, to: [joe]}}\n")  # noqa: ASYNC240 - a small file
@@ -447,10 +431,9 @@ class Forwarding(Scene):
 
 
 class Settings(SynchronousTestCase):
-    """Mistakes in what people write."""
+    """Tests the errors for invalid settings."""
 
     def test_of_the_node(self) -> None:
-        """Each has its sentence."""
         tunnels = {"interface": "here", "quota": {"ports": ["9-1"]}, "quotas": [{"ports": [22]}]}
         found = "\n".join(problems(msgspec.convert({"tunnels": tunnels, "workers": 2}, Config)))
         expected = "use workers: 1", "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: matches no client"
@@ -458,7 +441,6 @@ class Settings(SynchronousTestCase):
             self.assertIn(words, found)
 
     def test_of_the_client(self) -> None:
-        """Targets, names and paths."""
         self.assertEqual([str(target_of(each)) for each in (22, "[::1]:22")], ["127.0.0.1:22", "[::1]:22"])
         for wrong in ("", "https://x", "70000", "host:"):
             self.assertRaises(errors.ConfigError, target_of, wrong)

@@ -16,7 +16,10 @@ from relay.test.support.scenarios.tunnels import DATA, listed
 
 
 def site(name: bytes, proxied: bool = False) -> Handler:
-    """A web server that answers with its name, the request's head and its body's hash; ``/large`` with ``DATA``."""
+    """Return a web server that responds with its name, the request's headers and a hash of the body.
+
+    It responds to ``/large`` with ``DATA``.
+    """
 
     async def serve(reader: Reader, writer: Writer) -> None:
         first = await reader.readline() if proxied else b""
@@ -35,16 +38,13 @@ def site(name: bytes, proxied: bool = False) -> Handler:
 
 
 class Web(Scene):
-    """Hosts and paths."""
-
-    async def web(self, tunnels: Tunnels, says: bytes, **fields: Any) -> Tunnel:
-        """A tunnel to a new ``site``."""
-        return await self.expose(tunnels, site(says, "proxy_protocol" in fields), kind="http", **fields)
+    async def expose_site(self, tunnels: Tunnels, site_name: bytes, **fields: Any) -> Tunnel:
+        return await self.expose(tunnels, site(site_name, "proxy_protocol" in fields), kind="http", **fields)
 
     async def get(self, host: str, path: str = "/", body: bytes | None = None, **headers: str) -> tuple[int, bytes]:
-        """Status and body of a request, on a connection of its own; ``cookie``: what the answer has set."""
+        """Return a response's status and body, and store its cookie in ``self.cookie``."""
 
-        def ask() -> tuple[int, bytes]:
+        def request() -> tuple[int, bytes]:
             connection = http.client.HTTPConnection("127.0.0.1", self.node.edge, WAIT_S, ("127.0.0.7", 0))
             try:
                 connection.request("GET" if body is None else "POST", path, body, {"Host": host, **headers})
@@ -54,11 +54,10 @@ class Web(Scene):
             finally:
                 connection.close()
 
-        return await asyncio.to_thread(ask)
+        return await asyncio.to_thread(request)
 
     @scene
     async def test_command_prints_url_and_requests(self) -> None:
-        """It prints the URL and each request; after SIGTERM it ends well, and the name is gone."""
         command = await self.command("expose", "http", str(await self.service(site(b"!"))), "--name", "demo")
         self.assertEqual((await command.event("open"))["url"], f"http://demo.localhost:{self.node.edge}")
         for path in ("/a?b=c", "/d"):
@@ -72,8 +71,7 @@ class Web(Scene):
 
     @scene
     async def test_large_bodies_and_websockets(self) -> None:
-        """Both ways, beyond the windows; and bytes after an upgrade."""
-        await self.web(await self.tunnels("ann"), b"", name="large")
+        await self.expose_site(await self.tunnels("ann"), b"", name="large")
         self.assertTrue(await self.get("large.localhost", "/large") == (200, DATA))
         self.assertIn(hashlib.sha256(DATA).hexdigest().encode(), (await self.get("large.localhost", "/", DATA))[1])
         reader, writer = await self.visit(self.node.edge)
@@ -84,34 +82,36 @@ class Web(Scene):
 
     @scene
     async def test_hosts_and_paths(self) -> None:
-        """A user's tunnels share a host by paths; no other user gets any part of it, nor a host of another's quota."""
+        """One user's tunnels can share a host by path. Other users can claim no part of it."""
         owner, eve = await self.tunnels("owner"), await self.tunnels("eve")
-        await self.web(owner, b"s", name="shop")
-        api = await self.web(owner, b"a", name="shop-api", host="shop.localhost", path="/api/")
-        await self.web(owner, b"o", host="www.owner.test")
+        await self.expose_site(owner, b"s", name="shop")
+        api = await self.expose_site(owner, b"a", name="shop-api", host="shop.localhost", path="/api/")
+        await self.expose_site(owner, b"o", host="www.owner.test")
         self.assertEqual(api.url, f"http://shop.localhost:{self.node.edge}/api")
         places = [("shop.localhost", "/apis"), ("shop.localhost", "/api/x"), ("www.owner.test", "/")]
         self.assertEqual([(await self.get(*each))[1][:1] for each in places], [b"s", b"a", b"o"])
-        await self.refused(errors.Conflict, "another user's", self.web(eve, b"", host="shop.localhost", path="/login"))
+        await self.refused(
+            errors.Conflict, "another user's", self.expose_site(eve, b"", host="shop.localhost", path="/login")
+        )
         for fields in ({"host": "x.owner.test"}, {"name": "mine"}, {"host": "example.test"}, {"host": "localhost"}):
-            await self.refused(errors.Denied, "not among this user's", self.web(eve, b"", **fields))
+            await self.refused(errors.Denied, "not among this user's", self.expose_site(eve, b"", **fields))
 
     @scene
     async def test_who_visits(self) -> None:
-        """Address lists hold, and the PROXY header names the visitor."""
+        """Address lists apply, and the PROXY header names the visitor."""
         tunnels = await self.tunnels("ann")
-        await self.web(tunnels, b"", name="closed", deny=("127.0.0.7",))
-        await self.web(tunnels, b"", name="told", proxy_protocol=1)
+        await self.expose_site(tunnels, b"", name="closed", deny=("127.0.0.7",))
+        await self.expose_site(tunnels, b"", name="told", proxy_protocol=1)
         self.assertEqual((await self.get("closed.localhost"))[0], 403)
         self.assertEqual((await self.get("told.localhost"))[1][:21], b"PROXY TCP4 127.0.0.7 ")
 
     @scene
     async def test_several_clients(self) -> None:
-        """Requests are shared by weight, or stay by a cookie."""
-        clients = {says: await self.tunnels("ann") for says in (b"a", b"b")}
-        for weight, (says, tunnels) in zip((3, 1), clients.items(), strict=True):
-            await self.web(tunnels, says, name="shared", balance="weighted", weight=weight)
-            await self.web(tunnels, says, name="cookie", balance="sticky")
+        """Requests are balanced by weight, or pinned by a cookie."""
+        clients = {site_name: await self.tunnels("ann") for site_name in (b"a", b"b")}
+        for weight, (site_name, tunnels) in zip((3, 1), clients.items(), strict=True):
+            await self.expose_site(tunnels, site_name, name="shared", balance="weighted", weight=weight)
+            await self.expose_site(tunnels, site_name, name="cookie", balance="sticky")
         found = Counter([(await self.get("shared.localhost"))[1][:1] for _ in range(8)])
         self.assertEqual(found, {b"a": 6, b"b": 2})
         first, cookie = (await self.get("cookie.localhost"))[1][:1], self.cookie
@@ -119,7 +119,7 @@ class Web(Scene):
 
     @scene
     async def test_a_service_that_fails(self) -> None:
-        """The visitor gets 502, and no stream is left."""
+        """The visitor gets a 502, and no stream stays open."""
 
         async def hangs_up(reader: Reader, writer: Writer) -> None:
             await reader.readline()

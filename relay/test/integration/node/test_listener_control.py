@@ -37,23 +37,21 @@ from relay.wire.handshake import Resume
 
 
 class DrainTests(ApiCase):
-    """Operations that begin with ``drain.``."""
-
     def setUp(self) -> None:
         super().setUp()
         DrainOperations(self.dispatcher, self.core.gate)
         self.use(ApiConfig(this_machine="admin"))
         self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, local=False)
 
-    def operator(self, user: str) -> Guest:
-        """Who says that it operates the node, and may."""
+    def connect_operator(self, user: str) -> Guest:
+        """Connect a client that requests the ``operate`` feature and has the permission for it."""
         self.core.permit = Permit(call=("$admin.drain.*",))
         guest = self.core.guest(user, features=("operate",))
         self.core.permit = EVERYTHING
         return guest
 
     def test_only_operators_are_spared(self):
-        """Who says ``operate`` and may not is sent away as all others, and neither begins nor resumes a session."""
+        """A client that requests ``operate`` without the permission is drained like any other."""
         guest = Guest(self.core)
         welcome = guest.hello(user="eve", features=("operate", "resume"))
         self.json("drain.start", b'{"over_s":0}')
@@ -65,16 +63,15 @@ class DrainTests(ApiCase):
             self.assertEqual((len(again.got), again.goodbye().reason), (1, kinds.UNAVAILABLE))
 
     def test_drain_disconnects_clients_gradually(self):
-        """Clients are asked to leave one after the other, with the address to prefer; nobody else comes in, but who
-        operates the node."""
+        """Each goodbye names the preferred address, and only operators can still connect."""
         guests = [self.core.guest(f"u{number}") for number in range(4)]
-        boss = self.operator("ops")
+        boss = self.connect_operator("ops")
         started = self.json("drain.start", b'{"over_s":4,"to":"wss://b.example"}')
         self.assertEqual([started[name] for name in ("state", "total", "left")], ["draining", 4, 3])
         refused = Guest(self.core)
         refused.send(kinds.HELLO, "", {"user": "late"}, seq=0)
         self.assertEqual((refused.goodbye().reason, refused.goodbye().reconnect), (kinds.UNAVAILABLE, True))
-        self.operator("ops2")
+        self.connect_operator("ops2")
         self.core.pass_time(2.1)
         self.assertEqual(self.json("drain.show", method="GET")["left"], 1)
         self.core.pass_time(2)
@@ -84,7 +81,6 @@ class DrainTests(ApiCase):
         self.assertEqual((goodbye.reason, goodbye.reconnect_to), (kinds.DRAIN, "wss://b.example"))
 
     def test_cancelled_drain_admits_clients_again(self):
-        """Who was not asked to leave stays, and others come in again."""
         guests = [self.core.guest(f"u{number}") for number in range(4)]
         self.json("drain.start", b'{"over_s":4}')
         self.core.pass_time(1.1)
@@ -96,7 +92,6 @@ class DrainTests(ApiCase):
         self.assertEqual(self.json("drain.show", method="GET")["state"], "drained")
 
     def test_drain_reports_remaining_clients(self):
-        """How many are left, every second, until nobody is."""
         for number in range(2):
             self.core.guest(f"u{number}")
         self.json("drain.start", b'{"over_s":2}')
@@ -107,14 +102,11 @@ class DrainTests(ApiCase):
         self.assertEqual((states[0], states[-1]), ("draining", "drained"))
 
     def test_invalid_address_is_refused(self):
-        """An address that is none."""
         for body in (b'{"to":"b.example"}', b'{"over_s":-1}', b'{"over_s":1e99}'):
             self.problem(422, "drain.start", body)
 
 
 class LoggerTests(ApiCase):
-    """Operations that begin with ``logger.``."""
-
     def setUp(self) -> None:
         super().setUp()
         self.clock = Clock()
@@ -123,7 +115,7 @@ class LoggerTests(ApiCase):
         self.use(ApiConfig(this_machine="admin"))
 
     def test_log_level_applies_until_reset(self):
-        """A level holds for the names below, for a while or until it is reset, and over a reload."""
+        """A level also applies to child loggers, survives a reload, and can expire."""
         self.levels({"log_namespace": "relay.core.gate", "log_level": LogLevel.info})
         found = self.json("logger.set", b'{"logger":"relay.core.gate","level":"debug","for_s":60}')
         self.assertEqual(found["names"], ["relay.core.gate"] if self.levels.names() else [])
@@ -142,22 +134,17 @@ class LoggerTests(ApiCase):
         self.assertIs(self.levels.level("anything"), LogLevel.info)
 
     def test_invalid_level_or_name_is_refused(self):
-        """Levels that there are not, names that are none."""
         for body in (b"{}", b'{"level":"loud"}', b'{"level":"info","logger":"a..b"}', b'{"level":"info","for_s":-1}'):
             self.problem(422, "logger.set", body)
 
 
 class DeclaredTests(SynchronousTestCase):
-    """Settings of a new listener."""
-
     def test_listener_is_given_as_object_or_yaml(self):
-        """An object, or the same as YAML."""
         wanted = Listener(name="extra", address="tcp:9000", protocols=("relay",))
         for settings in ({"address": "tcp:9000", "protocols": ["relay"]}, "{address: tcp:9000, protocols: [relay]}"):
             self.assertEqual(read_listener("extra", settings, {}), wanted)
 
     def test_errors_suggest_a_fix(self):
-        """Each with what would be right."""
         for settings, words in (
             ({"adress": "tcp:1"}, "did you mean address"),
             ({"address": "tcp:1", "protocols": ["rely"]}, "relay"),
@@ -170,7 +157,6 @@ class DeclaredTests(SynchronousTestCase):
             self.assertIn(words, str(self.assertRaises(RelayError, read_listener, "extra", settings, {})))
 
     def test_log_omits_listener_secrets(self):
-        """The log shows which listener it is, and no key: not of settings, of a text, or of one that cannot be read."""
         settings = {"address": "udp:9000", "kcp": {"key": "hidden"}}
         shown = StartListener(listener="a", settings=settings).redacted()
         self.assertEqual(shown, StartListener(listener="a", settings={"address": "udp:9000", "kcp": "…"}))
@@ -181,54 +167,49 @@ class DeclaredTests(SynchronousTestCase):
             self.assertNotIn("hidden", str(error))
 
     def test_runtime_changes_survive_reload(self):
-        """What was started and stopped holds over a reload; what the file has, too, is the file's."""
+        """If the file later defines the same listener, the file takes precedence."""
         web, stream, extra = (Listener(name=name, address="tcp:0") for name in ("web", "stream", "extra"))
-        switched = ListenerOverrides()
-        switched.started["extra"], switched.stopped["web"] = extra, web
+        overrides = ListenerOverrides()
+        overrides.started["extra"], overrides.stopped["web"] = extra, web
         config = Config(listeners=(web, stream))
-        self.assertEqual([each.label for each in switched.apply_to(config).listeners], ["stream", "extra"])
-        switched.prune(config)
-        self.assertEqual((list(switched.started), list(switched.stopped)), (["extra"], ["web"]))
+        self.assertEqual([each.label for each in overrides.apply_to(config).listeners], ["stream", "extra"])
+        overrides.prune(config)
+        self.assertEqual((list(overrides.started), list(overrides.stopped)), (["extra"], ["web"]))
         changed = msgspec.structs.replace(extra, address="tcp:1")
-        switched.prune(Config(listeners=(stream, changed)))
-        self.assertEqual((switched.started, switched.stopped), ({}, {}))
-        self.assertEqual(switched.apply_to(Config(listeners=(stream, changed))).listeners, (stream, changed))
+        overrides.prune(Config(listeners=(stream, changed)))
+        self.assertEqual((overrides.started, overrides.stopped), ({}, {}))
+        self.assertEqual(overrides.apply_to(Config(listeners=(stream, changed))).listeners, (stream, changed))
 
     def test_started_standby_listener_follows_the_file(self):
         """It stays open over a reload, and takes the file's new settings whether it is open or stopped."""
         web, later = Listener(name="web", address="tcp:0"), Listener(name="later", address="tcp:1")
         changed = msgspec.structs.replace(later, address="tcp:2")
         config = Config(listeners=(web,), standby_listeners=(changed,))
-        switched = ListenerOverrides()
-        self.assertEqual(switched.apply_to(config).listeners, (web,))
-        switched.started["later"] = later
-        self.assertEqual(switched.apply_to(config).listeners, (web, changed))
-        switched.stopped["later"] = later
-        switched.prune(config)
-        self.assertEqual((switched.apply_to(config).listeners, switched.stopped), ((web,), {"later": changed}))
+        overrides = ListenerOverrides()
+        self.assertEqual(overrides.apply_to(config).listeners, (web,))
+        overrides.started["later"] = later
+        self.assertEqual(overrides.apply_to(config).listeners, (web, changed))
+        overrides.stopped["later"] = later
+        overrides.prune(config)
+        self.assertEqual((overrides.apply_to(config).listeners, overrides.stopped), ((web,), {"later": changed}))
 
 
 class NodeTests(SynchronousTestCase):
-    """A real node with real listeners."""
-
     def setUp(self) -> None:
         self.node = NodeProcess(CONFIG)
         self.addCleanup(self.node.close)
         self.node.start()
 
-    def refused(self, status: int, name: str, request: dict[str, Any]) -> str:
-        """The sentence of a problem."""
+    def error_of(self, status: int, name: str, request: dict[str, Any]) -> str:
+        """Check that an operation fails with ``status``, and return the error message."""
         error = self.assertRaises(urllib.error.HTTPError, operate, self.node, name, request)
         self.assertEqual(error.code, status)
         return str(json.load(error)["detail"])
 
-    def states(self) -> dict[str, str]:
-        """Of the listeners, by name."""
+    def listener_states(self) -> dict[str, str]:
         return {each["listener"]: each["state"] for each in operate(self.node, "listener.list", {})["listeners"]}
 
     def test_listeners_start_and_stop_at_run_time(self) -> None:
-        """A new one with any free port works at once, is named, and goes; its client is told; one of the file stops
-        and starts, over a reload; mistakes are told as for the file."""
         settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["relay"]}
         made = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})
         self.assertEqual((made["state"], made["started_by"]), ("listening", "operator"))
@@ -245,42 +226,42 @@ class NodeTests(SynchronousTestCase):
         operate(self.node, "listener.stop", {"listener": "stream"})
         operate(self.node, "node.reload", {})
         wanted = {"web": "listening", "stream": "stopped", "extra": "stopped"}
-        self.node.wait_until(lambda: self.states() == wanted)
-        self.assertIn("only listener with the HTTP API", self.refused(409, "listener.stop", {"listener": "web"}))
+        self.node.wait_until(lambda: self.listener_states() == wanted)
+        self.assertIn("only listener with the HTTP API", self.error_of(409, "listener.stop", {"listener": "web"}))
         operate(self.node, "listener.start", {"listener": "stream"})
         Talker(self.node.stream, "ann").close()
 
-        self.assertIn("did you mean web", self.refused(404, "listener.stop", {"listener": "wep"}))
+        self.assertIn("did you mean web", self.error_of(404, "listener.stop", {"listener": "wep"}))
         taken = {"address": f"tcp:{self.node.web}", "protocols": ["relay"]}
-        self.assertIn("] conflict: ", self.refused(409, "listener.start", {"listener": "x", "settings": taken}))
+        self.assertIn("] conflict: ", self.error_of(409, "listener.start", {"listener": "x", "settings": taken}))
         with socket.create_server(("127.0.0.1", free_port())) as other:
             port = other.getsockname()[1]
             taken = {"address": f"tcp:{port}:interface=127.0.0.1"}
-            self.assertIn("in use", self.refused(409, "listener.start", {"listener": "x", "settings": taken}))
-        self.answered_last()
-        self.check_sent()
+            self.assertIn("in use", self.error_of(409, "listener.start", {"listener": "x", "settings": taken}))
+        self.check_stopping_own_listener()
+        self.check_unsaved_configuration()
         self.node.config |= {"limits": {"frame_byte_max": 1}, "timing": {"drain_s": "soon"}}
         self.node.write_config()
-        told = self.refused(422, "node.check", {})
+        told = self.error_of(422, "node.check", {})
         self.assertTrue("frame_bytes_max" in told and "drain_s" in told, told)
         log = self.node.log
         self.assertIn("listener.stop", log)
         self.assertIn("ops from 127.0.0.1: listener.start", log)
 
-    def check_sent(self) -> None:
-        """A configuration can be checked before it is saved: by who may change the node, as it names files there."""
+    def check_unsaved_configuration(self) -> None:
+        """Checking an unsaved configuration needs write access, because it can name files on the host."""
         text = self.node.file.read_text()
         self.assertEqual(operate(self.node, "node.check", {"text": text}), operate(self.node, "node.check", {}))
         wrong = "limits:\n  frame_byte_max: 1\nlisteners:\n- {address: 'tcp:0', protocols: [relay]}\n"
-        told = self.refused(409, "node.check", {"text": wrong})
+        told = self.error_of(409, "node.check", {"text": wrong})
         self.assertIn("configuration:2: limits.frame_byte_max", told)
         self.assertIn("configuration:4: listeners[0].address: other machines can reach", told)
         with self.assertRaises(urllib.error.HTTPError) as caught:
             operate(self.node, "node.check", {"text": text}, VIEWER)
         self.assertEqual(caught.exception.code, 403)
 
-    def answered_last(self) -> None:
-        """Who stops the listener that it uses gets the answer, and the connection ends with it."""
+    def check_stopping_own_listener(self) -> None:
+        """A client that stops its own listener gets the response before the connection closes."""
         settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["http"]}
         port = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})["port"]
         asked = urllib.request.Request(
@@ -294,10 +275,7 @@ class NodeTests(SynchronousTestCase):
 
 
 class CommandTests(SynchronousTestCase):
-    """``relay drain``, ``listener`` and ``logger``."""
-
     def test_node_is_drained_from_command_line(self) -> None:
-        """A node without a configuration of its own is drained from the command line, which is let in meanwhile."""
         node = NodeProcess()
         self.addCleanup(node.close)
         node.start()
@@ -323,10 +301,7 @@ class CommandTests(SynchronousTestCase):
 
 
 class WorkerTests(SynchronousTestCase):
-    """A node of two processes is one to its operators."""
-
     def test_controls_apply_to_all_workers(self) -> None:
-        """Clients of both are sent away and counted; a stopped listener is stopped at both; both write more."""
         node = NodeProcess(merged(CONFIG, {"workers": 2}))
         self.addCleanup(node.close)
         node.start()

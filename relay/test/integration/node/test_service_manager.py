@@ -26,18 +26,15 @@ if passed != 3:
     os.close(passed)
 os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS="1", LISTEN_FDNAMES="relay")
 """
-"""What systemd does before it starts a service (sd_listen_fds(3)); Python runs it before anything else."""
+"""A ``sitecustomize`` module that passes a socket as systemd does; see sd_listen_fds(3)."""
 
 
 class PassedSocketTests(SynchronousTestCase):
-    """``systemd:…`` as an address."""
-
     def has_listened(self, node: NodeProcess, times: int) -> bool:
-        """Whether the node has begun to listen on the passed socket so many times."""
         return node.log.count("listening on systemd:") == times
 
     def check(self, reactor: str) -> None:
-        """A listener whose protocols change needs its socket again, each time."""
+        """Check that the passed socket is reused each time that a reload changes the listener's protocols."""
         node = NodeProcess({"auth": {"allow_anonymous": True}}, reactor)
         self.addCleanup(node.close)
         (node.folder / "sitecustomize.py").write_text(PASS.format(port=node.web, path=""))
@@ -55,7 +52,6 @@ class PassedSocketTests(SynchronousTestCase):
                 self.assertEqual(client.recv(100).startswith(b'{"kind":"welcome"'), "relay" in web["protocols"])
 
     def test_passed_unix_socket_file_is_preserved(self) -> None:
-        """The file of a Unix socket keeps its mode, and is there after a reload and after the node."""
         for reactor in ("auto", "epoll"):
             node = NodeProcess({"auth": {"allow_anonymous": True}}, reactor)
             self.addCleanup(node.close)
@@ -77,19 +73,14 @@ class PassedSocketTests(SynchronousTestCase):
             self.assertEqual(path.stat().st_mode & 0o777, 0o600)
 
     def test_passed_socket_works_on_uv(self) -> None:
-        """On relay's reactor."""
         self.check("auto")
 
     def test_passed_socket_works_on_epoll(self) -> None:
-        """On Twisted's."""
         self.check("epoll")
 
 
 class LogTests(SynchronousTestCase):
-    """A log file that is moved away."""
-
     def test_sigusr1_reopens_log_file(self) -> None:
-        """SIGUSR1, as rules for twistd's logs send it: the node goes on, in a new file."""
         node = NodeProcess()
         self.addCleanup(node.close)
         file, old = node.folder / "relay.log", node.folder / "relay.log.1"
@@ -103,14 +94,12 @@ class LogTests(SynchronousTestCase):
 
 
 class FailedStartTests(SynchronousTestCase):
-    """What a node that cannot start leaves behind."""
-
     def check(self, reactor: str) -> None:
-        """Another program has the second address: one line says so, and the first one's socket is gone."""
+        """If the second address is in use, one line reports it, and the first listener's socket file is removed."""
         node = NodeProcess(reactor=reactor)
         self.addCleanup(node.close)
         path, other = node.folder / "relay.sock", node.folder / "other.sock"
-        # Ports are tried before the start; of a Unix socket it is found when the first one is there.
+        # TCP ports are checked in advance, but a Unix socket fails only after the first listener has opened.
         with socket.socket(socket.AF_UNIX) as taken:
             taken.bind(str(other))
             taken.listen()
@@ -127,9 +116,7 @@ class FailedStartTests(SynchronousTestCase):
             self.assertFalse(path.exists())
 
     def test_failed_start_on_uv(self) -> None:
-        """On relay's reactor."""
         self.check("auto")
 
     def test_failed_start_on_epoll(self) -> None:
-        """On Twisted's."""
         self.check("epoll")

@@ -38,15 +38,13 @@ WAIT_S = 30.0
 
 
 class StartCase(SynchronousTestCase):
-    """Runs twistd in a folder of its own."""
-
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-start-"))
         self.addCleanup(shutil.rmtree, self.folder, True)
         self.web, self.stream = free_port(), free_port()
 
     def configure(self, **settings: Any) -> str:
-        """The name of a file with these settings."""
+        """Write a configuration file, and return its name."""
         listeners = [
             {"name": "web", "address": f"tcp:{self.web}:interface=127.0.0.1", "protocols": ["http", "websocket"]},
             {"name": "stream", "address": f"tcp:{self.stream}:interface=127.0.0.1"},
@@ -57,7 +55,7 @@ class StartCase(SynchronousTestCase):
         return "relay.json"
 
     def twistd(self, *words: str) -> subprocess.Popen[str]:
-        """A start, with both outputs in one."""
+        """Start twistd, with its standard error merged into its standard output."""
         script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
         process = subprocess.Popen(
             [sys.executable, script, *words],
@@ -84,10 +82,7 @@ class StartCase(SynchronousTestCase):
 
 
 class FailingTests(StartCase):
-    """One line, in the foreground and as a daemon."""
-
     def test_port_in_use_suggests_working_fix(self) -> None:
-        """It says what to do, and that works."""
         file = self.configure()
         with socket.socket() as one, socket.socket() as other:
             for taken, port in ((one, self.web), (other, self.stream)):
@@ -103,14 +98,13 @@ class FailingTests(StartCase):
             self.assertEqual(process.wait(WAIT_S), 0)
 
     def test_usage_errors_are_not_hidden_by_help(self) -> None:
-        """A mistake on the command line or in the file is not lost in twistd's help."""
         self.assertEqual(self.startup_error("-n", "relay", "--prot=1"), "relay: option --prot not recognized")
         self.assertIn("--config=relay.yaml", self.startup_error("-n", "relay", "relay.yaml"))
         file = self.configure(limts={})
         self.assertIn("did you mean limits?", self.startup_error("relay", f"--config={file}"))
 
     def test_daemon_reports_late_errors_on_terminal(self) -> None:
-        """Also what is found only when the daemon has left the terminal is told there, whole."""
+        """The error is found only after the daemon has detached."""
         file = self.configure()
         (self.folder / "data").mkdir()
         (self.folder / "data" / "node.id").write_text("this is not the id of a node")
@@ -120,10 +114,7 @@ class FailingTests(StartCase):
 
 
 class BannerTests(SynchronousTestCase):
-    """The commands that a terminal shows."""
-
     def test_banner_addresses_reach_the_node(self) -> None:
-        """They lead to this node, wherever it listens, and bring a token where one is needed."""
         self.assertNotIn("export", banner(Config()))
         web = Listener(address="tcp6:81", protocols=("http", "websocket"))
         shown = banner(Config(listeners=(Listener(address="tcp:8001", protocols=("relay", "wamp")), web)))
@@ -139,7 +130,6 @@ class BannerTests(SynchronousTestCase):
         self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
 
     def test_banner_explains_console_key_without_terminal(self) -> None:
-        """Without a sign-in link, it says which key opens the console, or how to get one."""
         backend, operator = (
             ApiKey(name=name, role=role, hash="sha256$" + "0" * 64)
             for name, role in (("shop", "publish"), ("ops", "admin"))
@@ -150,7 +140,6 @@ class BannerTests(SynchronousTestCase):
         self.assertNotIn("API key", banner(Config(), "#ticket"))
 
     def test_banner_shows_reachability_and_paths(self) -> None:
-        """It says whether other hosts can connect, and where the configuration and the data are."""
         self.assertIn("from this machine only; in a container", banner(Config()))
         config = Config(data="/var/lib/relay", listeners=(Listener(name="web", address="tcp:8080"),))
         self.assertIn(
@@ -181,10 +170,7 @@ class FirstStartTests(StartCase):
 
 
 class RunningTests(StartCase):
-    """What a start leaves behind, and a stop."""
-
     def test_pid_file_is_default_only_for_daemon(self) -> None:
-        """None in the foreground, unless it is asked for; a daemon has one."""
         file = self.configure()
         for words, name in ((["-n"], ""), (["-n", "--pidfile=my.pid"], "my.pid"), ([], "twistd.pid")):
             process = self.twistd(*words, "relay", f"--config={file}")
@@ -198,7 +184,7 @@ class RunningTests(StartCase):
                 time.sleep(0.02)
 
     def test_node_owns_its_data_after_switching_user(self) -> None:
-        """Started as root, the node owns its data, and says which certificates it could not read again."""
+        """The node also warns about certificates that the new user could not reload."""
         require("root")
         self.folder.chmod(0o755)
         nobody = pwd.getpwnam("nobody")
@@ -218,12 +204,10 @@ class RunningTests(StartCase):
         self.assertEqual({each.stat().st_uid for each in (self.folder / "data").iterdir()}, {nobody.pw_uid})
 
     def test_node_stops_within_docker_grace_period(self) -> None:
-        """With clients that do not leave by themselves a node ends before docker kills it."""
         timing = Timing()
         self.assertLess(timing.unready_s + GOODBYES_S_MAX + timing.close_timeout_s, DOCKER_STOP_S - 1)
 
     def test_descriptor_exhaustion_is_logged_and_survived(self) -> None:
-        """When the system gives no more, the log says so, with the cure; afterwards the node goes on."""
         prlimit = require("prlimit")
         node = NodeProcess()
         self.addCleanup(node.close)
@@ -237,7 +221,6 @@ class RunningTests(StartCase):
         node.wait_until(node.ready)
 
     def test_stopping_node_reports_unready_before_closing(self) -> None:
-        """A stopping node says so at ``/readyz`` before it takes no more connections."""
         node = NodeProcess({"timing": {"unready_s": 4.0}})
         self.addCleanup(node.close)
         node.start().signal()

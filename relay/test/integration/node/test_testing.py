@@ -60,8 +60,6 @@ class ServerCase(SynchronousTestCase):
 
 
 class RelayServerTests(ServerCase):
-    """The context manager."""
-
     def test_application_file_applies_without_its_ports_and_paths(self):
         """The file's permissions apply, but not its ports, paths or key, nor the developer's variables."""
 
@@ -119,8 +117,6 @@ def is_running(pid):
 
 
 class PluginTests(ServerCase):
-    """The fixture, found by pytest through the entry point."""
-
     def test_pytest_fixture_runs_node_and_shows_its_log(self):
         (self.directory / "test_app.py").write_text(TESTS)
         (self.directory / "pytest.ini").write_text("[pytest]\nrelay_config = relay.yaml\n")

@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 @functools.cache
 def node() -> NodeProcess:
-    """The node that all tests use."""
+    """Return the node that the tests share."""
     kept = {"pattern": "kept.**", "history": {"kind": "durable"}}
     hook = {"name": "hook", "url": f"http://127.0.0.1:{PORTS['hook']}/", "secret": "s" * 16}
     made = NodeProcess(
@@ -80,41 +80,36 @@ def node() -> NodeProcess:
     return made.start()
 
 
-def lost(clients: list[Client]) -> bool:
-    """Whether none of them is connected."""
+def all_disconnected(clients: list[Client]) -> bool:
     return all(each.state != "ready" for each in clients)
 
 
-async def say(channel: str, number: int) -> None:
-    """Publish from any worker."""
+async def publish_number(channel: str, number: int) -> None:
     async with await connect(node().tcp) as client:
         await client.publish(channel, str(number))
 
 
 def first_worker() -> str:
-    """Of the sessions of worker 0, what ``worker_of`` gives: its number is 0."""
+    """Return what ``worker_of`` returns for the sessions of worker 0."""
     own = (node().folder / "data" / "node.id").read_text().strip()
     return base64.urlsafe_b64encode(bytes.fromhex(own) + b"\0").decode()
 
 
 async def asked(ask: Callable[[], Awaitable[T]], condition: Callable[[T], Any]) -> None:
-    """The same of something that has to be asked for."""
     end = time.monotonic() + WAIT_S
     while not condition(await ask()):
         assert time.monotonic() < end, node().log
         await asyncio.sleep(0.01)
 
 
-async def settled() -> None:
-    """Until the workers have had some turns and told each other what they know, however long one of them stalls."""
+async def wait_for_workers_to_sync() -> None:
+    """Wait until the workers have exchanged their state, even if one of them stalls."""
     for _ in range(4):
         await asked(partial(asyncio.to_thread, node().metrics), lambda found: found["relay_workers"] == WORKERS)
         await asyncio.sleep(STEP_S)
 
 
-def tried(body: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
-    """Run it, and close what it has opened."""
-
+def run_with_exit_stack(body: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
     async def run() -> None:
         async with AsyncExitStack() as stack:
             await body(stack)
@@ -123,16 +118,12 @@ def tried(body: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
 
 
 class WorkerTests(SynchronousTestCase):
-    """Whoever is at one worker reaches everybody."""
-
     def test_messages_cross_workers(self):
-        """Channels, users and procedures, over TCP and WebSocket."""
-
         async def body(stack: AsyncExitStack) -> None:
             one, two = await connect_to_each_worker(stack, node().tcp, node().websocket)
             got: list[Any] = []
             await two.subscribe("room.a", lambda event: got.append(event.value))
-            await settled()  # the reply waits 0.2 s at most for the other worker
+            await wait_for_workers_to_sync()  # the reply waits 0.2 s at most for the other worker
             published = await one.publish("room.a", "to the channel")
             self.assertEqual(published and published.reached, 1)
             two.on_push("note", lambda push: got.append(push.value))
@@ -145,13 +136,12 @@ class WorkerTests(SynchronousTestCase):
                 return 2 * int(call.value)
 
             await two.register("double", double)
-            await settled()
+            await wait_for_workers_to_sync()
             self.assertEqual((await one.pull("double", 21)).value, 42)
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_http_is_same_on_every_worker(self):
-        """HTTP is the same at every worker: the first answers."""
         answers = set()
         for _ in range(8):
             with urllib.request.urlopen(node().page + "readyz", timeout=WAIT_S) as answer:
@@ -159,10 +149,9 @@ class WorkerTests(SynchronousTestCase):
         self.assertEqual(len(answers), 1, answers)
 
     def test_mqtt_session_is_found_on_any_worker(self):
-        """A session that outlives its connections is found again, whichever worker its client meets."""
-        for way, port in (("tcp", node().stream), ("websockets", node().web)):
+        for transport, port in (("tcp", node().stream), ("websockets", node().web)):
             for number in range(6):
-                client = mqtt.Client(VERSION2, f"lasting-{way}", clean_session=False, transport=way)  # type: ignore[arg-type]
+                client = mqtt.Client(VERSION2, f"lasting-{transport}", clean_session=False, transport=transport)  # type: ignore[arg-type]
                 client.ws_set_options(path="/mqtt")
                 client.manual_ack_set(True)  # or the goodbye may overtake the acknowledgement
                 present: Queue[bool] = Queue()
@@ -172,27 +161,25 @@ class WorkerTests(SynchronousTestCase):
                 client.on_message = lambda *given, to=got: to.put(given[2])
                 client.connect("127.0.0.1", port)
                 client.loop_start()
-                self.assertEqual(present.get(timeout=WAIT_S), number > 0, (way, number))
+                self.assertEqual(present.get(timeout=WAIT_S), number > 0, (transport, number))
                 if number:
                     message = got.get(timeout=WAIT_S)
                     client.ack(message.mid, message.qos)
                     self.assertEqual(message.payload, b"%d" % number)
                 else:
-                    client.subscribe(f"lasting/{way}", 1)
+                    client.subscribe(f"lasting/{transport}", 1)
                     present.get(timeout=WAIT_S)
                 client.disconnect()
                 client.loop_stop()
-                asyncio.run(say(f"lasting.{way}", number + 1))
+                asyncio.run(publish_number(f"lasting.{transport}", number + 1))
 
     def test_webhooks_cover_all_workers(self):
-        """Worker 0 tells them what happens anywhere."""
-
         async def body(stack: AsyncExitStack) -> None:
             told = b""
 
             async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
                 nonlocal told
-                with contextlib.suppress(asyncio.CancelledError):  # of one that is open at the end
+                with contextlib.suppress(asyncio.CancelledError):  # a connection may be open at the end
                     while data := await reader.read(65536):
                         told += data
                         if data.endswith(b"]}"):
@@ -203,11 +190,9 @@ class WorkerTests(SynchronousTestCase):
             clients = await connect_to_each_worker(stack, node().tcp)
             await until(lambda: all(each.welcome.session.encode() in told for each in clients))
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_metrics_cover_all_workers(self):
-        """They are those of all workers."""
-
         def counts() -> list[float | None]:
             found = own.metrics()
             return [found.get(each) for each in (SESSIONS, CHANNELS, "relay_workers")]
@@ -219,11 +204,10 @@ class WorkerTests(SynchronousTestCase):
                 await each.subscribe(f"counted.{worker_of(each)}")
             await asked(partial(asyncio.to_thread, counts), lambda found: found == [len(clients), 3, WORKERS])
 
-        with running({"workers": WORKERS}) as own:  # at the shared one, sessions of other tests end at any time
-            tried(body)
+        with running({"workers": WORKERS}) as own:  # on the shared node, other tests' sessions end at any time
+            run_with_exit_stack(body)
 
     def test_admin_operations_cover_all_workers(self):
-        """Lists, levels of the log, listeners and a drain are about all workers, whichever is asked."""
         operate = ClientOptions(operates=True)
 
         async def body(stack: AsyncExitStack) -> None:
@@ -241,7 +225,7 @@ class WorkerTests(SynchronousTestCase):
                 await each.pull("$admin.listener.start", {"listener": name, "settings": settings})
                 late = await connect_to_each_worker(stack, f"unix:{node().folder}/{name}")
                 await each.pull("$admin.listener.stop", {"listener": name, "over_s": 0})
-                await until(partial(lost, late))
+                await until(partial(all_disconnected, late))
                 count = len(
                     [*await connect_to_each_worker(stack, node().tcp), *await connect_to_each_worker(stack, node().tcp)]
                 )
@@ -252,16 +236,16 @@ class WorkerTests(SynchronousTestCase):
                     await connect(node().tcp, options=ClientOptions(connect_timeout_s=1))
                 self.assertEqual((await each.pull("$admin.drain.cancel", {})).value["state"], "open")
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_limit_of_an_address(self):
-        """Connections are counted over all workers."""
+        """Connections from one address are counted across all workers."""
 
         async def connected() -> bool:
             reader, writer = await asyncio.open_connection("127.0.0.1", PORTS["proxied"])
             writers.append(writer)
             writer.write(b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 2000\r\n")
-            await settled()
+            await wait_for_workers_to_sync()
             return not reader.at_eof()
 
         async def body(stack: AsyncExitStack) -> None:
@@ -269,17 +253,15 @@ class WorkerTests(SynchronousTestCase):
             for each in writers:
                 each.close()
             writers.clear()
-            await settled()
+            await wait_for_workers_to_sync()
             self.assertTrue(await connected())
             writers[0].close()
 
         writers: list[asyncio.StreamWriter] = []
         node()
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_histories_are_shared_by_workers(self):
-        """One for all workers, on the disk and in memory: each event once and in order, and what was missed."""
-
         async def body(stack: AsyncExitStack, channel: str) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
             got = [Values(), Values()]
@@ -298,26 +280,24 @@ class WorkerTests(SynchronousTestCase):
                 self.assertEqual(late, [17, 18, 19])
 
         for channel in ("kept.a", "lobby.a"):
-            tried(partial(body, channel=channel))
+            run_with_exit_stack(partial(body, channel=channel))
 
     def test_queues_are_shared_by_workers(self):
-        """Put at any worker, taken at any other, also from an inbox."""
-
         async def body(stack: AsyncExitStack) -> None:
             one, two = await connect_to_each_worker(stack, node().tcp)
-            for putting, taking, queue in ((one, two, "jobs.a"), (two, one, "jobs.b")):
+            for producer, consumer, queue in ((one, two, "jobs.a"), (two, one, "jobs.b")):
                 got = Values()
-                await taking.consume(queue, got)
-                stored = [await putting.enqueue(queue, number) for number in range(5)]
+                await consumer.consume(queue, got)
+                stored = [await producer.enqueue(queue, number) for number in range(5)]
                 self.assertEqual([each.offset for each in stored], [1, 2, 3, 4, 5])
                 await until(lambda got=got: len(got) == 5)  # type: ignore[misc]  # mypy finds no type for it
                 self.assertEqual(got, [0, 1, 2, 3, 4])
-                await asked(partial(putting.queue, queue, "info"), lambda info: not info["waiting"])
+                await asked(partial(producer.queue, queue, "info"), lambda info: not info["waiting"])
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_last_values(self):
-        """Each worker knows the last value of every channel."""
+        """Every worker knows the last value of every channel."""
 
         async def body(stack: AsyncExitStack) -> None:
             one, two = await connect_to_each_worker(stack, node().tcp)
@@ -326,10 +306,10 @@ class WorkerTests(SynchronousTestCase):
             await two.subscribe("state.*", lambda event: got.append(event.value), retained=True)
             await until(lambda: got == ["on"])
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_killed_worker_is_replaced(self):
-        """A worker that dies costs its clients a reconnect, the others nothing, and there is another one."""
+        """Only the dead worker's clients have to reconnect."""
 
         async def body(stack: AsyncExitStack) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
@@ -345,10 +325,10 @@ class WorkerTests(SynchronousTestCase):
             self.assertIn("ended (signal 9); its clients reconnect", node().log)
             await connect_to_each_worker(stack, node().tcp)
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_killed_without_gap(self):
-        """Whoever follows a history misses nothing when its worker dies, whatever is published meanwhile."""
+        """A subscriber of a channel with history misses nothing when its worker dies."""
 
         async def body(stack: AsyncExitStack) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
@@ -366,11 +346,9 @@ class WorkerTests(SynchronousTestCase):
             await until(lambda: len(got[0]) >= 60 and len(got[1]) >= 60)
             self.assertEqual(got, [list(range(60))] * 2)
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_sighup_reloads_all_workers(self):
-        """SIGHUP is for all of them."""
-
         async def body(stack: AsyncExitStack) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
             node().config["limits"]["subscriptions_max"] = 4321
@@ -384,15 +362,11 @@ class WorkerTests(SynchronousTestCase):
                     return
                 self.assertLess(time.monotonic(), end, node().log)
 
-        tried(body)
+        run_with_exit_stack(body)
 
 
 class MovingTests(MigrationCase):
-    """Sessions whose clients come back at another worker."""
-
     def test_sessions_migrate_between_workers(self):
-        """They go on there."""
-
         async def body(stack: AsyncExitStack) -> None:
             port = node().stream
             balancer = BadNetwork(("127.0.0.1", port))
@@ -406,73 +380,64 @@ class MovingTests(MigrationCase):
 
             async def until_moved(traffic: object) -> str:
                 for _ in range(12):  # she may have come back to the same worker each time
-                    await ann.pull("double", 0)  # she is back
+                    await ann.pull("double", 0)  # wait until she has reconnected
                     if await moved():
                         break
                     for link in list(balancer.links):
                         link.reset()
                 return "until one was to another worker"
 
-            await self.check_migrations(balancer, [port] * 12, ann, bob, until_moved)  # the system draws the worker
+            await self.check_migrations(balancer, [port] * 12, ann, bob, until_moved)  # the kernel chooses the worker
             self.assertGreater(await moved(), 0)
 
-        tried(body)
+        run_with_exit_stack(body)
 
 
 class Nat(asyncio.DatagramProtocol):
-    """Stands between a client and ``port``, and can give the client another address there."""
+    """Forwards a client's datagrams to ``port``, from a source port that the test can change."""
 
     def __init__(self, port: int) -> None:
         self._port = port
         self._client: Any = None
-        self._near: Any = None
-        self._far: Any = None
+        self._downstream: Any = None
+        self._upstream: Any = None
 
     async def open(self) -> int:
-        """The port for the client."""
-        self._near, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, ("127.0.0.1", 0))
-        await self.move()
-        return int(self._near.get_extra_info("sockname")[1])
+        """Start forwarding, and return the port that the client must use."""
+        self._downstream, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, ("127.0.0.1", 0))
+        await self.change_source_port()
+        return int(self._downstream.get_extra_info("sockname")[1])
 
-    async def move(self) -> None:
-        """The client's datagrams come from another port from now on."""
-        if self._far is not None:
-            self._far.close()
-        far = Far(self.back)
+    async def change_source_port(self) -> None:
+        if self._upstream is not None:
+            self._upstream.close()
+        far = NatUpstream(self.send_to_client)
         server = ("127.0.0.1", self._port)
-        self._far, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: far, None, server)
+        self._upstream, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: far, None, server)
 
-    def back(self, data: bytes) -> None:
-        """For the client."""
-        self._near.sendto(data, self._client)
+    def send_to_client(self, data: bytes) -> None:
+        self._downstream.sendto(data, self._client)
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """Of the client."""
         self._client = addr
-        self._far.sendto(data)
+        self._upstream.sendto(data)
 
     def close(self) -> None:
-        """Carry nothing more."""
-        self._near.close()
-        self._far.close()
+        self._downstream.close()
+        self._upstream.close()
 
 
-class Far(asyncio.DatagramProtocol):
-    """The side of the server."""
-
+class NatUpstream(asyncio.DatagramProtocol):
     def __init__(self, back: Callable[[bytes], None]) -> None:
         self._back = back
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """For the client."""
         self._back(data)
 
 
 class DatagramTests(SynchronousTestCase):
-    """UDP, KCP and QUIC."""
-
     def check(self, name: str, rest: str = "", **options: Any) -> None:
-        """A connection goes on when its client's address changes, whichever worker gets its datagrams then."""
+        """Check that a connection survives address changes, whichever worker then receives its datagrams."""
 
         node()
 
@@ -483,39 +448,31 @@ class DatagramTests(SynchronousTestCase):
             client = await stack.enter_async_context(await connect(url, **options))
             session = client.welcome.session
             for number in range(8):
-                await nat.move()
+                await nat.change_source_port()
                 self.assertIsNotNone(await client.publish("room.moved", number, timeout_s=WAIT_S))
             self.assertEqual(client.welcome.session, session)
 
-        tried(body)
+        run_with_exit_stack(body)
 
     def test_udp_is_routed_by_connection_id(self):
-        """By the id that the server gave the connection."""
         self.check("udp")
 
     def test_kcp_session_is_found_across_workers(self):
-        """By asking everybody."""
         self.check("kcp", f"?cipher=aes-256-gcm&key={KCP_KEY}")
 
     def test_quic_is_routed_by_connection_id(self):
-        """By the id that the server gave the connection."""
         tls = TlsFiles(ca=str(node().folder / "certificate.pem"))
         self.check("quic", options=ClientOptions(tls=tls))
 
     def test_all_workers_serve_unix_socket(self):
-        """All workers serve a Unix socket."""
-
         async def body(stack: AsyncExitStack) -> None:
             self.assertEqual(len(await connect_to_each_worker(stack, f"unix:{node().folder}/socket")), WORKERS)
 
-        tried(body)
+        run_with_exit_stack(body)
 
 
 class StopTests(SynchronousTestCase):
-    """The end of all."""
-
     def test_sigterm_stops_all_workers(self):
-        """SIGTERM ends all processes in order, and leaves nothing."""
         made = NodeProcess({"workers": WORKERS})
         self.addCleanup(made.close)
         made.start()
@@ -525,7 +482,6 @@ class StopTests(SynchronousTestCase):
         self.assertNotIn("Traceback", made.log)
 
     def test_workers_exit_when_first_is_killed(self):
-        """When the first is killed, the others end."""
         made = NodeProcess({"workers": WORKERS})
         self.addCleanup(made.close)
         made.start()
@@ -535,10 +491,7 @@ class StopTests(SynchronousTestCase):
 
 
 class ConfigTests(SynchronousTestCase):
-    """The setting."""
-
     def test_worker_count_is_number_or_per_core(self):
-        """A number, or one for each core; in the environment, too."""
         self.assertEqual(count_of(Config()), 1)
         self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "3"})), 3)
         self.assertEqual(count_of(load(None, {"RELAY_WORKERS": "auto"})), len(os.sched_getaffinity(0)))
@@ -547,13 +500,11 @@ class ConfigTests(SynchronousTestCase):
                 load(None, {"RELAY_WORKERS": wrong})
 
     def test_missing_port_sharing_is_reported(self):
-        """Where the system cannot share ports, a sentence says so."""
         self.patch(identity, "can_share", lambda: False)
         self.assertEqual((problems(Config()), problems(Config(workers="auto"))), ([], []))
         (problem,) = problems(Config(workers=2))
         self.assertIn("this system does not spread", problem)
 
     def test_several_nodes_get_one_process_each(self):
-        """Several nodes have one process each."""
         (problem,) = problems(Config(workers=2, mesh=Mesh(secret="s" * 16)))
         self.assertIn("cannot be combined with the mesh section", problem)

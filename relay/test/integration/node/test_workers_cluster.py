@@ -26,7 +26,6 @@ T = TypeVar("T")
 
 
 def with_workers(nodes: ClusterProcesses) -> None:
-    """The third has none."""
     for number, each in nodes.nodes.items():
         each.config["workers"] = 1 if number == 3 else 2
 
@@ -37,26 +36,23 @@ async def retry_during_elections(request: Callable[[], Awaitable[T]]) -> T:
 
 
 class WorkerNodes(SynchronousTestCase):
-    """One cluster for all of it, as five processes take a while to start."""
-
     def test_all_features_work_across_workers(self):
-        """Messages, histories, queues, keys, operators and wills."""
+        """The steps share one cluster, because five processes are slow to start."""
         with cluster(before=with_workers, channels=CHANNELS, cluster={"profile": "wan"}) as self.nodes:
-            asyncio.run(self.all())
+            asyncio.run(self.run_checks())
 
-    async def all(self) -> None:
+    async def run_checks(self) -> None:
         async with AsyncExitStack() as stack:
             clients = [each for node in (1, 2) for each in await connect_to_each_worker(stack, self.nodes.url(node))]
             clients.append(await stack.enter_async_context(await connect(self.nodes.url(3))))
-            await self.linked(clients)
-            await self.histories(clients)
-            await self.queues(clients)
-            await self.keys(clients)
-            await self.operators(clients)
-            await self.will(clients[-1])
+            await self.check_messages(clients)
+            await self.check_histories(clients)
+            await self.check_queues(clients)
+            await self.check_keys(clients)
+            await self.check_admin_operations(clients)
+            await self.check_will(clients[-1])
 
-    async def linked(self, clients: list[Client]) -> None:
-        """Each reaches all, and calls the next."""
+    async def check_messages(self, clients: list[Client]) -> None:
         heard = [Values() for _ in clients]
         for number, each in enumerate(clients):
             await each.subscribe("plain", heard[number])
@@ -67,8 +63,7 @@ class WorkerNodes(SynchronousTestCase):
         for each in clients:
             self.assertEqual([(await each.pull(f"who.{at}")).value for at in range(5)], list(range(5)))
 
-    async def histories(self, clients: list[Client]) -> None:
-        """One order and the same places for all."""
+    async def check_histories(self, clients: list[Client]) -> None:
         for name in ("kept.a", "lobby.a"):
             heard: list[list[Any]] = [[] for _ in clients]
             for number, each in enumerate(clients):
@@ -80,22 +75,20 @@ class WorkerNodes(SynchronousTestCase):
                     for at, each in enumerate(clients)
                 )
             )
-            await until(partial(_all_have, heard))
+            await until(partial(_all_have_same_events, heard))
 
-    async def queues(self, clients: list[Client]) -> None:
-        """What all put is taken at a worker."""
+    async def check_queues(self, clients: list[Client]) -> None:
         for number, each in enumerate(clients):
             await retry_during_elections(partial(each.enqueue, "jobs", number, idempotency_key=f"k{number}"))
         taken: set[int] = set()
-        further = next(each for each in clients if not _is_first(each))
-        async for job in further.consume("jobs", ack="explicit"):
+        at_second_worker = next(each for each in clients if not _is_on_first_worker(each))
+        async for job in at_second_worker.consume("jobs", ack="explicit"):
             taken.add(job.value)
             await job.ack()
             if len(taken) == len(clients):
                 break
 
-    async def keys(self, clients: list[Client]) -> None:
-        """They are written and read at every process."""
+    async def check_keys(self, clients: list[Client]) -> None:
         for number, each in enumerate(clients):
             await retry_during_elections(partial(each.pull, "$raft.put", {"key": "k", "value": str(number)}))
             found = await retry_during_elections(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
@@ -106,46 +99,46 @@ class WorkerNodes(SynchronousTestCase):
             found = await retry_during_elections(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
             self.assertEqual(found.value["value"], [number])
 
-    async def operators(self, clients: list[Client]) -> None:
-        """They see three nodes, whichever process they ask."""
+    async def check_admin_operations(self, clients: list[Client]) -> None:
+        """Check that every process reports three nodes."""
         for each in clients:
             shown = (await each.pull("$admin.cluster.show", {})).value
             self.assertEqual(sorted(node["node"] for node in shown["nodes"]), ["1", "2", "3"])
             for wanted, nodes in (({}, ["1", "1", "2", "2", "3"]), ({"node": "2"}, ["2", "2"])):
                 ask = partial(each.pull, "$admin.session.list", wanted)
-                await until_response(ask, partial(_has, nodes))
+                await until_response(ask, partial(_lists_sessions_on, nodes))
         figures = await asyncio.to_thread(self.nodes.nodes[1].metrics)
         peers = {name: value for name, value in figures.items() if name.startswith("relay_cluster_messages_up")}
         self.assertEqual(peers, {f'relay_cluster_messages_up{{peer="{peer}"}}': 1 for peer in (2, 3)})
 
-    async def will(self, hearer: Client) -> None:
-        """That of a worker's client is published when the worker dies."""
+    async def check_will(self, subscriber: Client) -> None:
+        """Check that a client's will is published when its worker dies."""
         heard = Values()
-        await hearer.subscribe("status", heard)
+        await subscriber.subscribe("status", heard)
         address = "127.0.0.1", int(self.nodes.url(1).rpartition(":")[2])
         async with AsyncExitStack() as stack:
             for number in range(40):  # the kernel chooses the worker
                 device = stack.enter_context(socket.create_connection(address))
                 device.sendall(mqtt.connect(f"d{number}", will=("status", b"%d" % number, 0, False)))
                 self.assertEqual(device.recv(4), b"\x20\x02\x00\x00")
-            further = next(
-                each for each in await connect_to_each_worker(stack, self.nodes.url(1)) if not _is_first(each)
+            at_second_worker = next(
+                each for each in await connect_to_each_worker(stack, self.nodes.url(1)) if not _is_on_first_worker(each)
             )
-            for name in range(24):  # behind the wills on their way, in all groups
-                await retry_during_elections(partial(further.publish, f"kept.behind.{name}", 0))
+            for name in range(24):  # these follow the wills, in every Raft group
+                await retry_during_elections(partial(at_second_worker.publish, f"kept.behind.{name}", 0))
             os.kill(self.nodes.nodes[1].child_pids()[0], signal.SIGKILL)
             await until(lambda: heard)
 
 
-def _is_first(client: Client) -> bool:
+def _is_on_first_worker(client: Client) -> bool:
     return base64.urlsafe_b64decode(worker_of(client))[-1] == 0
 
 
-def _all_have(heard: list[list[Any]]) -> bool:
+def _all_have_same_events(heard: list[list[Any]]) -> bool:
     places = [[(each.epoch, each.offset, each.value) for each in events] for events in heard]
     return {value for *_, value in places[0]} == set(range(len(heard))) and places == [places[0]] * len(heard)
 
 
-def _has(nodes: list[str], answer: Any) -> bool:
+def _lists_sessions_on(nodes: list[str], answer: Any) -> bool:
     found = answer.value
     return sorted(each["node"] for each in found["sessions"]) == nodes and found["answered"] == len(set(nodes))

@@ -48,124 +48,119 @@ from relay.test.support.fixtures.listener import Door, request_head
 from relay.wire import kinds
 
 
-class Heard(list[Any]):
-    """What came of questions."""
+class Outcomes(list[Any]):
+    """Collects the result of each request, or its error's type and outcome."""
 
     def __call__(self, found: object, error: RelayError | None) -> None:
         self.append(found if error is None else (type(error), error.outcome))
 
 
 class WorkTests(SynchronousTestCase):
-    """Questions between workers."""
+    """Worker 1 sends requests to worker 0, which doubles numbers."""
 
     def setUp(self) -> None:
-        """Worker 1 asks worker 0, which doubles numbers."""
         self.cluster = MessageCluster(2)
         self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
         self.first.register("double", int, self.double)
-        self.heard = Heard()
+        self.outcomes = Outcomes()
 
     def double(self, worker: int, number: int, answer: Any) -> None:
-        """Not of everything."""
         if number < 0:
             raise Full("no negative numbers")
         answer(2 * number, None)
 
-    def ask(self, number: int, what: str = "double") -> None:
-        """One question."""
-        self.other.request(0, what, number, int, self.heard)
+    def request(self, number: int, what: str = "double") -> None:
+        self.other.request(0, what, number, int, self.outcomes)
 
     def test_replies_and_errors_return_in_order(self) -> None:
-        """Answers and errors come back in order; what nobody does is an error, too."""
         self.cluster.settle()
-        self.ask(21)
-        self.ask(-1)
-        self.ask(1, "halve")
+        self.request(21)
+        self.request(-1)
+        self.request(1, "halve")
         self.cluster.settle()
-        self.assertEqual(self.heard, [42, (Full, "not_done"), (NotFound, "not_done")])
+        self.assertEqual(self.outcomes, [42, (Full, "not_done"), (NotFound, "not_done")])
 
     def test_early_requests_wait_for_link(self) -> None:
-        """Who is asked early is asked when it is there; not more than so many wait."""
         self.patch(internal_rpc, "EARLY_MAX", 2)
         self.cluster.part(2)
         for number in range(3):
-            self.ask(number)
-        self.assertEqual(self.heard, [(Unavailable, "not_done")])
+            self.request(number)
+        self.assertEqual(self.outcomes, [(Unavailable, "not_done")])
         self.cluster.join(2)
         self.cluster.settle()
         self.other.process_ready(0)
         self.cluster.settle()
-        self.assertEqual(self.heard[1:], [0, 2])
+        self.assertEqual(self.outcomes[1:], [0, 2])
 
     def test_lost_worker_gives_unknown_outcome(self) -> None:
-        """What was asked of a worker that is gone may have been done."""
         self.cluster.settle()
-        self.ask(1)
+        self.request(1)
         self.other.process_lost(0)
-        self.assertEqual(self.heard, [(Unavailable, "unknown")])
+        self.assertEqual(self.outcomes, [(Unavailable, "unknown")])
 
 
 class TellingTests(SynchronousTestCase):
-    """What histories have stored is told to all workers."""
+    """Worker 0 forwards stored publications to worker 1, which has a subscriber."""
 
     def setUp(self) -> None:
-        """Worker 1 has a member of the channel."""
         self.cluster = MessageCluster(2)
         self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
-        self.here: list[Any] = []
+        self.local_deliveries: list[Any] = []
         wheel = self.cluster.cores[1].hub.wheel
-        self.telling = HistoryFanout(self.cluster.messages[1], self.first, wheel, lambda *row: self.here.append(row))
-        self.there: list[int] = []
-        self.other.register(
-            "stored", list[StoredPublication], lambda _, rows, answer: self.there.extend(row[3].offset for row in rows)
+        self.fanout = HistoryFanout(
+            self.cluster.messages[1], self.first, wheel, lambda *row: self.local_deliveries.append(row)
         )
-        self.other.register("missed", None, lambda worker, _, answer: self.there.append(0))
+        self.remote_offsets: list[int] = []
+        self.other.register(
+            "stored",
+            list[StoredPublication],
+            lambda _, rows, answer: self.remote_offsets.extend(row[3].offset for row in rows),
+        )
+        self.other.register("missed", None, lambda worker, _, answer: self.remote_offsets.append(0))
         self.cluster.guest(2, "ann").send(kinds.SUBSCRIBE, "room")
         self.cluster.settle()
 
-    def tell(self, offset: int, size: int = 10) -> list[int]:
-        """One publication; whether its publisher has heard."""
+    def forward(self, offset: int, size: int = 10) -> list[int]:
+        """Forward one publication. Return a list that gets its offset once the publisher is acknowledged."""
         heard: list[int] = []
         append = HistoryAppend("default", "room", b"x" * size, 1, Retention(), offset=offset, epoch="e")
-        self.telling.send_batch([append], lambda: heard.append(offset))
+        self.fanout.send_batch([append], lambda: heard.append(offset))
         return heard
 
     def test_publications_reach_workers_in_order(self) -> None:
-        """Whoever has members gets each, and the publisher hears at once while the link takes it."""
-        self.assertEqual([self.tell(offset) for offset in (1, 2, 3)], [[1], [2], [3]])
+        self.assertEqual([self.forward(offset) for offset in (1, 2, 3)], [[1], [2], [3]])
         self.cluster.settle()
-        self.assertEqual((self.there, [row[3].offset for row in self.here]), ([1, 2, 3], [1, 2, 3]))
+        self.assertEqual(
+            (self.remote_offsets, [row[3].offset for row in self.local_deliveries]), ([1, 2, 3], [1, 2, 3])
+        )
 
     def test_slow_worker_slows_publishers_without_loss(self) -> None:
-        """It slows the publishers down, and loses nothing."""
         self.patch(history_fanout, "CONGESTED_BYTES", 1000)
         self.cluster.transports[1].held.add(2)
-        self.tell(1, 2000)
+        self.forward(1, 2000)
         self.cluster.settle()
-        heard = self.tell(2)
+        heard = self.forward(2)
         self.cluster.settle(0.2)
-        self.assertEqual((heard, self.there), ([], []))
+        self.assertEqual((heard, self.remote_offsets), ([], []))
         self.cluster.transports[1].held.clear()
         self.cluster.transports[1].carry(2)
         self.cluster.settle(0.2)
-        self.assertEqual((heard, self.there), ([2], [1, 2]))
+        self.assertEqual((heard, self.remote_offsets), ([2], [1, 2]))
 
     def test_silent_worker_is_notified_of_gap(self) -> None:
-        """One that was silent hears that it has missed something; one that comes for the first time does not."""
-        self.telling.worker_ready(1)
+        self.fanout.worker_ready(1)
         self.cluster.settle()
-        self.assertEqual(self.there, [])
-        self.telling.worker_lost(1)
-        self.telling.worker_ready(1)
+        self.assertEqual(self.remote_offsets, [])
+        self.fanout.worker_lost(1)
+        self.fanout.worker_ready(1)
         self.cluster.settle()
-        self.assertEqual(self.there, [0])
+        self.assertEqual(self.remote_offsets, [0])
 
     def test_read_waits_until_worker_state_is_known(self) -> None:
-        """Who reads is answered when it is known what it has."""
         known: list[int] = []
         version = self.cluster.messages[2].interest.version
-        self.telling.when_synced(1, version, lambda: known.append(1))
-        self.telling.when_synced(1, version + 1, lambda: known.append(2))
+        self.fanout.when_synced(1, version, lambda: known.append(1))
+        self.fanout.when_synced(1, version + 1, lambda: known.append(2))
         self.cluster.settle(0.1)
         self.assertEqual(known, [1])
         self.cluster.guest(2, "bob")
@@ -173,28 +168,26 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(known, [1, 2])
 
     def test_restarted_worker_is_not_waited_for(self) -> None:
-        """Nobody waits for what a worker had in an earlier life."""
         known: list[int] = []
-        self.telling.when_synced(1, 1_000_000, lambda: known.append(1))
+        self.fanout.when_synced(1, 1_000_000, lambda: known.append(1))
         self.cluster.settle(0.1)
         self.assertEqual(known, [])
-        self.telling._peers.by_node[2].interest.boot += 1
+        self.fanout._peers.by_node[2].interest.boot += 1
         self.cluster.settle(0.1)
         self.assertEqual(known, [1])
 
 
 class TableTests(SynchronousTestCase):
-    """What all workers have, as revoked tokens."""
+    """Tests the tables that all workers share, such as the revoked tokens."""
 
     def test_changes_reach_every_worker(self) -> None:
-        """Each hears of each change, wherever it was made; one that comes later hears what is so then."""
         cluster = MessageCluster(2)
         heard: tuple[list[Any], list[Any]] = ([], [])
-        works = [InternalRpc(cluster.messages[node]) for node in (1, 2)]
-        first = WorkerTables(0, 2, {"t": lambda *change: heard[0].append(change)}, lambda: works[0])
-        other = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: works[1])
-        first.serve(works[0])
-        other.serve(works[1])
+        rpcs = [InternalRpc(cluster.messages[node]) for node in (1, 2)]
+        first = WorkerTables(0, 2, {"t": lambda *change: heard[0].append(change)}, lambda: rpcs[0])
+        other = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: rpcs[1])
+        first.serve(rpcs[0])
+        other.serve(rpcs[1])
         done = Deferred.fromCoroutine(other.put("t", "a", b"1"))
         self.assertNoResult(done)
         cluster.settle()
@@ -206,18 +199,17 @@ class TableTests(SynchronousTestCase):
         changes = [(b"1", None), (b"2", b"1"), (b"3", None), (None, b"3")]
         self.assertEqual(heard, (changes, changes))
         heard[1].clear()
-        late = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: works[1])
-        late.serve(works[1])
+        late = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: rpcs[1])
+        late.serve(rpcs[1])
         first.send_all_rows(1)
         cluster.settle()
         self.assertEqual(heard[1], [(b"2", None)])
 
 
 class LineTests(SynchronousTestCase):
-    """What worker 0 tells a process that it has started."""
+    """Tests the control channel from worker 0 to the processes that it starts."""
 
     def test_long_configuration_arrives_whole(self) -> None:
-        """It comes whole, with its secrets, however long it is."""
         key = "k" * 100_000
         config = Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret=key),)))
         one, other = control_channel.pair()
@@ -238,10 +230,7 @@ class LineTests(SynchronousTestCase):
 
 
 class SocketTests(SynchronousTestCase):
-    """The listening sockets of all workers."""
-
     def test_workers_share_the_chosen_port(self) -> None:
-        """All have the port that the system chose for the first; the copies are closed with the listener."""
         for transport, address in (("stream", "tcp:0:interface=127.0.0.1"), ("udp", "udp:127.0.0.1:0")):
             listener = Listener(name="a", address=address, transport=transport)  # type: ignore[arg-type]  # as above
             sockets = SharedSockets(3)
@@ -256,7 +245,6 @@ class SocketTests(SynchronousTestCase):
             self.assertEqual({each.fileno() for each in (own, *others)}, {-1})
 
     def test_absent_workers_port_goes_to_others(self) -> None:
-        """The port of a worker that is away goes to the others, and it gets one again."""
         sockets = SharedSockets(2)
         self.addCleanup(sockets.retain, ())
         listener = Listener(name="a", address="tcp:0:interface=127.0.0.1")
@@ -274,7 +262,6 @@ class SocketTests(SynchronousTestCase):
         self.assertEqual(again.getsockname(), own.getsockname())
 
     def test_workers_share_one_unix_socket(self) -> None:
-        """One socket for all, whose file goes with it."""
         # Trial's own directories can make the path too long for a socket.
         path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.sock"
         sockets = SharedSockets(2)
@@ -289,10 +276,7 @@ class SocketTests(SynchronousTestCase):
 
 
 class MqttTests(SynchronousTestCase):
-    """Which sessions are the first worker's."""
-
     def test_persistent_sessions_are_announced(self) -> None:
-        """Those that are to be found again, as soon as that is known."""
         old = b"\x00\x04MQTT\x04%b\x00\x00" + codec.text("me")
         new = b"\x00\x04MQTT\x05%b\x00\x00%b" + codec.text("me")
         expiry = codec.properties({codec.SESSION_EXPIRY: 60})
@@ -310,10 +294,10 @@ class MqttTests(SynchronousTestCase):
 
 
 class PageTests(SynchronousTestCase):
-    """Connections that another worker passes on to worker 0."""
+    """Tests HTTP connections that another worker hands over to worker 0."""
 
     def test_proxied_clients_are_counted_instead_of_proxy(self) -> None:
-        """They are counted for the proxy's clients, and never for the proxy, which would be refused one day."""
+        """Otherwise the proxy's own address would eventually reach its connection limit."""
         door = Door("relay", "websocket", proxies=Proxies(trusted=("10.0.0.1",)))
         transport = WireTransport()
         transport.protocol = HandoffReceiver({"test": door.listener_context})
@@ -328,7 +312,7 @@ class PageTests(SynchronousTestCase):
         self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
     def test_worker_0_is_not_reached(self) -> None:
-        """The clients' connections end, and the log says why, once for many."""
+        """The clients are disconnected, and the cause is logged once."""
         door, reactor = Door(), MemoryReactorClock()
         pages = HttpHandoff(door.listener_context, reactor, "folder")
         with capturedLogs() as lines:
@@ -342,7 +326,6 @@ class PageTests(SynchronousTestCase):
         self.assertEqual([each["error"] for each in lines], ["no such socket"])
 
     def test_stalled_client_is_aborted_after_close(self) -> None:
-        """It is cut off a while after worker 0 has closed its side."""
         door = Door()
         passage, near, far = ClientEnd(b"head", door.listener_context), WireTransport(), WireTransport()
         passage.makeConnection(near)
@@ -355,21 +338,17 @@ class PageTests(SynchronousTestCase):
 
 
 class CrewTests(SynchronousTestCase):
-    """Worker 0 keeps the others running."""
-
     def test_worker_start_is_retried_after_resource_limit(self) -> None:
-        """One that cannot be started, as there are too many files or processes, is started later."""
-
         def full() -> Any:
             raise OSError(errno.EMFILE, "Too many open files")
 
         crew: Any = SimpleNamespace(reactor=Clock(), stopping=False)
         worker = Worker(1, crew)
-        tried: list[int] = []
+        attempts: list[int] = []
         self.patch(supervisor, "pair", full)
         worker.start()
-        self.patch(worker, "_run", lambda: tried.append(1))
+        self.patch(worker, "_run", lambda: attempts.append(1))
         crew.reactor.advance(supervisor.RESTART_S / 2)
-        self.assertEqual(tried, [])
+        self.assertEqual(attempts, [])
         crew.reactor.advance(supervisor.RESTART_S / 2)
-        self.assertEqual(tried, [1])
+        self.assertEqual(attempts, [1])

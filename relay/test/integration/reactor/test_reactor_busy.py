@@ -36,18 +36,17 @@ class Slow(Recorder):
         super().__init__()
         self.calls: list[int] = []
         self.turns: list[int] = []
-        self.sum = 0
+        self.checksum = 0
         self._counting = False
 
     def dataReceived(self, data: bytes) -> None:
-        """Count ``data``."""
         if not self._counting:
             self._counting = True
             self.turns.append(0)
             self.wire.reactor.turn.loop.call_soon(self._next)
         self.calls.append(len(data))
         self.turns[-1] += len(data)
-        self.sum = zlib.crc32(data, self.sum)
+        self.checksum = zlib.crc32(data, self.checksum)
         time.sleep(PORTION_S * len(data) / PORTION_BYTES)
 
     def _next(self) -> None:
@@ -55,17 +54,16 @@ class Slow(Recorder):
 
 
 class Pausing(Slow):
-    """Pauses at the end of each turn that brought something, and reads on a little later."""
+    """Pauses at the end of each iteration that delivered data, and resumes shortly afterwards."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.early = 0  # reads while it was paused
+        self.reads_while_paused = 0
         self._paused = False
 
     def dataReceived(self, data: bytes) -> None:
-        """Pause soon."""
         super().dataReceived(data)
-        self.early += self._paused
+        self.reads_while_paused += self._paused
         self.wire.reactor.callAtTurnEnd(self._pause)
 
     def _pause(self) -> None:
@@ -83,7 +81,7 @@ class PausingAtOnce(Pausing):
 
     def dataReceived(self, data):
         Slow.dataReceived(self, data)
-        self.early += self._paused
+        self.reads_while_paused += self._paused
         if len(self.calls) % 3 == 0:
             self._pause()
 
@@ -105,7 +103,7 @@ class BusyPeerTests(ReactorTestCase):
     """One peer sends as fast as it can, from a thread."""
 
     def flood(self, protocol: Slow, listen: Listen, connect: Connect) -> None:
-        """Let ``protocol`` read what a peer sends to the port of ``listen``."""
+        """Make ``protocol`` receive ``SENT`` from a peer in another thread."""
 
         def send(address: Any) -> None:
             with connect(address) as peer:
@@ -121,20 +119,17 @@ class BusyPeerTests(ReactorTestCase):
             await port.stopListening()
 
         self.drive(body)
-        self.assertEqual((sum(protocol.turns), protocol.sum), (len(SENT), zlib.crc32(SENT)))
+        self.assertEqual((sum(protocol.turns), protocol.checksum), (len(SENT), zlib.crc32(SENT)))
 
     def listen_tcp(self, servers: Recorders) -> Any:
-        """Listen on a free port of loopback."""
         return self.reactor.listenTCP(0, servers, interface="127.0.0.1")
 
     def test_busy_tcp_peer_does_not_starve_others(self) -> None:
-        """The others have a turn as soon as the deadline has passed."""
         protocol = Slow()
         self.flood(protocol, self.listen_tcp, _connect)
         self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
 
     def test_busy_tls_peer_does_not_starve_others(self) -> None:
-        """So it does over TLS."""
         options = private_certificate().options()
         protocol = Slow()
         self.flood(
@@ -143,16 +138,14 @@ class BusyPeerTests(ReactorTestCase):
         self.assertLessEqual(max(protocol.turns), TLS_TURN_BYTES_MAX)
 
     def test_busy_unix_peer_does_not_starve_others(self) -> None:
-        """And over a UNIX socket."""
         protocol = Slow()
         self.flood(protocol, lambda servers: self.reactor.listenUNIX("busy", servers), _connect_unix)
         self.assertLessEqual(max(protocol.turns), TURN_BYTES_MAX)
 
     def test_paused_protocol_gets_data_after_resume(self) -> None:
-        """A protocol that paused hears nothing until it resumes, and then all."""
         protocol = Pausing()
         self.flood(protocol, self.listen_tcp, _connect)
-        self.assertEqual(protocol.early, 0)
+        self.assertEqual(protocol.reads_while_paused, 0)
 
     def test_iteration_delivers_one_whole_read_while_time_remains(self):
         self.patch(iteration, "LARGE_READS_S", 3600.0)
@@ -166,10 +159,9 @@ class BusyPeerTests(ReactorTestCase):
         self.patch(iteration, "LARGE_READS_S", 3600.0)
         protocol = PausingAtOnce()
         self.flood(protocol, self.listen_tcp, _connect)
-        self.assertEqual(protocol.early, 0)
+        self.assertEqual(protocol.reads_while_paused, 0)
 
     def test_each_iteration_has_its_own_deadline(self):
-        """Calls within an iteration get the same deadline, and the next iteration gets a later one."""
         deadlines = []
 
         async def body():

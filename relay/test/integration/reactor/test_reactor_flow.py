@@ -22,7 +22,6 @@ class Producer(Recorder):
         self._paused = False
 
     def produce(self) -> None:
-        """Write until paused, or until there is nothing left."""
         while self.left and not self._paused:
             self.left -= 1
             self.wire.write(self.CHUNK)
@@ -31,26 +30,22 @@ class Producer(Recorder):
             self.wire.loseConnection()
 
     def pauseProducing(self) -> None:
-        """Stop writing."""
         self.events.append("paused")
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """Write on."""
         self.events.append("resumed")
         self._paused = False
         self.produce()
 
     def stopProducing(self) -> None:
-        """Note it."""
         self.events.append("stopped")
 
 
 class Puller(Producer):
-    """The same, one chunk each time it is asked."""
+    """A pull producer, which writes one chunk each time that it is resumed."""
 
     def resumeProducing(self) -> None:
-        """Write one chunk, or close."""
         if self.left:
             self.left -= 1
             self.wire.write(self.CHUNK)
@@ -60,11 +55,7 @@ class Puller(Producer):
 
 
 class ProducerTests(ReactorTestCase):
-    """Back-pressure through ``registerProducer``."""
-
     def test_push_producer_is_paused_and_resumed(self) -> None:
-        """A push producer is paused while the peer does not read, and resumed; all its data arrives."""
-
         async def body() -> None:
             server, client = await self.pair(Paused, Producer)
             assert isinstance(client, Producer)
@@ -82,8 +73,6 @@ class ProducerTests(ReactorTestCase):
         self.drive(body)
 
     def test_pull_producer_is_asked_for_more(self) -> None:
-        """A pull producer is asked for more each time all is sent, and the close waits for it."""
-
         async def body() -> None:
             server, client = await self.pair(Recorder, Puller)
             client.wire.registerProducer(client, False)
@@ -94,7 +83,7 @@ class ProducerTests(ReactorTestCase):
         self.drive(body)
 
     def test_producer_is_stopped_on_connection_loss(self) -> None:
-        """A producer is told when the connection is lost, before the protocol, and one that comes later at once."""
+        """It is stopped before the protocol is notified. A producer that registers later is stopped at once."""
 
         async def body() -> None:
             server, client = await self.pair(Recorder, Producer)
@@ -109,8 +98,6 @@ class ProducerTests(ReactorTestCase):
         self.drive(body)
 
     def test_error_in_resume_closes_connection(self) -> None:
-        """An error of resumeProducing is logged and closes the connection with itself as the reason."""
-
         class Fails(Puller):
             def resumeProducing(self) -> None:
                 if self.left < 100:
@@ -127,10 +114,7 @@ class ProducerTests(ReactorTestCase):
 
 
 class TlsTests(ReactorTestCase):
-    """TLS through Twisted's protocol."""
-
     def test_ssl_carries_data_and_closes_cleanly(self) -> None:
-        """listenSSL and connectSSL carry data and producers, and end in order."""
         certificate = private_certificate()
 
         async def body() -> None:
@@ -149,7 +133,6 @@ class TlsTests(ReactorTestCase):
         self.drive(body)
 
     def test_start_tls_encrypts_connection(self) -> None:
-        """After startTLS both sides read what the other writes, the wire is encrypted, and each knows of it."""
         certificate = private_certificate()
 
         async def body() -> None:

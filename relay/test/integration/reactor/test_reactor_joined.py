@@ -20,8 +20,8 @@ from relay.reactor.writer import FLUSH_BYTES, JOIN_BYTES_MAX, CoalescedOutput
 from relay.test.support.fixtures.reactor import Paused, ReactorTestCase
 
 
-class Kernel(asyncio.Transport):
-    """Stands for uvloop's transport: takes what it is given, or is full until it is drained."""
+class FakeKernel(asyncio.Transport):
+    """A fake uvloop transport that records each send, and can be full until it is drained."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,6 @@ class Kernel(asyncio.Transport):
         self._unsent = 0
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Take ``data``, and say so if it has to wait."""
         self.sends.append(bytes(data))
         if self.full:
             self._unsent += len(data)
@@ -39,15 +38,12 @@ class Kernel(asyncio.Transport):
             self.output.pause_writing()
 
     def writelines(self, list_of_data: Any) -> None:
-        """Take all, as one send."""
         self.write(b"".join(list_of_data))
 
     def get_write_buffer_size(self) -> int:
-        """Return what has to wait."""
         return self._unsent
 
     def drain(self) -> None:
-        """Have room again."""
         self.full = False
         if self._unsent:
             self._unsent = 0
@@ -55,25 +51,22 @@ class Kernel(asyncio.Transport):
             self.output.resume_writing()
 
 
-class OneTurn:
-    """Stands for the loop: keeps the end of the turn until it is asked for."""
+class FakeLoop:
+    """A fake event loop that runs its pending calls when the test calls ``end``."""
 
     def __init__(self) -> None:
         self._calls: list[Any] = []
 
     def call_soon(self, function: Any) -> None:
-        """Keep ``function``."""
         self._calls.append(function)
 
     def end(self) -> None:
-        """Run what was kept."""
         calls, self._calls = self._calls, []
         for call in calls:
             call()
 
 
-def output_over(kernel: Kernel, loop: OneTurn) -> CoalescedOutput:
-    """Return an output that is ready to be written to."""
+def output_over(kernel: FakeKernel, loop: FakeLoop) -> CoalescedOutput:
     turn = LoopIteration(loop, None)  # type: ignore[arg-type]  # neither a whole loop nor a reactor is needed
     output = CoalescedOutput(turn, kernel)
     output.connected = output._writable = True
@@ -94,13 +87,10 @@ steps = st.one_of(
 
 
 class JoinedOutputTests(SynchronousTestCase):
-    """The output side of a stream, over a kernel and a loop that the test plays."""
-
     @settings(max_examples=150, deadline=None)
     @given(st.lists(steps, max_size=30))
     def test_bytes_match_plain_writes(self, script: list[tuple[str, Any]]) -> None:
-        """Whatever is written and however full the kernel is, it gets the bytes that plain writes would give it."""
-        kernel, loop = Kernel(), OneTurn()
+        kernel, loop = FakeKernel(), FakeLoop()
         output = output_over(kernel, loop)
         plain = b""
         for step, argument in script:
@@ -124,8 +114,7 @@ class JoinedOutputTests(SynchronousTestCase):
     @settings(max_examples=50, deadline=None)
     @given(st.lists(st.binary(min_size=1, max_size=64), min_size=1, max_size=50))
     def test_small_writes_become_one_send_per_iteration(self, written: list[bytes]) -> None:
-        """What is written in one turn and is short is one send at its end, and nothing before."""
-        kernel, loop = Kernel(), OneTurn()
+        kernel, loop = FakeKernel(), FakeLoop()
         output = output_over(kernel, loop)
         for piece in written:
             output.write(piece)
@@ -134,8 +123,7 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(kernel.sends, [b"".join(written)])
 
     def test_large_output_is_sent_immediately(self) -> None:
-        """More than 64 KiB do not wait for the end of the turn."""
-        kernel, loop = Kernel(), OneTurn()
+        kernel, loop = FakeKernel(), FakeLoop()
         output = output_over(kernel, loop)
         output.write(b"a" * FLUSH_BYTES)
         self.assertEqual(kernel.sends, [])
@@ -143,8 +131,7 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(kernel.sends, [b"a" * FLUSH_BYTES + b"b"])
 
     def test_output_is_coalesced_while_kernel_is_full(self) -> None:
-        """While the kernel is full nothing is handed over; then all of it is, in one piece."""
-        kernel, loop = Kernel(), OneTurn()
+        kernel, loop = FakeKernel(), FakeLoop()
         output = output_over(kernel, loop)
         kernel.full = True
         output.write(b"first")
@@ -159,8 +146,7 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(output.unsent, 0)
 
     def test_only_bytes_can_be_written(self) -> None:
-        """Anything but bytes is refused where it is written, and nothing of a sequence is sent then."""
-        kernel, loop = Kernel(), OneTurn()
+        kernel, loop = FakeKernel(), FakeLoop()
         output = output_over(kernel, loop)
         self.assertRaises(TypeError, output.write, "text")
         self.assertRaises(TypeError, output.write, bytearray(b"mutable"))
@@ -170,14 +156,11 @@ class JoinedOutputTests(SynchronousTestCase):
 
 
 class TurnTests(ReactorTestCase):
-    """The end of a turn on a running reactor."""
-
     def test_reactor_provides_turn_end_interface(self) -> None:
-        """The reactor says that it can run a callable at the end of the turn."""
         verifyObject(IReactorTurn, self.reactor)
 
     def test_callables_run_in_order_at_turn_end(self) -> None:
-        """Callables run at the end of the turn in the order given, and one that they ask for, a turn later."""
+        """A callable that is scheduled from another one runs an iteration later."""
         seen: list[str] = []
 
         async def body() -> None:
@@ -194,7 +177,6 @@ class TurnTests(ReactorTestCase):
         self.assertEqual(seen, ["first", "second", "again"])
 
     def test_error_is_logged(self) -> None:
-        """An error of one callable is logged, and the others run."""
         seen: list[str] = []
 
         async def body() -> None:
@@ -207,8 +189,6 @@ class TurnTests(ReactorTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_turn_end_writes_join_the_same_send(self) -> None:
-        """What a callable writes goes out in the send of the turn in which it was asked for."""
-
         async def body() -> None:
             server, client = await self.pair()
             self.patch(TcpServer, "_send", note)
@@ -226,7 +206,6 @@ class TurnTests(ReactorTestCase):
         self.drive(body)
 
     def test_tls_clock_runs_calls_at_turn_end(self) -> None:
-        """The clock for TLS runs a call without delay at the end of the turn, can cancel it, and passes others on."""
         seen: list[str] = []
 
         async def body() -> None:
@@ -245,12 +224,9 @@ class TurnTests(ReactorTestCase):
 
 
 class JoinedOverSocketTests(ReactorTestCase):
-    """The same promise over real sockets, where the kernel cuts as it likes."""
-
     @settings(max_examples=15, deadline=None)
     @given(st.lists(st.lists(pieces, max_size=6), min_size=1, max_size=6))
     def test_bytes_match_plain_writes(self, turns: list[list[bytes]]) -> None:
-        """What is written in several turns arrives as it was written."""
         case = JoinedOverSocketTests("runTest")
         case.setUp()
 
@@ -268,7 +244,7 @@ class JoinedOverSocketTests(ReactorTestCase):
         case.doCleanups()
 
     def test_full_socket_loses_no_bytes(self) -> None:
-        """One piece a turn until the kernel takes a part of one, or none: each byte arrives once, in its place."""
+        """Writes one piece per iteration until the kernel accepts only part of one."""
 
         async def body() -> None:
             server, client = await self.pair(Paused)
@@ -288,8 +264,6 @@ class JoinedOverSocketTests(ReactorTestCase):
         self.drive(body)
 
     def test_compiled_code_sends_single_pieces(self) -> None:
-        """Compiled code, where there is any, sends a single piece itself, and leaves several to the stream."""
-
         async def body() -> None:
             server, client = await self.pair()
             await self.turns()
@@ -304,4 +278,4 @@ class JoinedOverSocketTests(ReactorTestCase):
         self.drive(body)
 
     def runTest(self) -> None:
-        """Nothing: the property builds its own cases."""
+        """Do nothing. The property test needs this method to create its own cases."""

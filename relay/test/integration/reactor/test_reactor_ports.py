@@ -31,11 +31,7 @@ from relay.test.support.requirements import require
 
 
 class PortTests(ReactorTestCase):
-    """Listening."""
-
     def test_port_provides_interface_and_frees_address(self) -> None:
-        """A port provides IListeningPort, and its address can be taken again when stopListening has fired."""
-
         async def body() -> None:
             port = self.reactor.listenTCP(0, Recorders(), interface="127.0.0.1")
             verifyObject(IListeningPort, port)
@@ -49,8 +45,6 @@ class PortTests(ReactorTestCase):
         self.drive(body)
 
     def test_backlog_is_passed_to_kernel(self) -> None:
-        """The system gets the backlog that the caller gave, and an adopted port keeps the one that it has."""
-
         async def body() -> None:
             port = self.reactor.listenTCP(0, Recorders(), backlog=37, interface="127.0.0.1")
             self.assertEqual(backlog_of(port.socket), 37)
@@ -64,8 +58,6 @@ class PortTests(ReactorTestCase):
         self.drive(body)
 
     def test_paused_port_accepts_after_resume(self) -> None:
-        """Connections to a paused port wait, and are served when it resumes."""
-
         async def body() -> None:
             servers, clients = Recorders(), Recorders()
             port = self.reactor.listenTCP(0, servers, interface="127.0.0.1")
@@ -82,8 +74,6 @@ class PortTests(ReactorTestCase):
         self.drive(body)
 
     def test_connection_without_protocol_is_closed(self) -> None:
-        """A connection for which the factory has no protocol, or fails to build one, is closed."""
-
         class Refusing(Recorders):
             def buildProtocol(self, addr: object) -> Any:
                 if not self.addresses:
@@ -102,11 +92,11 @@ class PortTests(ReactorTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_failed_listener_is_replaced(self) -> None:
-        """A listener that uvloop gave up after a failed accept is noticed, logged and replaced."""
+        """uvloop closes a listener after a failed accept. The port notices, logs it and listens again."""
         self.patch(port_module, "_CHECK_INTERVAL_S", 0.02)
 
         class GivenUp:
-            sockets = (None,)  # what uvloop says when it has closed a listener of itself
+            sockets = (None,)  # as uvloop reports a listener that it has closed
 
             def close(self) -> None:
                 pass
@@ -127,8 +117,6 @@ class PortTests(ReactorTestCase):
         self.assertEqual(len([text for text in seen if "lost its listener" in text]), 1)
 
     def test_connection_burst_is_accepted_in_batches(self) -> None:
-        """A wave of connections after a long turn is accepted in few turns, not one in each."""
-
         async def body() -> None:
             servers = Recorders()
             port = self.reactor.listenTCP(0, servers, backlog=64, interface="127.0.0.1")
@@ -144,10 +132,7 @@ class PortTests(ReactorTestCase):
 
 
 class AdoptTests(ReactorTestCase):
-    """Sockets that somebody else made."""
-
     def test_adopted_sockets_share_port(self) -> None:
-        """Two adopted sockets with SO_REUSEPORT share an address, and both serve."""
         number = free_port()
 
         def listening() -> socket.socket:
@@ -175,7 +160,7 @@ class AdoptTests(ReactorTestCase):
         self.drive(body)
 
     def test_adopted_connection_is_served_immediately(self) -> None:
-        """An adopted connection is served at once, and writes and a close before uvloop has it are not lost."""
+        """Writes and a close that happen before uvloop has taken over the socket are not lost."""
 
         async def body() -> None:
             ours, theirs = socket.socketpair()
@@ -193,8 +178,6 @@ class AdoptTests(ReactorTestCase):
         self.drive(body)
 
     def test_early_abort_closes_adopted_connection(self) -> None:
-        """One that is aborted before uvloop has it is closed."""
-
         async def body() -> None:
             ours, theirs = socket.socketpair()
             with theirs:
@@ -209,28 +192,22 @@ class AdoptTests(ReactorTestCase):
         self.drive(body)
 
     def test_adopted_udp_socket_works(self) -> None:
-        """An adopted UDP socket receives and sends."""
-
         async def body() -> None:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.bind(("127.0.0.1", 0))
                 sock.setblocking(False)
                 address = sock.getsockname()
                 self.reactor.adoptDatagramPort(sock.fileno(), socket.AF_INET, Datagrams(echo=True))
-            asking = Datagrams()
-            self.reactor.listenUDP(0, asking, interface="127.0.0.1")
-            asking.wire.write(b"hello", address)
-            self.assertEqual(await asking.next(), (b"hello", address))
+            sender = Datagrams()
+            self.reactor.listenUDP(0, sender, interface="127.0.0.1")
+            sender.wire.write(b"hello", address)
+            self.assertEqual(await sender.next(), (b"hello", address))
 
         self.drive(body)
 
 
 class ConnectorTests(ReactorTestCase):
-    """Connecting."""
-
     def test_refused_connection_can_be_retried(self) -> None:
-        """Where nobody listens the factory hears of it, and may try again."""
-
         async def body() -> None:
             clients = Recorders()
             connector = self.reactor.connectTCP("127.0.0.1", free_port(), clients)
@@ -245,8 +222,6 @@ class ConnectorTests(ReactorTestCase):
         self.drive(body)
 
     def test_timeout_leaves_no_socket(self) -> None:
-        """An attempt that takes too long fails, and leaves no socket behind."""
-
         async def body() -> None:
             with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
                 waiting = [socket.socket() for _ in range(3)]
@@ -267,8 +242,6 @@ class ConnectorTests(ReactorTestCase):
         self.drive(body)
 
     def test_attempt_can_be_stopped(self) -> None:
-        """An attempt can be given up."""
-
         async def body() -> None:
             clients = Recorders()
             self.reactor.connectTCP("127.0.0.1", free_port(), clients).stopConnecting()
@@ -279,7 +252,6 @@ class ConnectorTests(ReactorTestCase):
         self.drive(body)
 
     def test_connection_uses_bind_address(self) -> None:
-        """The connection comes from the address that was asked for; one that is taken is an error."""
         number = free_port()
 
         async def body() -> None:
@@ -300,8 +272,6 @@ class ConnectorTests(ReactorTestCase):
         self.drive(body)
 
     def test_name_is_resolved_by_reactor_resolver(self) -> None:
-        """A name is looked up with the resolver that the reactor has."""
-
         @implementer(IResolverSimple)
         class Resolver:
             def getHostByName(self, name: str, timeout: object = None) -> Deferred[str]:  # noqa: N802 - Twisted's
@@ -321,8 +291,6 @@ class ConnectorTests(ReactorTestCase):
         self.drive(body)
 
     def test_ipv6_listen_and_connect(self) -> None:
-        """Addresses of IPv6 are listened on and connected to."""
-
         async def body() -> None:
             servers, clients = Recorders(Echo), Recorders()
             port = self.reactor.listenTCP(0, servers, interface="::1").getHost().port

@@ -12,18 +12,13 @@ from relay.test.support.fixtures.reactor import Datagrams, ReactorTestCase, free
 
 
 class UdpTests(ReactorTestCase):
-    """Datagram ports."""
-
     async def udp_pair(self, **options: Any) -> tuple[Datagrams, Datagrams]:
-        """Return two protocols on ports of loopback; ``options`` are of the first."""
         first, second = Datagrams(), Datagrams()
         self.reactor.listenUDP(0, first, interface="127.0.0.1", **options)
         self.reactor.listenUDP(0, second, interface="127.0.0.1")
         return first, second
 
     def test_datagrams_arrive_whole_with_address(self) -> None:
-        """Datagrams arrive whole, also empty ones, with the sender's address, over uvloop's transport."""
-
         async def body() -> None:
             first, second = await self.udp_pair()
             verifyObject(IUDPTransport, first.wire)
@@ -37,8 +32,6 @@ class UdpTests(ReactorTestCase):
         self.drive(body)
 
     def test_oversized_datagram_is_truncated(self) -> None:
-        """A datagram longer than maxPacketSize is cut to it."""
-
         async def body() -> None:
             first, second = await self.udp_pair(maxPacketSize=100)
             second.wire.write(b"x" * 101, ("127.0.0.1", first.wire.getHost().port))
@@ -47,8 +40,6 @@ class UdpTests(ReactorTestCase):
         self.drive(body)
 
     def test_connected_port_reports_refusal(self) -> None:
-        """A connected port sends without an address and hears when nobody listens."""
-
         async def body() -> None:
             first, second = await self.udp_pair()
             first.wire.connect("127.0.0.1", second.wire.getHost().port)
@@ -61,8 +52,6 @@ class UdpTests(ReactorTestCase):
         self.drive(body)
 
     def test_paused_port_delivers_after_resume(self) -> None:
-        """A paused port delivers what came meanwhile when it is resumed."""
-
         async def body() -> None:
             first, second = await self.udp_pair()
             first.wire.pauseProducing()
@@ -76,8 +65,6 @@ class UdpTests(ReactorTestCase):
         self.drive(body)
 
     def test_handler_error_is_logged(self) -> None:
-        """An error of datagramReceived is logged, and the port goes on."""
-
         class Fails(Datagrams):
             def datagramReceived(self, datagram: bytes, addr: Any) -> None:
                 super().datagramReceived(datagram, addr)
@@ -96,8 +83,6 @@ class UdpTests(ReactorTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)
 
     def test_stop_frees_address(self) -> None:
-        """When stopListening has fired the address can be taken again, and nothing is delivered any more."""
-
         async def body() -> None:
             first, second = await self.udp_pair()
             number = first.wire.getHost().port
@@ -111,8 +96,6 @@ class UdpTests(ReactorTestCase):
         self.drive(body)
 
     def test_port_can_stop_in_first_iteration(self) -> None:
-        """A port can be stopped in the turn in which it began."""
-
         async def body() -> None:
             number = free_port(socket.SOCK_DGRAM)
             for _ in range(3):

@@ -17,30 +17,22 @@ from relay.test.support.fixtures.reactor import Echo, ReactorTestCase, Recorder,
 
 @implementer(IFileDescriptorReceiver)
 class DescriptorRecorder(Recorder):
-    """Takes descriptors."""
-
     def __init__(self) -> None:
         super().__init__()
         self.descriptors: list[int] = []
 
     def fileDescriptorReceived(self, descriptor: int) -> None:  # noqa: N802 - Twisted's name
-        """Note it."""
         self.events.append("descriptor")
         self.descriptors.append(descriptor)
 
 
 class PausedDescriptorRecorder(DescriptorRecorder):
-    """Takes descriptors, and does not read until it is told to."""
-
     def connectionMade(self) -> None:
-        """Pause at once."""
         self.wire.pauseProducing()
         super().connectionMade()
 
 
 class UnixTests(ReactorTestCase):
-    """UNIX stream sockets."""
-
     def setUp(self) -> None:
         """Make a path short enough for a socket."""
         super().setUp()
@@ -56,8 +48,6 @@ class UnixTests(ReactorTestCase):
         return await servers.next(), await clients.next()
 
     def test_bytes_flow_both_ways(self) -> None:
-        """Bytes go both ways over native transports, which provide IUNIXTransport."""
-
         async def body() -> None:
             server, client = await self.unix_pair(Echo)
             client.wire.write(b"x" * 1000)
@@ -71,8 +61,6 @@ class UnixTests(ReactorTestCase):
         self.drive(body)
 
     def test_large_write_survives_close(self) -> None:
-        """8 MiB arrive, when the connection is closed right after the write."""
-
         async def body() -> None:
             server, client = await self.unix_pair()
             client.wire.write(b"x" * 8_388_608)
@@ -82,7 +70,7 @@ class UnixTests(ReactorTestCase):
 
         self.drive(body)
 
-    def descriptors_pass(self, receiver: Any) -> None:
+    def check_descriptor_passing(self, receiver: Any) -> None:
         """Send 20 descriptors among 20 000 bytes and check what comes out."""
 
         async def body() -> None:
@@ -106,16 +94,12 @@ class UnixTests(ReactorTestCase):
         self.drive(body)
 
     def test_descriptors_arrive_before_their_data(self) -> None:
-        """Descriptors arrive in order, and each before the bytes that were sent with it."""
-        self.descriptors_pass(DescriptorRecorder)
+        self.check_descriptor_passing(DescriptorRecorder)
 
     def test_descriptors_wait_for_paused_protocol(self) -> None:
-        """They wait for a protocol that paused in connectionMade."""
-        self.descriptors_pass(PausedDescriptorRecorder)
+        self.check_descriptor_passing(PausedDescriptorRecorder)
 
     def test_descriptor_stays_in_order_on_full_socket(self) -> None:
-        """A descriptor that is sent while the kernel is full arrives after what was written before it."""
-
         async def body() -> None:
             server, client = await self.unix_pair(PausedDescriptorRecorder)
             read, write = os.pipe()
@@ -134,8 +118,6 @@ class UnixTests(ReactorTestCase):
         self.drive(body)
 
     def test_more_descriptors_than_bytes_close_connection(self) -> None:
-        """More descriptors than bytes close the connection."""
-
         async def body() -> None:
             _, client = await self.unix_pair(DescriptorRecorder)
             client.wire.sendFileDescriptor(0)
@@ -144,8 +126,6 @@ class UnixTests(ReactorTestCase):
         self.drive(body)
 
     def test_unwanted_descriptor_is_closed(self) -> None:
-        """A descriptor for a protocol that takes none is closed: its other end sees that."""
-
         async def body() -> None:
             server, client = await self.unix_pair()
             kept, sent = socket.socketpair()

@@ -32,11 +32,7 @@ INTERFACES: tuple[Any, ...] = (ITCPTransport, ITLSTransport, ISystemHandle, ILog
 
 
 class StreamTests(ReactorTestCase):
-    """A TCP connection between two protocols on one reactor."""
-
     def test_transports_provide_twisted_interfaces(self) -> None:
-        """Both ends provide what Twisted's TCP transports provide, on a native transport."""
-
         async def body() -> None:
             for end in await self.pair():
                 for interface in INTERFACES:
@@ -47,8 +43,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_bytes_flow_both_ways(self) -> None:
-        """Bytes go both ways, in order."""
-
         async def body() -> None:
             _, client = await self.pair(Echo)
             sent = bytes(range(256)) * 8
@@ -58,8 +52,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_addresses_match_and_outlive_connection(self) -> None:
-        """Each end's host is the other's peer, also after the connection was lost."""
-
         async def body() -> None:
             server, client = await self.pair()
             self.assertEqual(server.wire.getHost(), client.wire.getPeer())
@@ -74,8 +66,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_tcp_options_can_be_read_and_set(self) -> None:
-        """The TCP options can be read and set, and the handle is a socket that does not close the connection."""
-
         async def body() -> None:
             server, client = await self.pair()
             self.assertTrue(server.wire.getTcpNoDelay())
@@ -93,7 +83,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_large_write_survives_close(self) -> None:
-        """16 MiB arrive as they were written, when the connection is closed right after the write."""
         sent = os.urandom(MIB) * 16
 
         async def body() -> None:
@@ -109,8 +98,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_paused_connection_delivers_after_resume(self) -> None:
-        """A paused connection delivers nothing and is no reader; a resumed one delivers what came meanwhile."""
-
         async def body() -> None:
             server, client = await self.pair()
             server.wire.pauseProducing()
@@ -165,8 +152,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_no_data_is_delivered_after_lose_connection(self) -> None:
-        """After loseConnection nothing more is delivered, and resuming does not change that."""
-
         async def body() -> None:
             server, client = await self.pair()
             server.wire.write(b"x" * 8 * MIB)
@@ -181,8 +166,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_write_after_connection_loss_is_ignored(self) -> None:
-        """Writing to a lost connection is ignored, and losing it again too."""
-
         async def body() -> None:
             server, client = await self.pair()
             client.wire.loseConnection()
@@ -197,7 +180,6 @@ class StreamTests(ReactorTestCase):
         self.drive(body)
 
     def test_log_events_carry_protocol_prefix(self) -> None:
-        """What is logged while a protocol runs carries its prefix, and what is logged later does not."""
         seen: list[Any] = []
 
         class Logs(Recorder):
@@ -223,11 +205,7 @@ class StreamTests(ReactorTestCase):
 
 
 class ClosingTests(ReactorTestCase):
-    """How connections end, and with what reason."""
-
     def test_abort_resets_without_reentrant_callback(self) -> None:
-        """Aborting drops what is not sent, resets the connection and never calls back from inside."""
-
         async def body() -> None:
             server, client = await self.pair(Paused)
             client.wire.write(b"x" * 16 * MIB)
@@ -257,8 +235,6 @@ class ClosingTests(ReactorTestCase):
         self.drive(body)
 
     def test_error_in_data_received_closes_connection(self) -> None:
-        """An error of dataReceived is logged and closes the connection with itself as the reason."""
-
         class Fails(Recorder):
             def dataReceived(self, data: bytes) -> None:
                 raise ZeroDivisionError("mine")
@@ -273,8 +249,6 @@ class ClosingTests(ReactorTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_error_in_connection_lost_is_logged(self) -> None:
-        """An error of connectionLost is logged, and the reactor goes on."""
-
         class Fails(Recorder):
             def connectionLost(self, reason: Any = connectionDone) -> None:
                 super().connectionLost(reason)
@@ -290,8 +264,6 @@ class ClosingTests(ReactorTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
     def test_half_closed_peer_can_still_reply(self) -> None:
-        """Each side closes its writing when all is written; the other reads it all and may answer."""
-
         async def body() -> None:
             server, client = await self.pair(HalfCloseRecorder, HalfCloseRecorder)
             client.wire.write(b"x" * 4 * MIB)
@@ -314,8 +286,6 @@ class ClosingTests(ReactorTestCase):
         self.drive(body)
 
     def test_half_close_closes_unaware_protocol(self) -> None:
-        """A protocol that knows nothing of half-closes is closed when its peer half-closes."""
-
         async def body() -> None:
             server, client = await self.pair()
             client.wire.loseWriteConnection()
@@ -325,8 +295,6 @@ class ClosingTests(ReactorTestCase):
         self.drive(body)
 
     def test_lost_connection_leaves_no_reference_cycles(self) -> None:
-        """A lost connection is gone from memory without the help of the garbage collector."""
-
         async def body() -> None:
             ends = await self.pair()
             transports = [weakref.ref(end.wire) for end in ends]
@@ -342,7 +310,6 @@ class ClosingTests(ReactorTestCase):
         self.drive(body)
 
     def test_reactor_stop_closes_connections(self) -> None:
-        """When the reactor stops, open connections are lost and their protocols hear of it."""
         ends: list[Recorder] = []
 
         async def body() -> None:
@@ -354,10 +321,7 @@ class ClosingTests(ReactorTestCase):
 
 
 class PluginTests(SynchronousTestCase):
-    """What twistd sees."""
-
     def test_listing_reactors_imports_nothing(self) -> None:
-        """twistd lists the reactor without importing uvloop or relay."""
         script = (
             "import sys, twisted.application.reactors as r\n"
             "assert 'uv' in [one.shortName for one in r.getReactorTypes()]\n"
@@ -367,7 +331,6 @@ class PluginTests(SynchronousTestCase):
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
     def test_install_sets_reactor_and_event_loop(self) -> None:
-        """install makes it Twisted's reactor and its loop asyncio's."""
         script = (
             "import asyncio\n"
             "from relay.reactor import uv\n"

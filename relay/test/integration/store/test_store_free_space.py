@@ -29,11 +29,11 @@ for size in sys.stdin:
     print(batch[0].offset, type(batch[0].error).__name__, batch[0].error, flush=True)
 """
 SHARED_MEMORY_BYTES = 20_000_000
-"""A publication whose pages in the log need more shared memory than the file begins with."""
+"""The size of a publication whose log pages need more shared memory than the file starts with."""
 
 
 class RoomTests(SynchronousTestCase):
-    """One process with a store, to which sizes of publications are told."""
+    """Runs a store in a child process, which reads the sizes of publications from its input."""
 
     def setUp(self) -> None:
         require("strace")
@@ -46,23 +46,22 @@ class RoomTests(SynchronousTestCase):
             stderr=subprocess.PIPE,
             text=True,
         )
-        self.addCleanup(self.end)
+        self.addCleanup(self.kill_child)
 
-    def end(self) -> None:
-        """As a crash does."""
+    def kill_child(self) -> None:
         self.child.kill()
         self.child.communicate()
 
     def publish(self, size: int) -> str:
-        """What became of a publication of so many bytes: its offset, and the error."""
+        """Publish ``size`` bytes, and return the line with the offset and the error."""
         assert self.child.stdin is not None and self.child.stdout is not None
         self.child.stdin.write(f"{size}\n")
         self.child.stdin.flush()
         return self.child.stdout.readline().strip()
 
     @contextmanager
-    def failing(self, error: str, *suffixes: str) -> Iterator[None]:
-        """Meanwhile nothing can be written to these files beside the store."""
+    def failing_writes(self, error: str, *suffixes: str) -> Iterator[None]:
+        """Make writes to the store's files with these suffixes fail during a ``with`` block."""
         paths = [word for suffix in suffixes for word in ("-P", self.path + suffix)]
         command = ["strace", "-f", "-o", os.devnull, *paths, "-e", f"inject=pwrite64:error={error}"]
         strace = subprocess.Popen([*command, "-p", str(self.child.pid)], stderr=subprocess.PIPE, text=True)
@@ -75,27 +74,24 @@ class RoomTests(SynchronousTestCase):
             strace.communicate()
 
     def test_disk_quota_refuses_writes_until_freed(self) -> None:
-        """A quota that is reached refuses what is new, as a full disk does; the node goes on when there is room."""
         self.assertEqual(self.publish(10), "1 NoneType None")
-        with self.failing("EDQUOT", "-wal", ".room"):
+        with self.failing_writes("EDQUOT", "-wal", ".room"):
             self.assertRegex(self.publish(10), "^0 Full the store is full: the disk of .* is full$")
         self.assertEqual(self.publish(10), "2 NoneType None")
         self.assertNotIn("relay.db.room", os.listdir(os.path.dirname(self.path)))
 
     def test_disk_error_ends_process(self) -> None:
-        """An error of the disk is none of room: the process ends."""
         self.assertEqual(self.publish(10), "1 NoneType None")
-        with self.failing("EIO", "-wal"):
+        with self.failing_writes("EIO", "-wal"):
             self.assertEqual(self.publish(10), "")
         self.assertRegex(self.child.communicate()[1], "StoreFailed: .*disk I/O error\n$")
 
     def test_no_space_for_log_index_is_not_fatal(self) -> None:
-        """Neither does want of room for the log's index end the process; what was refused then is not there after a
-        crash, though all of it was in the log."""
+        """The rejected publication must not reappear after a crash, although all of it reached the log."""
         self.assertEqual(self.publish(10), "1 NoneType None")
-        with self.failing("ENOSPC", "-shm", ".room"):
+        with self.failing_writes("ENOSPC", "-shm", ".room"):
             self.assertRegex(self.publish(SHARED_MEMORY_BYTES), "^0 Full ")
-        self.end()
+        self.kill_child()
         store = SqliteStore(self.path, Store(), lambda: 1, os.urandom)
         store.open()
         self.addCleanup(store.stop)

@@ -46,10 +46,7 @@ reactor.run()
 
 
 class RestartTests(FileCase):
-    """What was acknowledged is there again."""
-
     async def test_history_survives_restart(self) -> None:
-        """Publications, epoch, last value and keys survive, and offsets go on."""
         store = self.store()
         fields: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 1000, "retained": True}
         await self.append(store, *[self.publication(b"%d" % n) for n in range(5)], self.publication(**fields))
@@ -59,7 +56,6 @@ class RestartTests(FileCase):
         self.assertEqual(await self.append(store, self.publication(**fields), self.publication()), [6, 7])
 
     async def test_offsets_continue_after_trimming_and_restart(self) -> None:
-        """Offsets go on after a restart when everything was trimmed, or has expired, before it."""
         store = self.store()
         await self.append(store, self.publication(retention=Retention(age_ms_max=5)))
         await self.append(store, self.publication(channel="d", expires_ms=self.now_ms + 5))
@@ -73,7 +69,6 @@ class RestartTests(FileCase):
             self.assertEqual(await self.append(store, self.publication(channel=channel)), [2])
 
     async def test_queues_survive_restart(self) -> None:
-        """Messages, the dead, pauses and numbers survive; settled ones do not come back."""
         store = self.store()
         await self.put(store, *[self.message(b"%d" % n) for n in range(4)])
         await self.settle(store, 4, ACKED)
@@ -86,7 +81,6 @@ class RestartTests(FileCase):
         self.assertEqual(await self.put(store, self.message()), [5])
 
     async def test_realm_usage_is_recounted_at_start(self) -> None:
-        """What a realm holds is counted again at the start."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(10), retained=True) for _ in range(3)])
         await self.put(store, *[self.message(bytes(10)) for _ in range(3)], self.message(realm="s"))
@@ -97,7 +91,6 @@ class RestartTests(FileCase):
         self.assertEqual(store.writer.budget.realms, held)
 
     async def test_large_purge_survives_restart(self) -> None:
-        """What a purge left for trimming does not come back after a restart, and goes in steps."""
         store = self.store(trim_rows=10)
         await self.append(store, *[self.publication() for _ in range(35)])
         await self.put(store, *[self.message() for _ in range(35)])
@@ -118,10 +111,7 @@ class RestartTests(FileCase):
 
 
 class FullTests(FileCase):
-    """No room."""
-
     async def test_file_limit_rejects_writes_until_space_is_freed(self) -> None:
-        """At the limit of the file what is new is refused; settling makes room, without a restart."""
         store = self.store(file_bytes_max=1_048_576)
         numbers: list[int] = []
         refused: list[QueuePut] = []
@@ -142,8 +132,8 @@ class FullTests(FileCase):
         self.assertEqual(await self.put(store, self.message(bytes(5000))), [len(numbers) + 1])
 
     async def test_full_disk_assigns_no_offsets(self) -> None:
-        """A transaction that the disk has no room for gives no offsets; what makes room is done all the same."""
-        self.faulty()
+        """Operations that free space still succeed."""
+        self.enable_faults()
         store = self.store()
         await self.append(store, self.publication())
         await self.put(store, self.message())
@@ -175,8 +165,7 @@ class FullTests(FileCase):
         self.assertEqual(self.restarted(store).writer.budget.realms, held)
 
     async def test_full_disk_at_commit_assigns_no_offsets(self) -> None:
-        """Also when only the commit finds it, and when nothing at all can be written."""
-        self.faulty()
+        self.enable_faults()
         store = self.store()
         await self.append(store, self.publication())
 
@@ -197,8 +186,7 @@ class FullTests(FileCase):
         self.assertEqual(await self.append(store, self.publication()), [2])
 
     async def test_locked_file_fails_temporarily(self) -> None:
-        """While another program holds the file, nothing is stored, temporarily."""
-        self.faulty()
+        self.enable_faults()
         store = self.store()
 
         def busy(sql: str) -> None:
@@ -213,7 +201,6 @@ class FullTests(FileCase):
         self.assertEqual(await self.append(store, self.publication()), [1])
 
     async def test_out_of_range_number_fails_only_its_batch(self) -> None:
-        """A number that no file takes costs its own batch and no other."""
         store = self.store()
         batches = [
             [self.publication()],
@@ -234,7 +221,6 @@ class FullTests(FileCase):
         self.assertEqual(await self.numbers(store, after=2**64), [])
 
     async def test_writes_over_waiting_limit_are_rejected(self) -> None:
-        """What is over ``waiting_bytes_max`` is refused in its turn, as long as not too much of that waits, too."""
         store = self.store(waiting_bytes_max=1000)
         order: list[int] = []
         batches = [[self.publication(bytes(400), context=n)] for n in range(5)]
@@ -248,10 +234,7 @@ class FullTests(FileCase):
 
 
 class FatalTests(FileCase):
-    """What cannot be trusted any more."""
-
     def test_failed_sync_exits_with_status_70(self) -> None:
-        """After a sync that failed the process is gone, with status 70 and one line; nobody was told anything."""
         path = os.path.join(self.mktemp(), "relay.db")
         found = subprocess.run(
             [sys.executable, "-c", CHILD, path], capture_output=True, text=True, timeout=60, check=False
@@ -260,8 +243,8 @@ class FatalTests(FileCase):
         self.assertRegex(found.stderr, r"\Arelay: fatal: store: .*disk I/O error\n\Z")
 
     def test_survived_fatal_error_fails_all_operations(self) -> None:
-        """Whoever chose not to end the process: what was under way is unknown, what comes later is refused."""
-        self.faulty()
+        """If the process is kept alive, writes in flight have an unknown outcome, and later ones are rejected."""
+        self.enable_faults()
         path = os.path.join(self.mktemp(), "relay.db")
         errors: list[BaseException] = []
         store = SqliteStore(path, Store(), lambda: self.now_ms, os.urandom, on_fatal=errors.append)
@@ -287,67 +270,62 @@ class FatalTests(FileCase):
 
 
 class TrimmingTests(FileCase):
-    """Channels that are over their retention are trimmed side by side."""
-
-    def kept(self, store: SqliteStore) -> list[int]:
-        """Rows of each channel, the first channel first; what the store has counted must be right."""
+    def row_counts(self, store: SqliteStore) -> list[int]:
+        """Return each channel's row count, after checking the store's own counters."""
         connection = store.writer.connection
         self.assertEqual(inconsistencies(connection), [])
         return [count for (count,) in connection.execute("SELECT count(*) FROM publications GROUP BY realm, channel")]
 
-    def filled(self, channel: str, count: int, most: int = 800) -> list[HistoryAppend]:
-        """Publications of different sizes; the slack of 800 is 100."""
+    def publications_for(self, channel: str, count: int, most: int = 800) -> list[HistoryAppend]:
+        """Return publications of varying sizes. A limit of 800 has a slack of 100."""
         retention = Retention(messages_max=most)
         return [self.publication(bytes(n % 7), channel, retention=retention) for n in range(count)]
 
     async def test_trimming_is_shared_by_surplus(self) -> None:
-        """When one is beyond its slack they share ``trim_rows`` by their surplus; a small surplus waits for a tick."""
+        """Once a channel exceeds its slack, ``trim_rows`` is divided by surplus. A small surplus waits for a tick."""
         store = self.store(trim_rows=200)
-        await self.append(store, *self.filled("a", 900), *self.filled("b", 890), *self.filled("c", 810))
-        self.assertEqual(self.kept(store), [900, 890, 810])
-        await self.append(store, *self.filled("a", 200))
-        self.assertEqual(self.kept(store), [950, 840, 810])
+        await self.append(
+            store, *self.publications_for("a", 900), *self.publications_for("b", 890), *self.publications_for("c", 810)
+        )
+        self.assertEqual(self.row_counts(store), [900, 890, 810])
+        await self.append(store, *self.publications_for("a", 200))
+        self.assertEqual(self.row_counts(store), [950, 840, 810])
         await self.trimmed(store)
-        self.assertEqual(self.kept(store), [800] * 3)
+        self.assertEqual(self.row_counts(store), [800] * 3)
         self.assertEqual([await self.offsets(store, name, limit=1) for name in "abc"], [[301], [91], [11]])
 
     async def test_channels_are_trimmed_in_turn(self) -> None:
-        """Channels for which no rows were left come first the next time, also those that are over in bytes."""
         store = self.store(trim_rows=SHARE_MIN)
         large = [self.publication(bytes(1000), "c", retention=Retention(bytes_max=1000)) for _ in range(60)]
-        await self.append(store, *self.filled("a", 500, 1), *self.filled("b", 500, 1), *large)
+        await self.append(store, *self.publications_for("a", 500, 1), *self.publications_for("b", 500, 1), *large)
         for expected in ([450, 500, 60], [450, 450, 60], [450, 450, 10], [400, 450, 10]):
-            self.assertEqual(self.kept(store), expected)
+            self.assertEqual(self.row_counts(store), expected)
             store.writer.run([])
 
     async def test_expired_rows_do_not_count_as_trimmed(self) -> None:
-        """Publications that have expired and are gone do not count as trimmed."""
         store = self.store()
-        batch = self.filled("c", 800)
+        batch = self.publications_for("c", 800)
         for each in batch[1:400]:
             each.expires_ms = self.now_ms + 5
         await self.append(store, *batch)
         self.now_ms += 1000
         await self.trimmed(store)
-        await self.append(store, *self.filled("c", 500))
-        self.assertEqual((self.kept(store), await self.offsets(store, limit=1)), ([800], [501]))
+        await self.append(store, *self.publications_for("c", 500))
+        self.assertEqual((self.row_counts(store), await self.offsets(store, limit=1)), ([800], [501]))
 
     async def test_statement_count_is_independent_of_channels(self) -> None:
-        """Many channels take no more statements than one: the writer waits for the loop after each."""
-        self.faulty()
+        """This matters because the writer thread waits for the event loop after each statement."""
+        self.enable_faults()
         store = self.store()
         statements: list[str] = []
         Faulty.fault = statements.append
-        await self.append(store, *[each for n in range(20) for each in self.filled(f"c{n}", 21, 1)])
+        await self.append(store, *[each for n in range(20) for each in self.publications_for(f"c{n}", 21, 1)])
         self.assertEqual(sum("FROM publications" in sql for sql in statements), 2)
-        self.assertEqual(self.kept(store), [1] * 20)
+        self.assertEqual(self.row_counts(store), [1] * 20)
 
 
 class RowsTests(TestCase):
-    """Many rows with few steps."""
-
     def test_any_number_of_rows_is_inserted_in_order(self) -> None:
-        """Any number of rows goes in, in their order."""
         connection = sqlite3.connect(":memory:")
         connection.execute("CREATE TABLE t (a INTEGER PRIMARY KEY, b)")
         self.addCleanup(connection.close)

@@ -24,18 +24,14 @@ from relay.test.support.models.store_contract import Contract
 
 
 class ThreadTests(Contract, TestCase):
-    """With the threads, on the reactor."""
-
-    def stores(self, **settings: Any) -> StoreFactory:
-        """The stores of a node, not yet started."""
+    def create_stores(self, **settings: Any) -> StoreFactory:
         self.directory = self.mktemp()
         stores = StoreFactory(Store(**settings), self.directory, reactor, lambda: self.now_ms / 1000)
         self.addCleanup(stores.stop)
         return stores
 
     async def test_writes_during_commit_join_the_next(self) -> None:
-        """What comes during a commit goes into the next one; all complete in order, after their commit."""
-        stores = self.stores()
+        stores = self.create_stores()
         history = stores.history_durable
         stores.start()
         order: list[int] = []
@@ -54,39 +50,39 @@ class ThreadTests(Contract, TestCase):
         self.assertTrue(stores._sqlite.writer.counters.commits < 300)
 
     async def test_concurrent_operations_lose_nothing(self) -> None:
-        """Appends, puts, settlements and reads all at once, while the log is copied, with nothing lost."""
-        stores = self.stores(wal_bytes=65_536, trim_interval_s=0.01)
+        stores = self.create_stores(wal_bytes=65_536, trim_interval_s=0.01)
         history, queues, presence = stores.history_durable, stores.queue_store, stores.presence
         stores.start()
         ends: list[Deferred[Any]] = []
 
-        def ask(method: Callable[..., None], *arguments: Any) -> Deferred[Any]:
+        def submit(method: Callable[..., None], *arguments: Any) -> Deferred[Any]:
             answer: Deferred[Any] = Deferred()
             method(*arguments, answer.callback)
             return answer
 
         def settle(batch: Any) -> Deferred[Any]:
             presence.seen([("r", f"u{each.number}", each.number) for each in batch])
-            return ask(queues.settle, [QueueSettlement("r", each.queue, each.number, ACKED) for each in batch])
+            return submit(queues.settle, [QueueSettlement("r", each.queue, each.number, ACKED) for each in batch])
 
         for n in range(200):
-            ends.append(ask(history.append, [self.publication(bytes(500), f"c{n % 7}") for _ in range(10)]))
-            ends.append(ask(queues.put, [self.message(bytes(200), f"q{n % 5}") for _ in range(10)]).addCallback(settle))
-            ends.append(ask(history.read, HistoryQuery("r", f"c{n % 7}", limit=1000)))
+            ends.append(submit(history.append, [self.publication(bytes(500), f"c{n % 7}") for _ in range(10)]))
+            ends.append(
+                submit(queues.put, [self.message(bytes(200), f"q{n % 5}") for _ in range(10)]).addCallback(settle)
+            )
+            ends.append(submit(history.read, HistoryQuery("r", f"c{n % 7}", limit=1000)))
         results = await gatherResults(ends)
         for page in results[2::3]:
             offsets = [each.offset for each in page.publications]
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
         self.assertEqual([each.error for batch in results[1::3] for each in batch], [None] * 2000)
-        pages = await gatherResults([ask(history.read, HistoryQuery("r", f"c{n}", limit=1000)) for n in range(7)])
+        pages = await gatherResults([submit(history.read, HistoryQuery("r", f"c{n}", limit=1000)) for n in range(7)])
         self.assertEqual(sum(len(page.publications) for page in pages), 2000)
-        self.assertEqual(await ask(queues.states), [])
+        self.assertEqual(await submit(queues.states), [])
         await stores.stop()
         self.assertEqual(sorted(os.listdir(self.directory)), ["relay.db", "relay.db.lock", "relay.db.mark-0"])
 
     async def test_stop_stores_earlier_writes_and_rejects_later_ones(self) -> None:
-        """What was submitted before the stop is stored; what comes after it is refused, and so are questions."""
-        stores = self.stores()
+        stores = self.create_stores()
         history, queues, presence = stores.history_durable, stores.queue_store, stores.presence
         stores.start()
         answers: list[Any] = []
@@ -109,7 +105,7 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual(again.reader.last_seen("r", "u"), 5)
 
     async def test_full_disk_is_logged_once(self) -> None:
-        """While a disk has room for small things only, that is said once; and once that there is room for all."""
+        """Small writes may succeed while the disk is nearly full, so recovery is logged only once it lasts."""
         told: list[str] = []
         self.patch(sqlite.log, "error", lambda text, **_: told.append("full"))
         self.patch(sqlite.log, "info", lambda text, **_: told.append("room"))
@@ -129,12 +125,10 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual(told, ["full", "room"])
 
     def log_bytes(self) -> int:
-        """How large the log is."""
         return os.path.getsize(os.path.join(self.directory, "relay.db-wal"))
 
     async def test_log_size_stays_bounded(self) -> None:
-        """The log is copied into the file while publications go on, and does not grow without end."""
-        stores = self.stores(wal_bytes=65_536)
+        stores = self.create_stores(wal_bytes=65_536)
         history = stores.history_durable
         stores.start()
         sizes = []
@@ -146,13 +140,15 @@ class ThreadTests(Contract, TestCase):
         self.assertTrue(max(sizes) < 5_000_000, max(sizes))
 
     async def test_fully_copied_log_is_not_checkpointed(self) -> None:
-        """No copying of the log begins when all of it was copied: beside a commit, versions of SQLite lose pages by it.
-        What changes nothing in the file does not count as something to copy."""
+        """Some SQLite versions lose pages if such a checkpoint runs during a commit.
+
+        A commit that changes nothing does not count as something to copy.
+        """
         copied: list[bool] = []
 
         class Watched(sqlite3.Connection):
             def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
-                """When the keeper begins to copy, two numbers of the log's index say whether all is copied."""
+                """At the start of each checkpoint, record whether the log's index says that everything is copied."""
                 if "wal_checkpoint" in sql and threading.current_thread().name == "store-keeper":
                     head = os.pread(index, 100, 0)
                     copied.append(head[16:20] == head[96:100])
@@ -160,12 +156,12 @@ class ThreadTests(Contract, TestCase):
 
         real = sqlite3.connect
         self.patch(sqlite3, "connect", lambda *args, **named: real(*args, factory=Watched, **named))
-        stores = self.stores(wal_bytes=65_536)
+        stores = self.create_stores(wal_bytes=65_536)
         history, queues = stores.history_durable, stores.queue_store
         stores.start()
         index = os.open(os.path.join(self.directory, "relay.db-shm"), os.O_RDONLY)
         self.addCleanup(os.close, index)
-        self.addCleanup(stores.stop)  # before: closing a file gives up all locks that the process has on it
+        self.addCleanup(stores.stop)  # closing a file would release all of the process's locks on it
         for n in range(40):
             answer: Deferred[Any] = Deferred()
             history.append([self.publication(bytes(100_000)) for _ in range(5 * (n % 2))], answer.callback)
@@ -177,10 +173,9 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual((any(copied), bool(copied)), (False, True))
 
     async def test_log_shrinks_after_reader_ends(self) -> None:
-        """A log that grew beside a reader is told, and cut when the reader has ended."""
         told: list[dict[str, Any]] = []
         self.patch(sqlite.log, "warn", lambda text, **fields: told.append(fields))
-        stores = self.stores(wal_bytes=65_536)
+        stores = self.create_stores(wal_bytes=65_536)
         history = stores.history_durable
         stores.start()
         told.clear()
@@ -207,42 +202,36 @@ class ThreadTests(Contract, TestCase):
         self.assertTrue(self.log_bytes() < 1_000_000, self.log_bytes())
 
     async def test_no_file_is_opened_without_durable_data(self) -> None:
-        """A node that asks for nothing durable opens no file."""
-        stores = self.stores()
+        stores = self.create_stores()
         self.assertTrue(stores.history_memory)
         stores.start()
         await stores.stop()
-        self.assertFalse(self.made())
+        self.assertFalse(self.directory_exists())
 
-    def made(self) -> bool:
-        """Whether the directory is there."""
+    def directory_exists(self) -> bool:
         return os.path.exists(self.directory)
 
-    def garbage(self) -> Path:
-        """A file that is no store, where the store would be."""
+    def write_corrupt_file(self) -> Path:
         os.makedirs(self.directory)
         path = Path(self.directory, "relay.db")
         path.write_bytes(b"garbage " * 1000)
         return path
 
-    def refused(self, stores: StoreFactory) -> None:
-        """The queue store cannot be had."""
+    def assert_queue_store_fails(self, stores: StoreFactory) -> None:
         with self.assertRaises(ConfigError):
             stores.queue_store  # noqa: B018 - what it does is looked at
 
     async def test_store_opens_on_first_use_after_start(self) -> None:
-        """What is asked for after the start is opened at once; what is refused then is told to whoever asks."""
-        stores = self.stores()
+        stores = self.create_stores()
         stores.start()
-        path = self.garbage()
-        self.refused(stores)
+        path = self.write_corrupt_file()
+        self.assert_queue_store_fails(stores)
         os.remove(path)
         answer: Deferred[Any] = Deferred()
         stores.queue_store.put([self.message()], answer.callback)
         self.assertEqual((await answer)[0].number, 1)
 
     async def test_memory_kind_keeps_everything_in_memory(self) -> None:
-        """With ``kind: memory`` everything is in memory, and trimmed once in a while."""
         clock = Clock()
         stores = StoreFactory(Store(kind="memory"), self.mktemp(), clock, lambda: self.now_ms / 1000)
         history = stores.history_durable

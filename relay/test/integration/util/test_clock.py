@@ -60,10 +60,10 @@ reactor.run()
 
 
 class TimerTests(SynchronousTestCase):
-    """A reactor in a process of its own, whose clock is set while it waits."""
+    """Runs a reactor in a child process, and changes its clock while it waits."""
 
     def check(self, reactor: str, ahead_s: float, program: str = TIMERS) -> None:
-        """Let ``program`` wait for 0.3 s while its clock is set by ``ahead_s``."""
+        """Let ``program`` wait for 0.3 s while its clock jumps by ``ahead_s``."""
         folder = self.mktemp()
         os.mkdir(folder)
         clock = SteppedClock(folder)
@@ -87,37 +87,29 @@ class TimerTests(SynchronousTestCase):
         self.assertApproximates(float(difference), ahead_s, 1)
 
     def test_uv_timers_ignore_backward_jump(self) -> None:
-        """The uvloop reactor, an hour back."""
         self.check("uv", -HOUR_S)
 
     def test_uv_timers_ignore_forward_jump(self) -> None:
-        """And an hour forward."""
         self.check("uv", HOUR_S)
 
     def test_epoll_timers_ignore_backward_jump(self) -> None:
-        """Twisted's own reactor, an hour back."""
         self.check("epoll", -HOUR_S)
 
     def test_epoll_timers_ignore_forward_jump(self) -> None:
-        """And an hour forward."""
         self.check("epoll", HOUR_S)
 
     def test_client_timeout_ignores_clock_change(self) -> None:
-        """A client on Twisted's own reactor gives up when it should, though the clock is an hour back."""
         self.check("epoll", -HOUR_S, CLIENT)
 
 
 class ClockTests(SynchronousTestCase):
-    """The parts."""
-
     def test_steady_clock_starts_at_given_time(self) -> None:
-        """It begins where it is told, and goes on."""
         clock = steady_clock(1000.0)
         first = clock()
         self.assertTrue(1000.0 <= first <= clock() < 1010.0)
 
     def test_pending_calls_stay_due(self) -> None:
-        """What a reactor waits for already stays due; a clock that is nobody's wall clock stays as it is."""
+        """``make_steady`` keeps existing timers, is idempotent, and leaves a simulated clock alone."""
         reactor = EPollReactor()
         self.addCleanup(reactor.disconnectAll)
         call = reactor.callLater(5, int)
@@ -132,7 +124,6 @@ class ClockTests(SynchronousTestCase):
         self.assertEqual(clock.seconds(), 0.0)
 
     def test_running_host_is_not_seen_as_suspended(self) -> None:
-        """A machine that runs was not suspended meanwhile."""
         before = suspended_s()
         self.assertGreaterEqual(before, -0.001)
         self.assertApproximates(suspended_s(), before, 0.01)

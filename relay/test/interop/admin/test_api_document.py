@@ -11,15 +11,13 @@ from relay.test.support.servers.node_process import running
 from relay.test.support.servers.python_tools import SCHEMATHESIS, program
 from relay.test.tools.console_world import BOSS, CONFIG
 
-SHARE = "^/(channel|publish)"
-"""Of the paths; all of them take two minutes: see docs/guides/http-api.md."""
+SAMPLED_PATHS = "^/(channel|publish)"
+"""The paths to check. Checking all of them takes two minutes; see docs/guides/http-api.md."""
 
 
 class DocumentTests(SynchronousTestCase):
-    """All checks of schemathesis."""
-
     def test_api_agrees_with_document(self):
-        """Good requests are answered as described, bad ones refused; nothing makes the node fail."""
+        """Runs all the checks of Schemathesis."""
         command = program(SCHEMATHESIS)
         with running(CONFIG) as node, tempfile.TemporaryDirectory() as folder:
             found = subprocess.run(
@@ -30,7 +28,7 @@ class DocumentTests(SynchronousTestCase):
                     "--header",
                     f"Authorization: Bearer {BOSS}",
                     "--include-path-regex",
-                    SHARE,
+                    SAMPLED_PATHS,
                     "--phases",
                     "coverage",
                     "--generation-deterministic",

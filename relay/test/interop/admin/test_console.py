@@ -39,23 +39,19 @@ CHECKED = (
     "es2023,dom,dom.iterable",
 )
 SESSIONS = int(os.environ.get("RELAY_TEST_SESSIONS", "800"))
-"""Among which one is looked for; the limit of open files has to allow them."""
+"""The number of sessions to search among. The limit on open files must allow it."""
 PLACES = {"settings": "Configuration", "api": "API", "refusals": "Rejections"}
-STRANGE = "<img src=x onerror=alert(1)> שרה"
+HTML_NAME = "<img src=x onerror=alert(1)> שרה"
 
 
 class Files(SynchronousTestCase):
-    """What the console is made of."""
-
     def test_console_is_small_and_self_contained(self):
-        """All of it is small, and names no other server."""
         written = [each.read_text("utf-8") for each in CONSOLE.iterdir()]
         self.assertLess(sum(len(each.encode()) for each in written), BYTES_MAX)
         links = {link for each in written for link in re.findall(r"https?://[^\s\"']+", each)}
         self.assertEqual(links, {"http://www.w3.org/2000/svg"})
 
     def test_console_type_checks(self):
-        """They fit together, and to the table of operations."""
         require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
@@ -67,8 +63,6 @@ class Files(SynchronousTestCase):
 
 
 class Console(SynchronousTestCase):
-    """One node with many sessions, and one tab."""
-
     def setUp(self):
         require("chromium")
         self.node = NodeProcess(CONFIG).on_terminal()
@@ -77,8 +71,7 @@ class Console(SynchronousTestCase):
         self.tab = browsers.Tab()
         self.addCleanup(self.tab.close)
 
-    def client(self, user: str, device: str) -> socket.socket:
-        """A session of the JSON protocol."""
+    def connect(self, user: str, device: str) -> socket.socket:
         client = socket.create_connection(("127.0.0.1", self.node.stream))
         self.addCleanup(client.close)
         hello = {"kind": "hello", "body": {"user": user, "device": device}}
@@ -87,20 +80,19 @@ class Console(SynchronousTestCase):
         return client
 
     def wait_for(self, css: str, text: str) -> None:
-        """Until this alone is there."""
+        """Wait until exactly one element matches ``css``, and has this text."""
         self.tab.wait(lambda: self.tab.texts(css) == [text])
 
-    def type(self, *keys: str) -> None:
-        """Press keys where the focus is."""
+    def press_keys(self, *keys: str) -> None:
         self.tab.driver.switch_to.active_element.send_keys(*keys)
 
     def test_session_is_found_and_disconnected_by_keyboard(self):
-        """By the link of the terminal, with the keyboard alone; a name is text, whatever stands in it."""
+        """Signs in with the link from the terminal. A user name that contains HTML is shown as text."""
         tab = self.tab
         users = [f"user{number}" for number in range(SESSIONS)]
         for user in users:
-            self.client(user, "scanner")
-        strange = self.client(STRANGE, "phone")
+            self.connect(user, "scanner")
+        html_named_client = self.connect(HTML_NAME, "phone")
         self.node.wait_until(lambda: "console#relay_" in self.node.log)
         (link,) = re.findall(r"http://\S+/console#relay_[\w-]+", self.node.log)
         tab.driver.get(link)
@@ -110,17 +102,17 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: any(text.startswith(f"Sessions{SESSIONS + 1:,}") for text in tab.texts(".chart")))
 
         tab.driver.get(self.node.page + "console#/sessions")
-        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:1] == [STRANGE])
-        self.type("/")
+        tab.wait(lambda: tab.texts(".sheet .who > bdi")[:1] == [HTML_NAME])
+        self.press_keys("/")
         wanted = users[SESSIONS // 10 - 3]  # ten others begin with this name
-        self.type(wanted)
+        self.press_keys(wanted)
         tab.wait(lambda: len(tab.texts(".sheet tbody tr")) == 11)
         self.assertEqual(tab.texts(".sheet .who > bdi")[0], wanted)
-        self.type(Keys.CONTROL + "a")
-        self.type("שרה")
-        tab.wait(lambda: tab.texts(".sheet .who > bdi") == [STRANGE])
+        self.press_keys(Keys.CONTROL + "a")
+        self.press_keys("שרה")
+        tab.wait(lambda: tab.texts(".sheet .who > bdi") == [HTML_NAME])
         tab.one(".sheet tbody a").send_keys(Keys.ENTER)
-        tab.wait(lambda: tab.texts(".detail h2 bdi") == [STRANGE])
+        tab.wait(lambda: tab.texts(".detail h2 bdi") == [HTML_NAME])
         linked = tab.driver.current_url
 
         tab.wait(lambda: tab.one(".actions .bad").is_enabled())
@@ -130,7 +122,7 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: "has ended" in tab.one(".detail").text)
         self.assertEqual(tab.texts(".sheet tbody tr"), [])
         heard = b""
-        while data := strange.recv(65536):
+        while data := html_named_client.recv(65536):
             heard += data
         self.assertIn(b"closing time", heard)
         self.assertEqual(tab.complaints(), [])
@@ -156,10 +148,10 @@ class Console(SynchronousTestCase):
         self.addCleanup(talker.close)
         for number in range(10, 70):
             talker.ask(kind="publish", name=f"orders.{number}", body=1)
-        talker.ask(kind="subscribe", name=STRANGE)
+        talker.ask(kind="subscribe", name=HTML_NAME)
         sign_in(tab, node, "channels?sort=-members")
         tab.wait(lambda: len(tab.texts(".sheet tbody a")) == 61)
-        self.assertEqual(tab.texts(".sheet tbody a")[0], STRANGE)
+        self.assertEqual(tab.texts(".sheet tbody a")[0], HTML_NAME)
         self.assertEqual(tab.texts("[data-id='orders.40'] td")[:2], ["0", "1"], "no subscribers, one stored")
         state = "return [document.activeElement.dataset.row, String(getSelection()), scrollY]"
         before = tab.driver.execute_script(
@@ -176,8 +168,7 @@ class Console(SynchronousTestCase):
         self.assertEqual(tab.complaints(), [])
 
     def test_drain_asks_for_confirmation(self):
-        """Clients are sent away after a confirmation that says how many; then others are let in again."""
-        tab, client = self.tab, self.client("ann", "phone")
+        tab, client = self.tab, self.connect("ann", "phone")
         sign_in(tab, self.node, "maintenance")
         tab.wait(lambda: "1 client connected" in tab.one(".progress").text)
         tab.one("form button.main").click()
@@ -190,7 +181,7 @@ class Console(SynchronousTestCase):
         self.assertIn(b'"drain"', heard)
         next(each for each in tab.driver.find_elements("css selector", "main button") if "again" in each.text).click()
         tab.wait(lambda: "connected" in tab.one(".progress").text)
-        self.client("bob", "phone").recv(1024)
+        self.connect("bob", "phone").recv(1024)
         cells = tab.driver.execute_async_script(
             "const done = arguments[1]; import('./console/list.js').then(({cell}) => done(arguments[0].map(cell)))",
             ["=1+1", "@me", "-3", 'a "b"', 7, " +1", "ann"],
@@ -200,7 +191,6 @@ class Console(SynchronousTestCase):
         self.assertEqual(tab.complaints(), [])
 
     def test_wrong_key_is_reported_and_sign_out_clears(self):
-        """A wrong key is told so; who signs out leaves nothing behind."""
         tab = self.tab
         tab.driver.get(self.node.page + "console#/sessions")
         tab.wait(lambda: tab.texts("h1") == ["relay console"])
@@ -213,8 +203,6 @@ class Console(SynchronousTestCase):
         self.assertIsNone(tab.driver.execute_script("return localStorage.getItem('relay-console')"))
 
     def test_unsaved_configuration_is_checked(self):
-        """One that is not saved yet is checked: all mistakes with their lines, in what somebody pastes, without its
-        secrets."""
         tab = self.tab
         sign_in(tab, self.node, "settings")
         tab.wait(lambda: bool(tab.texts("details summary")))
@@ -239,13 +227,12 @@ class Console(SynchronousTestCase):
         self.assertIn("auth.jwt", tab.texts("button:disabled + small")[0])
 
     def test_operator_tasks_work_on_every_page(self):
-        """A dead letter is requeued; a message that another page publishes is followed; a token is made; every page has
-        something to show and nothing to complain of."""
+        """Requeues a dead letter, traces a message, creates a token, and opens every page without errors."""
         tab, node = self.tab, self.node
         courier = Talker(node.stream, "courier", "van")
         self.addCleanup(courier.close)
         courier.ask(kind="consume", name="parcels")
-        operate(node, "push", {"name": "deliver", "queue": "parcels", "text": STRANGE})
+        operate(node, "push", {"name": "deliver", "queue": "parcels", "text": HTML_NAME})
         parcel = courier.hear("push")
         why = {"dead": True, "reason": "no such street"}
         courier.ask(kind="nack", name="parcels", offset=parcel["offset"], body=why)
@@ -254,7 +241,7 @@ class Console(SynchronousTestCase):
         tab.wait(lambda: tab.texts(".sheet tbody a") == ["parcels"])
         tab.one(".sheet tbody a").send_keys(Keys.ENTER)
         tab.wait(lambda: tab.texts(".detail .reason") == ["no such street"])
-        self.assertEqual(tab.texts(".detail .line"), [STRANGE])
+        self.assertEqual(tab.texts(".detail .line"), [HTML_NAME])
         tab.one(".said .actions button").send_keys(Keys.ENTER)
         tab.wait(lambda: not tab.texts(".detail .reason"))
         self.assertEqual(courier.hear("push")["offset"], parcel["offset"])

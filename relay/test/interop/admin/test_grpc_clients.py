@@ -72,8 +72,8 @@ READER = (("authorization", f"Bearer {KEY}"),)
 
 
 @functools.cache
-def modules() -> str:
-    """The folder where they are."""
+def stub_directory() -> str:
+    """Generate the stubs, and return their directory."""
     folder = tempfile.mkdtemp(prefix="relay-grpc-")
     atexit.register(shutil.rmtree, folder)
     (Path(folder) / "relay.proto").write_text(text(schema.file()))
@@ -83,9 +83,9 @@ def modules() -> str:
 
 
 @functools.cache
-def generated() -> tuple[Any, Any]:
-    """Messages and services, as users generate them."""
-    folder = modules()
+def import_stubs() -> tuple[Any, Any]:
+    """Return the generated message and service modules."""
+    folder = stub_directory()
     sys.path.insert(0, folder)
     try:
         return importlib.import_module("relay_pb2"), importlib.import_module("relay_pb2_grpc")
@@ -93,8 +93,8 @@ def generated() -> tuple[Any, Any]:
         sys.path.remove(folder)
 
 
-class World:
-    """A node with gRPC beside HTTP, in the clear and over TLS."""
+class GrpcNode:
+    """A node that serves gRPC alongside HTTP, with and without TLS."""
 
     def __init__(self, reactor: str) -> None:
         authority = Authority("test")
@@ -114,36 +114,34 @@ class World:
         node.start()
 
 
-world = functools.cache(World)
-"""One for all tests of a reactor."""
+shared_node = functools.cache(GrpcNode)
+"""Returns the node that all tests on one reactor share."""
 
 
 class Clients(SynchronousTestCase):
-    """What clients do; each reactor has it below."""
+    """The tests that the subclasses below run on each reactor."""
 
     reactor = "auto"
 
     def setUp(self) -> None:
-        self.messages, self.services = generated()
-        self.world = world(self.reactor)
-        self.node = self.world.node
+        self.messages, self.services = import_stubs()
+        self.shared = shared_node(self.reactor)
+        self.node = self.shared.node
         self.channel = grpc.insecure_channel(f"127.0.0.1:{self.node.web}")
         self.addCleanup(self.channel.close)
         self.stub = self.services.RelayStub(self.channel)
 
-    def failed(self, code: Any, method: Any, request: Any, **more: Any) -> Any:
-        """The error of a call."""
+    def assert_rpc_fails(self, code: Any, method: Any, request: Any, **more: Any) -> Any:
         error = self.assertRaises(grpc.RpcError, method, request, timeout=WAIT_S, **more)
         self.assertEqual(error.code(), code, error.details())
         return error
 
     def publish(self, channel: str, said: str = "hi") -> int:
-        """How many sessions got it."""
+        """Publish, and return the number of sessions reached."""
         found = self.stub.Publish(self.messages.Publish(channel=channel, text=said), timeout=WAIT_S)
         return int(found.reached)
 
     def test_operations_work_over_grpc(self):
-        """Publish without a key from this machine; look with one; a batch."""
         self.assertEqual(self.publish("nobody"), 0)
         seen = self.stub.NodeShow(self.messages.ShowNode(), metadata=READER, timeout=WAIT_S)
         self.assertIn("web", [each.name for each in seen.listeners])
@@ -152,9 +150,10 @@ class Clients(SynchronousTestCase):
         self.assertEqual([each.HasField("publish") for each in replies], [True, False])
 
     def test_errors_carry_code_and_details(self):
-        """Codes, sentences and what programs need to decide."""
         ask, messages = self.stub, self.messages
-        error = self.failed(grpc.StatusCode.INVALID_ARGUMENT, ask.Publish, messages.Publish(channel="a.**", text="x"))
+        error = self.assert_rpc_fails(
+            grpc.StatusCode.INVALID_ARGUMENT, ask.Publish, messages.Publish(channel="a.**", text="x")
+        )
         said = dict(error.trailing_metadata())
         found = [said[f"relay-{each}"] for each in ("error", "code", "outcome", "at")]
         self.assertEqual(found, ["bad_body", "14", "not_done", "$.channel"])
@@ -163,24 +162,25 @@ class Clients(SynchronousTestCase):
         self.assertTrue(whole.details[0].Unpack(info))
         self.assertEqual((whole.code, whole.message), (error.code().value[0], error.details()))
         self.assertEqual((info.reason, info.domain, info.metadata["at"]), ("BAD_BODY", "relay", "$.channel"))
-        error = self.failed(grpc.StatusCode.NOT_FOUND, ask.Call, messages.Call(name="nowhere", text=""))
+        error = self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, ask.Call, messages.Call(name="nowhere", text=""))
         self.assertEqual(dict(error.trailing_metadata())["relay-temporary"], "true")
-        self.failed(grpc.StatusCode.PERMISSION_DENIED, ask.NodeShow, messages.ShowNode())
+        self.assert_rpc_fails(grpc.StatusCode.PERMISSION_DENIED, ask.NodeShow, messages.ShowNode())
         wrong = (("authorization", "Bearer relay_wrong"),)
-        self.failed(grpc.StatusCode.UNAUTHENTICATED, ask.Publish, messages.Publish(channel="a"), metadata=wrong)
+        self.assert_rpc_fails(
+            grpc.StatusCode.UNAUTHENTICATED, ask.Publish, messages.Publish(channel="a"), metadata=wrong
+        )
         huge = messages.Publish(channel="a", data=bytes(1_000_001))
-        error = self.failed(grpc.StatusCode.RESOURCE_EXHAUSTED, ask.Publish, huge)
+        error = self.assert_rpc_fails(grpc.StatusCode.RESOURCE_EXHAUSTED, ask.Publish, huge)
         self.assertIn("api.request_bytes_max", error.details())
         self.assertEqual(self.publish("a"), 0, "the connection goes on")
 
     def test_idempotency_key(self):
-        """The same as over HTTP: what is repeated is stored once."""
+        """A repeated request is stored once."""
         request = self.messages.Push(name="job", queue="mail", text="x", idempotency_key="k1")
         first, again = (self.stub.Push(request, timeout=WAIT_S) for _ in range(2))
         self.assertEqual((first.repeated, again.repeated, again.offset), (False, True, first.offset))
 
     def test_reflection_describes_methods(self):
-        """A client that knows the address alone finds the method and its messages."""
         database = ProtoReflectionDescriptorDatabase(self.channel)
         self.assertIn("relay.v1.Relay", database.get_services())
         pool = descriptor_pool.DescriptorPool(database)
@@ -191,7 +191,6 @@ class Clients(SynchronousTestCase):
         self.assertEqual(call(asked(channel="a", text="x"), timeout=WAIT_S).reached, 0)
 
     def test_health_check_is_served(self):
-        """As load balancers ask for it."""
         pool = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(self.channel))
         asked, answered = (
             message_factory.GetMessageClass(pool.FindMessageTypeByName(f"grpc.health.v1.HealthCheck{each}"))
@@ -200,13 +199,12 @@ class Clients(SynchronousTestCase):
         kinds = {"request_serializer": asked.SerializeToString, "response_deserializer": answered.FromString}
         check = self.channel.unary_unary("/grpc.health.v1.Health/Check", **kinds)
         self.assertEqual(check(asked(service="relay.v1.Relay"), timeout=WAIT_S).status, 1)
-        self.failed(grpc.StatusCode.NOT_FOUND, check, asked(service="x"))
+        self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, check, asked(service="x"))
         watch = self.channel.unary_stream("/grpc.health.v1.Health/Watch", **kinds)(asked(), timeout=WAIT_S)
         self.assertEqual(next(watch).status, 1)
         watch.cancel()
 
     def test_streaming_operation_ends_on_cancel(self):
-        """An operation that goes on: messages as they pass; cancelling ends it in the node."""
         following = self.stub.Trace(self.messages.Follow(channel="seen.*"), metadata=READER, timeout=WAIT_S)
         found: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
@@ -224,7 +222,6 @@ class Clients(SynchronousTestCase):
         thread.join()
 
     def test_deadline_reaches_provider(self):
-        """The provider hears how long the caller waits; the caller hears in time, and the call is taken back."""
         provider = Talker(self.node.stream)
         provider.ask(kind="register", name="slow")
         error = self.assertRaises(grpc.RpcError, self.stub.Call, self.messages.Call(name="slow", text="x"), timeout=0.5)
@@ -232,29 +229,30 @@ class Clients(SynchronousTestCase):
         provider.close()
 
     def test_tls(self):
-        """ALPN chooses h2 for who speaks nothing else; pages go on over HTTP/1.1 for who offers both."""
-        credentials = grpc.ssl_channel_credentials(self.world.trusted)
+        """ALPN selects h2 for a client that offers nothing else, and HTTP/1.1 for one that offers both."""
+        credentials = grpc.ssl_channel_credentials(self.shared.trusted)
         name = (("grpc.ssl_target_name_override", "localhost"),)
-        with grpc.secure_channel(f"127.0.0.1:{self.world.secure}", credentials, name) as channel:
+        with grpc.secure_channel(f"127.0.0.1:{self.shared.secure}", credentials, name) as channel:
             stub = self.services.RelayStub(channel)
             self.assertEqual(stub.Publish(self.messages.Publish(channel="a"), timeout=WAIT_S).reached, 0)
-        context = ssl.create_default_context(cadata=self.world.trusted.decode())
+        context = ssl.create_default_context(cadata=self.shared.trusted.decode())
         context.check_hostname = False
         for offered, chosen in ((["h2", "http/1.1"], "http/1.1"), (["h2"], "h2")):
             context.set_alpn_protocols(offered)
-            with socket.create_connection(("127.0.0.1", self.world.secure), WAIT_S) as plain:
+            with socket.create_connection(("127.0.0.1", self.shared.secure), WAIT_S) as plain:
                 self.assertEqual(context.wrap_socket(plain).selected_alpn_protocol(), chosen)
 
     def test_no_grpc(self):
-        """A port that does not speak it says so, and how to change that; one that needs TLS says that."""
-        for port, words in ((self.node.stream, "add grpc to the protocols"), (self.world.secure, "needs TLS")):
+        """A port without gRPC, or one that needs TLS, responds with an error that explains the remedy."""
+        for port, words in ((self.node.stream, "add grpc to the protocols"), (self.shared.secure, "needs TLS")):
             with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
                 stub = self.services.RelayStub(channel)
-                error = self.failed(grpc.StatusCode.UNIMPLEMENTED, stub.Publish, self.messages.Publish(channel="a"))
+                error = self.assert_rpc_fails(
+                    grpc.StatusCode.UNIMPLEMENTED, stub.Publish, self.messages.Publish(channel="a")
+                )
                 self.assertIn(words, error.details())
 
     def test_garbage_closes_only_its_connection(self):
-        """What is no HTTP/2 after all is cut off; others go on."""
         with socket.create_connection(("127.0.0.1", self.node.web), WAIT_S) as client:
             client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 100_000)
             with contextlib.suppress(ConnectionError):
@@ -264,8 +262,8 @@ class Clients(SynchronousTestCase):
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
-    def session(self, *frames: Any) -> tuple[Any, queue.SimpleQueue[Any]]:
-        """A client that says hello and ``frames``; what comes, and where more is put."""
+    def open_session(self, *frames: Any) -> tuple[Any, queue.SimpleQueue[Any]]:
+        """Open a session and send ``frames``. Return the call, and a queue for further frames."""
         out: queue.SimpleQueue[Any] = queue.SimpleQueue()
         for each in (self.messages.Frame(kind="HELLO"), *frames):
             out.put(each)
@@ -276,15 +274,13 @@ class Clients(SynchronousTestCase):
         return call, out
 
     def expect(self, call: Any, kind: str) -> Any:
-        """The next frame, which is of this kind."""
         found = next(call)
         self.assertEqual(self.messages.Frame.Kind.Name(found.kind), kind, found)
         return found
 
     def test_full_session_works_over_grpc(self):
-        """Subscribe, hear from a client of another kind, provide a procedure, ask one, say goodbye."""
         frame = self.messages.Frame
-        call, out = self.session(frame(kind="SUBSCRIBE", seq=1, name="room.1"))
+        call, out = self.open_session(frame(kind="SUBSCRIBE", seq=1, name="room.1"))
         self.assertEqual(self.expect(call, "REPLY").seq, 1)
         other = Talker(self.node.stream)
         self.addCleanup(other.close)
@@ -306,7 +302,7 @@ class Clients(SynchronousTestCase):
         self.assertEqual(call.code(), grpc.StatusCode.OK)
 
     def test_token_is_read_from_metadata(self):
-        """A client's token in the call's metadata, as libraries send it; the hello's own one counts before it."""
+        """A token in the hello takes precedence."""
         token, other = (jwt.encode({"sub": user}, SECRET, "HS256") for user in ("ann", "bob"))
         for body, user in ((None, "ann"), ('{"device": "till"}', "ann"), (f'{{"token": "{other}"}}', "bob")):
             hello = self.messages.Frame(kind="HELLO", body=body)
@@ -318,7 +314,7 @@ class Clients(SynchronousTestCase):
         call.cancel()
 
     def test_only_listening(self):
-        """Who has said everything still hears."""
+        """A client that has half-closed its stream still receives events."""
         frames = [self.messages.Frame(kind="HELLO"), self.messages.Frame(kind="SUBSCRIBE", seq=1, name="news")]
         call = self.stub.Session(iter(frames), timeout=WAIT_S)
         self.expect(call, "WELCOME")
@@ -328,17 +324,17 @@ class Clients(SynchronousTestCase):
         call.cancel()
 
     def test_broken_session(self):
-        """A frame that is none ends the session with a reason, and nothing else."""
-        call, _ = self.session(self.messages.Frame(body="1", text="1"))
+        """An invalid frame closes only its own session, with a reason."""
+        call, _ = self.open_session(self.messages.Frame(body="1", text="1"))
         self.assertIn("protocol", self.expect(call, "GOODBYE").body)
         self.assertEqual(list(call), [])
         self.assertEqual(self.publish("a"), 0)
 
     def test_slow_reader(self):
-        """Who does not read is disconnected by the policy of the listener; who does, on the same connection, is not."""
+        """A session that does not read is closed, while another on the same connection continues."""
         frame = self.messages.Frame
-        slow, _ = self.session(frame(kind="SUBSCRIBE", seq=1, name="much"))
-        good, _ = self.session(frame(kind="SUBSCRIBE", seq=1, name="much"))
+        slow, _ = self.open_session(frame(kind="SUBSCRIBE", seq=1, name="much"))
+        good, _ = self.open_session(frame(kind="SUBSCRIBE", seq=1, name="much"))
         for each in (slow, good):
             self.expect(each, "REPLY")
         reached = 2
@@ -352,20 +348,19 @@ class Clients(SynchronousTestCase):
 
 
 class DocsTests(SynchronousTestCase):
-    """The programs of docs/integrations/grpc.md, as they stand there."""
+    """Runs the programs in docs/integrations/grpc.md."""
 
     def test_samples_publish_and_subscribe(self):
-        """One publishes, one subscribes and hears it."""
         page = PROTO.parent / "integrations" / "grpc.md"
         require("docs")
-        node = world("uv").node
+        node = shared_node("uv").node
         samples = [each for each in samples_of(page) if each.language == "python"]
         publish, listen = (
             each.code.replace("localhost:8080", f"127.0.0.1:{node.web}").replace('{"token": "…"}', "{}")
             for each in samples
         )
         publish = publish.replace(", metadata=key", "")
-        environment = {**os.environ, "PYTHONPATH": modules(), "PYTHONUNBUFFERED": "1"}
+        environment = {**os.environ, "PYTHONPATH": stub_directory(), "PYTHONUNBUFFERED": "1"}
 
         def start(code: str) -> subprocess.Popen[str]:
             return subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env=environment)
@@ -383,11 +378,8 @@ class DocsTests(SynchronousTestCase):
 
 
 class ProxyTests(SynchronousTestCase):
-    """docs/examples/proxies/nginx-grpc.conf, with nginx itself."""
-
     def test_client_address_survives_nginx(self):
-        """A session and the API through it: the client keeps its address, and is not taken to be on this machine."""
-        messages, services = generated()
+        messages, services = import_stubs()
         node, port = NodeProcess(CONFIG), free_port()
         self.addCleanup(node.close)
         node.config["listeners"][0]["protocols"].append("grpc")
@@ -409,15 +401,13 @@ class ProxyTests(SynchronousTestCase):
 
 
 class WithoutTests(SynchronousTestCase):
-    """A node without the extra."""
-
     def test_not_installed(self):
-        """It runs, tells clients what is missing, and says so of a configuration that names gRPC."""
+        """Without the ``grpc`` extra the node runs, and tells clients and the operator what is missing."""
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)
         (node.folder / "sitecustomize.py").write_text(HIDDEN)
         node.start()
-        messages, services = generated()
+        messages, services = import_stubs()
         with grpc.insecure_channel(f"127.0.0.1:{node.web}") as channel:
             error = self.assertRaises(
                 grpc.RpcError, services.RelayStub(channel).Publish, messages.Publish(channel="a"), timeout=WAIT_S
@@ -430,11 +420,8 @@ class WithoutTests(SynchronousTestCase):
 
 
 class StopTests(SynchronousTestCase):
-    """A node that stops."""
-
     def test_stop_says_goodbye_and_finishes_calls(self):
-        """Clients hear that they are to go elsewhere, and calls are answered before the end."""
-        messages, services = generated()
+        messages, services = import_stubs()
         node = NodeProcess(CONFIG | {"timing": {"unready_s": 0, "drain_s": 1}})
         self.addCleanup(node.close)
         node.config["listeners"][0]["protocols"].append("grpc")
@@ -454,16 +441,14 @@ class StopTests(SynchronousTestCase):
                 node.signal()
                 found = idle.receive_data(other.recv(65_536))
             self.assertEqual([vars(each)["error_code"] for each in found], [0], found)
-            # The provider is sent away, too: that is an answer, where a broken connection would be "unavailable".
+            # The provider is disconnected too. That gives an error response, where a broken connection gives "unavailable".
             self.assertEqual(answer.exception().code(), grpc.StatusCode.ABORTED)
 
 
 class WorkersTests(SynchronousTestCase):
-    """A node of several processes."""
-
     def test_any_worker(self):
-        """Whichever takes the connection, the API answers for all of them."""
-        messages, services = generated()
+        """Whichever worker accepts the connection, the API covers all of them."""
+        messages, services = import_stubs()
         node = NodeProcess(CONFIG | {"workers": 2})
         self.addCleanup(node.close)
         node.config["listeners"][0]["protocols"].append("grpc")
@@ -480,15 +465,11 @@ class WorkersTests(SynchronousTestCase):
 
 
 class RelayReactorTests(Clients):
-    """On relay's own reactor."""
-
     reactor = "uv"
 
 
 class EpollTests(Clients):
-    """On Twisted's."""
-
     reactor = "epoll"
 
 
-del Clients  # it is no test itself
+del Clients  # so that trial runs only its subclasses

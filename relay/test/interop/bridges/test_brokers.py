@@ -27,13 +27,13 @@ from relay.test.support.servers.broker_process import BROKERS, BrokerProcess, Na
 from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_process import linked
 
-SOON = {"retry_s_max": 0.3}
+FAST_RETRY = {"retry_s_max": 0.3}
 LARGE = b"x" * 1_040_000
 """A message that takes several packets on a bus. With a little more, it exceeds the limit of each broker."""
 
 
-def once(texts: Iterable[Any]) -> list[Any]:
-    """By their first arrival: on a busy machine a sink may connect anew, and write again."""
+def without_repeats(texts: Iterable[Any]) -> list[Any]:
+    """Drop repeats. On a busy host, a sink may reconnect and send a message again."""
     return list(dict.fromkeys(texts))
 
 
@@ -47,8 +47,8 @@ async def repeat_until(condition: Callable[[], object], step: Callable[[], Await
     await until(condition, interval_s=0.02, sleep=step_and_sleep)
 
 
-class Scene:
-    """A broker, a node with bridges to it, and the steps."""
+class BridgeScenario:
+    """A broker, a node with bridges to it, and the checks that all brokers share."""
 
     def __init__(self, case: SynchronousTestCase, kind: str, **more: list[dict[str, Any]]) -> None:
         self.case = case
@@ -83,7 +83,7 @@ class Scene:
         }
         wrong = {"password": "wrong", "sinks": [{"name": "wrong", "channel": "forth", "topic": "loop"}]}
         stranger = {"tls": {}, "sinks": [{"name": "stranger", "channel": "forth", "topic": "loop"}]}
-        plain = {"sources": [each | SOON for each in sources], "sinks": [each | SOON for each in sinks]}
+        plain = {"sources": [each | FAST_RETRY for each in sources], "sinks": [each | FAST_RETRY for each in sinks]}
         secure = self.broker.secure_section | patient
         self.routes = {each["name"] for each in (*sources, *sinks)} | {"back", "forth"}
         self.bus = {} if self.kind == "mqtt" else {"bus": secure | {"silent_s": 300}}
@@ -92,13 +92,20 @@ class Scene:
             "channels": [{"pattern": "orders.*", "history": {"kind": "durable"}}],
         }
 
-    def run(self, *more: Callable[[Scene], Any], edge_cases: Iterable[Callable[..., None]] = ()) -> None:
+    def run(self, *more: Callable[[BridgeScenario], Any], edge_cases: Iterable[Callable[..., None]] = ()) -> None:
         """Run the common steps and ``more``, and then the ``edge_cases``, which have nodes of their own."""
 
         async def steps() -> None:
             self.client = await connect(self.node.tcp, user="ann")
-            each: Callable[[Scene], Any]
-            for each in (Scene.inwards, Scene.outwards, Scene.secure, Scene.bus_step, *more, Scene.restart):
+            each: Callable[[BridgeScenario], Any]
+            for each in (
+                BridgeScenario.check_sources,
+                BridgeScenario.check_sinks,
+                BridgeScenario.check_tls,
+                BridgeScenario.check_bus,
+                *more,
+                BridgeScenario.check_restart,
+            ):
                 await each(self)
             await self.client.close()
 
@@ -113,16 +120,15 @@ class Scene:
             check(self.case, self.broker, self.outside)
 
     async def put(self, topic: str, *messages: Sent) -> None:
-        """As another program."""
         await asyncio.to_thread(self.outside.put, topic, messages)
 
     async def taken(self, topic: str, last: bytes) -> list[Sent]:
-        """What another program has read, when there is one that ends with ``last``."""
+        """Wait for a message that ends with ``last``, and return all messages that the topic has received."""
         await until(lambda: any(each.value.endswith(last) for each in self.outside.taken(topic)))
         return self.outside.taken(topic)
 
-    async def inwards(self) -> None:
-        """Records become publications and pushes by their content; one that cannot is a dead letter."""
+    async def check_sources(self) -> None:
+        """Records become publications or pushes, and one that cannot be converted becomes a dead letter."""
         got: list[Event] = []
         await self.client.subscribe("orders.*", got.append)
         first = Sent(b'{"shop":"a.b","n":1}', "k", {"colour": "red"}, "1")
@@ -141,9 +147,8 @@ class Scene:
             await until(lambda: len(got) == 3)
         self.case.assertEqual((got[2].name, got[2].value), ("mail", "hello"))
 
-    async def outwards(self) -> None:
-        """Publications, a queue and events reach the broker, also when it has stood still; one too large does not
-        hold up the others."""
+    async def check_sinks(self) -> None:
+        """Messages reach the broker even after it has stalled, and an oversized one does not block the others."""
         self.broker.send(signal.SIGSTOP)
         try:
             for number in range(50):
@@ -153,7 +158,7 @@ class Scene:
         finally:
             self.broker.send(signal.SIGCONT)
         chat = await self.taken("chat", b"49")
-        self.case.assertEqual(once(each.value for each in chat), [b"%d" % each for each in range(50)])
+        self.case.assertEqual(without_repeats(each.value for each in chat), [b"%d" % each for each in range(50)])
         self.case.assertEqual(chat[0].key, "" if self.kind == "mqtt" else "chat.1")
         told = {name: chat[0].headers[name] for name in ("mood", "relay-user", "relay-name")}
         self.case.assertEqual(told, {"mood": "good", "relay-user": "ann", "relay-name": "chat.1"})
@@ -165,11 +170,10 @@ class Scene:
         self.case.assertEqual((left["event"], left["channel"], left["user"]), ("left", "room", "bob"))
 
     def metric(self, what: str, route: str, more: str = "") -> str:
-        """The name of a counter."""
         return f'relay_bridge_{what}_total{{kind="{self.kind}",{more}route="{route}"}}'
 
-    async def secure(self) -> None:
-        """With TLS and the password it works; with another password, or a certificate that nobody has signed, not."""
+    async def check_tls(self) -> None:
+        """A TLS bridge works, but not with a wrong password or an untrusted certificate."""
         got: list[Event] = []
         await self.client.subscribe("back", got.append)
         await self.client.publish("forth", "round")
@@ -178,8 +182,8 @@ class Scene:
         for each in ("wrong", "stranger"):
             self.case.assertEqual(self.node.metrics()[self.metric("delivered", each)], 0)
 
-    async def bus_step(self) -> None:
-        """A node on the same bus gets events, also large ones, and answers calls; its goodbye is heard."""
+    async def check_bus(self) -> None:
+        """A second node on the bus receives large events, answers calls, and is unlinked when it stops."""
         if not self.bus:
             return
         with contextlib.closing(NodeProcess(self.bus)) as other:
@@ -190,21 +194,21 @@ class Scene:
                 got: list[Event] = []
                 await cat.subscribe("news", got.append)
                 await cat.register("double", lambda pull: pull.value * 2)
-                await self.heard_of(cat, got)
+                await self.wait_for_interest_of(cat, got)
                 await self.client.publish("news", LARGE)
                 await until(lambda: got[-1].value == LARGE)
                 self.case.assertEqual((await self.client.pull("double", 21, timeout_s=60)).value, 42)
         await until(lambda: linked(self.node) == 0)
 
-    async def heard_of(self, other: Client, got: list[Event]) -> None:
-        """Until this node knows what ``other`` has subscribed to and registered: its next event comes behind that."""
+    async def wait_for_interest_of(self, other: Client, got: list[Event]) -> None:
+        """Wait until this node knows the subscriptions and procedures of ``other``, which precede its next event."""
         back: list[Event] = []
         await self.client.subscribe("echo", back.append)
         await repeat_until(lambda: back, lambda: other.publish("echo", ""))
         await repeat_until(lambda: got, lambda: self.client.publish("news", ""))
 
-    async def restart(self) -> None:
-        """What waits for the broker at a stop is sent after the next start, and a source goes on where it was."""
+    async def check_restart(self) -> None:
+        """Messages that are pending at shutdown are sent after the restart, and a source resumes at its position."""
         self.broker.send(signal.SIGSTOP)
         try:
             await self.client.publish("chat.1", "kept")
@@ -226,89 +230,93 @@ class Scene:
         self.case.assertEqual(stored, [2, 3])
 
 
-async def rebalance(scene: Scene) -> None:
-    """Another member of the source's group takes partitions and leaves without having committed: relay gets all."""
+async def check_rebalance(scenario: BridgeScenario) -> None:
+    """relay receives every record when another consumer takes partitions and leaves without committing."""
     import confluent_kafka
 
     got: list[Event] = []
-    await scene.client.subscribe("orders.many", got.append)
+    await scenario.client.subscribe("orders.many", got.append)
     settings = {"group.id": "relay-orders", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
-    rival = confluent_kafka.Consumer(scene.outside.settings | settings)  # type: ignore[attr-defined]  # Kafka's
+    rival = confluent_kafka.Consumer(scenario.outside.settings | settings)  # type: ignore[attr-defined]  # Kafka's
     with contextlib.closing(rival):
         rival.subscribe(["orders"])
         await until(lambda: [rival.poll(0), rival.assignment()][1])
-        await scene.put("orders", *(Sent(b'{"shop":"many","n":%d}' % each, str(each)) for each in range(30)))
+        await scenario.put("orders", *(Sent(b'{"shop":"many","n":%d}' % each, str(each)) for each in range(30)))
     await until(lambda: len(got) >= 30)
-    scene.case.assertEqual(sorted(each.value["n"] for each in got), list(range(30)))
+    scenario.case.assertEqual(sorted(each.value["n"] for each in got), list(range(30)))
 
 
-async def late_topic(scene: Scene) -> None:
-    """A message for a topic that is not there waits until it is, and those for other topics pass it."""
-    await scene.client.publish("to.late", "first", metadata={"to": "late"})
-    await scene.client.publish("to.chat", "second", metadata={"to": "chat"})
-    await scene.taken("chat", b"second")
-    await until(lambda: "a message for 'late' waits" in scene.node.log)
-    await asyncio.to_thread(scene.outside.make, "late")
-    await scene.taken("late", b"first")
+async def check_late_topic(scenario: BridgeScenario) -> None:
+    """A message for a missing topic waits for it, without blocking other topics."""
+    await scenario.client.publish("to.late", "first", metadata={"to": "late"})
+    await scenario.client.publish("to.chat", "second", metadata={"to": "chat"})
+    await scenario.taken("chat", b"second")
+    await until(lambda: "a message for 'late' waits" in scenario.node.log)
+    await asyncio.to_thread(scenario.outside.make, "late")
+    await scenario.taken("late", b"first")
 
 
-async def exchanges(scene: Scene) -> None:
-    """Channels go to an exchange by their names, and come from it by its wildcards."""
+async def check_exchanges(scenario: BridgeScenario) -> None:
+    """Channels are sent to an exchange by name, and received from it by wildcard."""
     got: list[Event] = []
-    await scene.client.subscribe("from.**", got.append)
-    await scene.client.publish("news.sport", "goal")
+    await scenario.client.subscribe("from.**", got.append)
+    await scenario.client.publish("news.sport", "goal")
     await until(lambda: got)
-    scene.case.assertEqual((got[0].name, got[0].value), ("from.news.sport", "goal"))
+    scenario.case.assertEqual((got[0].name, got[0].value), ("from.news.sport", "goal"))
 
 
-async def denied(scene: Scene) -> None:
-    """A subject that the user may not publish to holds up no other."""
-    await scene.client.publish("denied.x", "no")
-    await until(lambda: "may not publish there" in scene.node.log)
-    scene.case.assertIn("denied", routes_up(scene.node))
+async def check_denied_subject(scenario: BridgeScenario) -> None:
+    """A forbidden subject does not block other subjects."""
+    await scenario.client.publish("denied.x", "no")
+    await until(lambda: "may not publish there" in scenario.node.log)
+    scenario.case.assertIn("denied", routes_up(scenario.node))
 
 
-async def both_ways(scene: Scene) -> None:
-    """The same topics in both directions: nothing comes twice to either side."""
+async def check_both_directions(scenario: BridgeScenario) -> None:
+    """Bridging the same topics in both directions causes no duplicates."""
     got: list[Event] = []
-    await asyncio.to_thread(scene.outside.make, "home/lamp")
-    await scene.client.subscribe("home.**", got.append)
-    await scene.put("home/lamp", Sent(b"on", id="a"))
+    await asyncio.to_thread(scenario.outside.make, "home/lamp")
+    await scenario.client.subscribe("home.**", got.append)
+    await scenario.put("home/lamp", Sent(b"on", id="a"))
     await until(lambda: got)
-    await scene.client.publish("home.lamp", "off")
-    await scene.taken("home/lamp", b"off")
-    await scene.put("home/lamp", Sent(b"end", id="b"))
+    await scenario.client.publish("home.lamp", "off")
+    await scenario.taken("home/lamp", b"off")
+    await scenario.put("home/lamp", Sent(b"end", id="b"))
     await until(lambda: got[-1].value == "end")
-    scene.case.assertEqual([(each.name, each.value) for each in got], [("home.lamp", v) for v in ("on", "off", "end")])
-    scene.case.assertEqual([each.value for each in await scene.taken("home/lamp", b"end")], [b"on", b"off", b"end"])
+    scenario.case.assertEqual(
+        [(each.name, each.value) for each in got], [("home.lamp", v) for v in ("on", "off", "end")]
+    )
+    scenario.case.assertEqual(
+        [each.value for each in await scenario.taken("home/lamp", b"end")], [b"on", b"off", b"end"]
+    )
 
 
 BY_HEADER = {"name": "routed", "channel": "to.*", "topic": "{header.to}"}
-THROUGH: dict[str, list[dict[str, Any]]] = {
+ROUND_TRIP_ROUTES: dict[str, list[dict[str, Any]]] = {
     "sources": [{"name": "from", "topic": "news.*", "channel": "from.{topic}", "own": True}],
     "sinks": [{"name": "news", "channel": "news.*"}],
 }
 
 
-def through(**more: object) -> dict[str, list[dict[str, Any]]]:
-    """The routes of ``exchanges``, each with ``more``, and that of ``late_topic``."""
-    found = {name: [each | more for each in routes] for name, routes in THROUGH.items()}
+def round_trip_routes(**more: object) -> dict[str, list[dict[str, Any]]]:
+    """Return the routes for ``check_exchanges``, extended by ``more``, and the one for ``check_late_topic``."""
+    found = {name: [each | more for each in routes] for name, routes in ROUND_TRIP_ROUTES.items()}
     found["sinks"].append(dict(BY_HEADER))
     return found
 
 
 class BrokerTests(SynchronousTestCase):
-    """See the steps."""
-
     def test_kafka_bridge_works(self):
         edge_cases = (edge.kafka_rejected_batches, edge.kafka_waiting_source)
-        Scene(self, "kafka", sinks=[BY_HEADER]).run(late_topic, rebalance, edge_cases=edge_cases)
+        BridgeScenario(self, "kafka", sinks=[BY_HEADER]).run(check_late_topic, check_rebalance, edge_cases=edge_cases)
 
     def test_nats_bridge_works(self):
-        routes = through(jetstream=False)
+        routes = round_trip_routes(jetstream=False)
         routes["sinks"].append({"name": "denied", "channel": "denied.*"})
         edge_cases = (edge.nats_existing_consumer, edge.nats_unanswered_subjects)
-        Scene(self, "nats", **routes).run(late_topic, exchanges, denied, edge_cases=edge_cases)
+        BridgeScenario(self, "nats", **routes).run(
+            check_late_topic, check_exchanges, check_denied_subject, edge_cases=edge_cases
+        )
 
     def test_nats_login_with_credentials_file(self):
         """A node logs in with a user JWT, to a server that expects the TLS handshake first."""
@@ -319,7 +327,6 @@ class BrokerTests(SynchronousTestCase):
             self.assert_round_trip(broker, credentials=str(file), tls={"ca": broker.certificate, "first": True})
 
     def test_nats_login_with_nkey(self):
-        """A node logs in with an NKey seed."""
         keys = new_keys()
         users = f"authorization {{timeout: 60, users: [{{nkey: {keys.public_key.decode()}}}]}}"
         with contextlib.closing(NatsProcess(users)) as broker:
@@ -327,25 +334,28 @@ class BrokerTests(SynchronousTestCase):
             self.assert_round_trip(broker, credentials=str(file))
 
     def assert_round_trip(self, broker, **settings):
-        routes = {name: [each | {"jetstream": False} for each in found] for name, found in THROUGH.items()}
+        routes = {name: [each | {"jetstream": False} for each in found] for name, found in ROUND_TRIP_ROUTES.items()}
         with edge.connected(edge.bridge(broker.start(), **routes, **settings)) as node:
             edge.send(node, "publish", [("news.a", "round", {})])
             node.wait_until(lambda: edge.metric(node, "delivered_total", "from") == 1)
 
     def test_rabbitmq_bridge_works(self):
         edge_cases = (edge.rabbitmq_late_dead_topic, edge.rabbitmq_own_queues, edge.rabbitmq_denials_and_alarms)
-        Scene(self, "rabbitmq", **through(exchange="amq.topic")).run(late_topic, exchanges, edge_cases=edge_cases)
+        BridgeScenario(self, "rabbitmq", **round_trip_routes(exchange="amq.topic")).run(
+            check_late_topic, check_exchanges, edge_cases=edge_cases
+        )
 
     def test_mosquitto_bridge_works(self):
         sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
-        scene = Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}])
+        scenario = BridgeScenario(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}])
         edge_cases = (edge.mqtt_fatal_message, edge.mqtt_changed_subscription, edge.mqtt_nodes_leave)
-        scene.run(both_ways, edge_cases=edge_cases)
+        scenario.run(check_both_directions, edge_cases=edge_cases)
 
     def test_bridge_covers_all_workers(self):
-        """What is published on any worker goes out, and what comes in reaches the clients of all."""
         with contextlib.closing(BROKERS["nats"]()) as broker:
-            routes = {name: [each | {"jetstream": False} for each in found] for name, found in THROUGH.items()}
+            routes = {
+                name: [each | {"jetstream": False} for each in found] for name, found in ROUND_TRIP_ROUTES.items()
+            }
             config = {"workers": 2, "bridges": [broker.start().section | {"timeout_s": 60} | routes]}
 
             async def steps() -> None:
@@ -353,7 +363,7 @@ class BrokerTests(SynchronousTestCase):
                 clients = [await connect(node.tcp) for _ in got]
                 for client, events in zip(clients, got, strict=True):
                     await client.subscribe("from.**", events.append)
-                # Until the source is subscribed, and the first worker knows of everybody.
+                # Wait until the source is subscribed, and worker 0 knows every subscriber.
                 await repeat_until(lambda: all(got), lambda: clients[0].publish("news.a", ""))
                 for number, client in enumerate(clients):
                     await client.publish("news.a", str(number))
@@ -365,12 +375,11 @@ class BrokerTests(SynchronousTestCase):
                 asyncio.run(steps())
 
     def test_unreachable_kafka_leaks_no_threads(self):
-        """Attempts that fail leave none of librdkafka's threads behind."""
         with socket.socket() as deaf:
             deaf.bind(("127.0.0.1", 0))
             section = {"kind": "kafka", "servers": [f"127.0.0.1:{deaf.getsockname()[1]}"]}
             sink = {"name": "out", "channel": "out", "retry_s_min": 0.01, "retry_s_max": 0.01}
             with running({"bridges": [section | {"sinks": [sink]}]}) as node:
                 node.wait_until(lambda: node.metrics()['relay_bridge_failures_total{kind="kafka",route="out"}'] >= 10)
-                self.assertLess(len(os.listdir(f"/proc/{node.pid}/task")), 25)  # 3 for each attempt would be more
+                self.assertLess(len(os.listdir(f"/proc/{node.pid}/task")), 25)  # a leak would add 3 per attempt
                 self.assertIn("Connection refused", node.log)

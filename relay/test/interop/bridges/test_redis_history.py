@@ -18,7 +18,7 @@ from relay.test.support.models.store_contract_queues import PresenceContract
 
 
 class Shared:
-    """What the contract calls a store."""
+    """The store object that the contract tests expect."""
 
     def __init__(self, history: RedisHistory, presence: RedisPresence) -> None:
         self.history = history
@@ -26,21 +26,18 @@ class Shared:
 
 
 class RedisTests(LogContract, PresenceContract, RedisTestCase):
-    """As ``test_store`` does with the others."""
-
     async def setUp(self) -> None:
-        """Connect, so that ``store`` need not wait."""
+        """Connect in advance, so that ``store`` need not wait."""
         super().setUp()
         self.client = await self.connected(self.server().address)
         self.connection = self.client.entry
 
     def store(self, channel_idle_s: float = 1000.0, users_max: int = 1000, **settings: Any) -> Shared:
-        """See ``store_contract``."""
         history = RedisHistory(self.client, "test", int(channel_idle_s * 1000), lambda: self.now_ms, os.urandom)
         return Shared(history, RedisPresence(self.client, "test", users_max, None))
 
     async def test_presence_without_redis(self) -> None:
-        """The node's own store has it, too."""
+        """The node's own store also records last-seen times."""
         own = MemoryStore(Store(), lambda: self.now_ms, os.urandom).presence
         presence = RedisPresence(self.client, "test", 9, own)
         presence.seen([("r", "u", 5)])
@@ -55,8 +52,8 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
         self.assertEqual(found, [5, 5])
 
     def settled(self, store: Shared) -> Any:
-        """See ``store_contract``: commands are answered in order."""
+        """Wait for all earlier commands, which Redis answers in order."""
         return self.connection.execute("PING")
 
     async def trimmed(self, store: Shared) -> None:
-        """Whoever looks trims."""
+        """Do nothing, because reads trim the history."""

@@ -13,11 +13,8 @@ from relay.test.support.scenarios.redis_links import ROOM, LinksTestCase
 
 
 class RedisLinkTests(LinksTestCase):
-    """What links promise, and what they cost when they fail."""
-
     @inlineCallbacks
     def test_frames_arrive_whole_and_in_order(self):
-        """Nodes find each other; frames arrive whole, in order, at the one that they are for."""
         (a, at_a), (b, at_b), (_, at_c) = (self.node(number) for number in (1, 2, 3))
         verifyObject(INodeTransport, a)
         yield self.until(lambda: at_a.up == {2, 3} and at_b.up == {1, 3} and at_c.up == {1, 2})
@@ -28,13 +25,12 @@ class RedisLinkTests(LinksTestCase):
         b.send(1, 0, b"")
         yield self.until(lambda: len(at_b.got) == 99 and at_a.got)
         self.assertEqual((at_b.got, at_c.got), ([(1, frame) for frame in frames], []))
-        self.assertEqual(at_a.got, [(2, b"12")])  # bytes, whatever they look like
+        self.assertEqual(at_a.got, [(2, b"12")])  # digits must stay bytes
         yield self.until(lambda: a.waiting_bytes(2, 0) == 0)
         self.assertFalse(a.send(4, 0, b"nobody"))
 
     @inlineCallbacks
     def test_stopped_redis_is_dropped_and_reconnected(self):
-        """What waits is bounded; a Redis that is silent is given up, and found again."""
         (a, at_a), (_, at_b) = (self.node(number, silent_s=1.0) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
         self.redis.send(signal.SIGSTOP)
@@ -49,7 +45,6 @@ class RedisLinkTests(LinksTestCase):
 
     @inlineCallbacks
     def test_redis_that_never_responds_is_dropped(self):
-        """A Redis that takes connections and never answers is given up, too, with and without a password."""
         self.redis.send(signal.SIGSTOP)
         links = [
             self.node(1, silent_s=0.5)[0],
@@ -61,19 +56,18 @@ class RedisLinkTests(LinksTestCase):
 
     @inlineCallbacks
     def test_lost_connection_restarts_link(self):
-        """A node that loses either connection is linked anew, so that nobody goes on behind a gap."""
+        """Losing either connection restarts the link, so that no node continues after a gap."""
         (a, at_a), (b, at_b) = (self.node(number) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
-        for connection, who in ((b._subscription.connection, at_a), (a._publisher, at_a)):
-            before = who.ups
+        for connection, receiver in ((b._subscription.connection, at_a), (a._publisher, at_a)):
+            before = receiver.ups
             connection.abort()
-            yield self.until(lambda who=who, before=before: who.ups > before and at_a.up and at_b.up)
+            yield self.until(lambda receiver=receiver, before=before: receiver.ups > before and at_a.up and at_b.up)
             behind = b"behind %d" % before
             yield self.until(lambda behind=behind: a.send(2, 0, behind) and at_b.got and at_b.got[-1] == (1, behind))
 
     @inlineCallbacks
     def test_nodes_over_limit_are_not_linked(self):
-        """Who is one too many is left out, until somebody goes."""
         (_, at_a), (b, _) = self.node(1, nodes_max=1), self.node(2)
         yield self.until(lambda: at_a.up == {2})
         (_, at_c) = self.node(3)
@@ -84,7 +78,6 @@ class RedisLinkTests(LinksTestCase):
 
     @inlineCallbacks
     def test_stopping_node_is_unlinked_immediately(self):
-        """Who stops is not linked any more, at once."""
         (_, at_a), (b, _) = (self.node(number) for number in (1, 2))
         yield self.until(lambda: at_a.up)
         b.stop()
@@ -92,7 +85,6 @@ class RedisLinkTests(LinksTestCase):
 
     @inlineCallbacks
     def test_documented_acl_is_sufficient(self):
-        """An ACL user with no more than the documentation says; a password that is corrected later."""
         self.redis.ask(
             "ACL",
             "SETUSER",

@@ -26,21 +26,18 @@ T = TypeVar("T")
 
 
 class Reader:
-    """Writes down offsets and values of a channel's events."""
+    """Records the offset and value of each event."""
 
     def __init__(self) -> None:
-        self.got: list[tuple[int | None, Any]] = []
+        self.events: list[tuple[int | None, Any]] = []
 
     def __call__(self, event: Event) -> None:
-        self.got.append((event.offset, event.value))
+        self.events.append((event.offset, event.value))
 
 
 class SharedRedisTests(SynchronousTestCase):
-    """Real processes; one start for all, as it takes most of the time."""
-
     def test_messages_cross_nodes_despite_redis_faults(self):
-        """What one client says reaches those on the other node, and Redis may fail. The nodes may do there what the
-        documentation says, and no more."""
+        """The nodes use the ACL from the manual. The steps share them, because they are slow to start."""
         page = (DOCS / "integrations/redis.md").read_text()
         (user,) = re.findall(r"^ACL SETUSER (relay .*)$", page, re.MULTILINE)
         login = {"username": "relay", "password": "PASSWORD"}
@@ -71,7 +68,6 @@ class SharedRedisTests(SynchronousTestCase):
             node.wait_until(lambda: readiness()[0] == 200)
 
     async def scenario(self) -> None:
-        """Everything, in turn."""
         first, second = self.nodes
         async with (
             await connect(first.tcp, user="ann") as ann,
@@ -79,19 +75,18 @@ class SharedRedisTests(SynchronousTestCase):
             await connect(first.tcp, user="eve") as eve,
         ):
             self.assertIn("nodes-by-redis", ann.welcome.features)
-            await self.see_each_other(ann, bob)
-            await self.share_history(ann, bob, eve)
-            await self.outlive_redis(ann, bob, eve)
-            await self.lose_history(ann, bob)
+            await self.check_messaging(ann, bob)
+            await self.check_shared_history(ann, bob, eve)
+            await self.check_redis_outages(ann, bob, eve)
+            await self.check_lost_history(ann, bob)
 
-    async def see_each_other(self, ann: Client, bob: Client) -> None:
-        """Publish, push, broadcast, presence, procedures."""
+    async def check_messaging(self, ann: Client, bob: Client) -> None:
         events: list[Any] = []
         pushes: list[Any] = []
         bob.on_push("**", lambda push: pushes.append((push.name, push.value)))
         ann.on_push("**", lambda push: pushes.append((push.name, push.value)))
         await bob.subscribe("room", lambda event: events.append(event.value))
-        # Who has the answer to its subscribe is reached from the other node at once.
+        # Once a subscription is confirmed, the other node already knows it.
         published = await ann.publish("room", "hello")
         assert published is not None
         self.assertEqual((published.reached, published.unsure), (1, 0))
@@ -109,33 +104,32 @@ class SharedRedisTests(SynchronousTestCase):
         await bob.register("add", lambda pull: sum(pull.value))
         self.assertEqual((await ann.pull("add", [1, 2])).value, 3)
 
-    async def share_history(self, ann: Client, bob: Client, eve: Client) -> None:
-        """One order and one offset for all; who goes on from a position may do so on either node."""
-        far, near = Reader(), Reader()
-        await bob.subscribe("kept.1", far)
-        await eve.subscribe("kept.1", near)
+    async def check_shared_history(self, ann: Client, bob: Client, eve: Client) -> None:
+        """All clients see the same order and offsets, and can resume on either node."""
+        remote, local = Reader(), Reader()
+        await bob.subscribe("kept.1", remote)
+        await eve.subscribe("kept.1", local)
         publishing = [each.publish("kept.1", f"{at} {n}") for n in range(100) for at, each in enumerate((ann, bob))]
         answers = [each for each in await asyncio.gather(*publishing) if each is not None]
         self.assertEqual(sorted(each.offset or 0 for each in answers), list(range(1, 201)))
-        await until(lambda: len(near.got) == len(far.got) == 200)
-        self.assertEqual([offset for offset, _ in near.got], list(range(1, 201)))
-        self.assertEqual(near.got, far.got)
+        await until(lambda: len(local.events) == len(remote.events) == 200)
+        self.assertEqual([offset for offset, _ in local.events], list(range(1, 201)))
+        self.assertEqual(local.events, remote.events)
         for at in ("0", "1"):  # in the order of each publisher
-            self.assertEqual([text for _, text in near.got if text[0] == at], [f"{at} {n}" for n in range(100)])
+            self.assertEqual([text for _, text in local.events if text[0] == at], [f"{at} {n}" for n in range(100)])
         for node in self.nodes:
             async with await connect(node.tcp) as late:
                 missed = Reader()
                 subscription = await late.subscribe("kept.1", missed, since=(190, answers[0].epoch or ""))
                 self.assertIs(subscription.recovered, True)
-                await until(partial(self.has, missed, 10))
-                self.assertEqual(missed.got, near.got[190:])
+                await until(partial(self.has_received, missed, 10))
+                self.assertEqual(missed.events, local.events[190:])
 
-    def has(self, reader: Reader, events: int) -> bool:
-        """Whether so many came."""
-        return len(reader.got) == events
+    def has_received(self, reader: Reader, events: int) -> bool:
+        return len(reader.events) == events
 
-    async def lose_history(self, ann: Client, bob: Client) -> None:
-        """Nothing is taken that Redis does not take; one without its data begins anew, and says so."""
+    async def check_lost_history(self, ann: Client, bob: Client) -> None:
+        """Publishing fails while Redis is down, and a Redis that has lost its data starts a new epoch."""
         before = await when_available(lambda: ann.publish("kept.1", "before"), may_repeat=True)
         assert before is not None
         self.redis.end(signal.SIGKILL)
@@ -155,12 +149,12 @@ class SharedRedisTests(SynchronousTestCase):
             subscription = await late.subscribe("kept.1", since=(before.offset or 0, before.epoch or ""))
             self.assertIs(subscription.recovered, False)
 
-    async def outlive_redis(self, ann: Client, bob: Client, eve: Client) -> None:
-        """While ann publishes without end, Redis stops, dies and is started again."""
-        far: list[int] = []
-        near: list[int] = []
-        await bob.subscribe("load", lambda event: far.append(event.value["number"]))
-        await eve.subscribe("load", lambda event: near.append(event.value["number"]))
+    async def check_redis_outages(self, ann: Client, bob: Client, eve: Client) -> None:
+        """Pause, kill and restart Redis while Ann keeps publishing."""
+        remote: list[int] = []
+        local: list[int] = []
+        await bob.subscribe("load", lambda event: remote.append(event.value["number"]))
+        await eve.subscribe("load", lambda event: local.append(event.value["number"]))
         sessions = [client.welcome.session for client in (ann, bob, eve)]
         last = 0
         reached: list[int] = []
@@ -173,40 +167,37 @@ class SharedRedisTests(SynchronousTestCase):
 
         publishing = asyncio.ensure_future(publish())
         try:
-            await until(lambda: len(far) > 20)
-            for fault in (self.stopped, self.killed, self.restarted):
-                await fault(near)
+            await until(lambda: len(remote) > 20)
+            for fault in (self.pause_redis, self.kill_redis, self.restart_redis):
+                await fault(local)
                 reached.append(last)
-                await until(lambda: far and far[-1] > reached[-1])
+                await until(lambda: remote and remote[-1] > reached[-1])
         finally:
             publishing.cancel()
         self.assertEqual([client.welcome.session for client in (ann, bob, eve)], sessions)
-        for got in (far, near):
+        for got in (remote, local):
             self.assertEqual(got, sorted(set(got)))  # in order, and once
-        self.assertEqual(near, list(range(1, near[-1] + 1)))  # and without a gap on the node itself
+        self.assertEqual(local, list(range(1, local[-1] + 1)))  # and without a gap on the node itself
 
-    async def meanwhile(self, near: list[int]) -> None:
-        """The node's own clients go on, and what waits is bounded."""
-        before = len(near)
-        await until(lambda: len(near) > before + 100)
+    async def check_during_outage(self, local: list[int]) -> None:
+        """Check that local delivery continues, and that the send queue stays bounded."""
+        before = len(local)
+        await until(lambda: len(local) > before + 100)
         figures = await asyncio.to_thread(self.nodes[0].metrics)
         waiting = [value for name, value in figures.items() if name.startswith("relay_cluster_messages_waiting")]
         self.assertTrue(waiting)
         self.assertLessEqual(max(waiting), QUEUE_BYTES_MAX + 2000)
 
-    async def stopped(self, near: list[int]) -> None:
-        """SIGSTOP: it takes everything and answers nothing."""
+    async def pause_redis(self, local: list[int]) -> None:
         self.redis.send(signal.SIGSTOP)
-        await self.meanwhile(near)
+        await self.check_during_outage(local)
         self.redis.send(signal.SIGCONT)
 
-    async def killed(self, near: list[int]) -> None:
-        """SIGKILL, and some time without any."""
+    async def kill_redis(self, local: list[int]) -> None:
         self.redis.end(signal.SIGKILL)
-        await self.meanwhile(near)
+        await self.check_during_outage(local)
         await asyncio.to_thread(self.redis.start)
 
-    async def restarted(self, near: list[int]) -> None:
-        """As its package does with an update."""
+    async def restart_redis(self, local: list[int]) -> None:
         self.redis.end(signal.SIGTERM)
         await asyncio.to_thread(self.redis.start)

@@ -25,10 +25,7 @@ from relay.test.support.servers.redis_process import RedisProcess, sharing
 
 
 class UserTests(SynchronousTestCase):
-    """One node, one start."""
-
     def test_back_end_controls_logins_and_channels(self):
-        """The back end decides who is let in, and who is where; also while the user is here."""
         users = {"auth_prefix": "cable-user-auth:", "follow_s": 0.1}
         config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
         with sharing(1, config) as (self.redis, (self.node,)):
@@ -56,7 +53,6 @@ class UserTests(SynchronousTestCase):
         self.assertEqual(redis.call("HGETALL", "cable-user-join::ann"), [b"new", b"owner"])
 
     async def scenario(self) -> None:
-        """Everything, in turn."""
         ask, url = self.redis.ask, self.node.tcp
         ask("SET", "cable-user-auth:ann", "secret")
         ask("HSET", "cable-user-join::ann", "room.1", "owner", "räume", "")
@@ -73,24 +69,21 @@ class UserTests(SynchronousTestCase):
             ask("HSET", "cable-user-join::ann", "room.2", "guest", "$bad", "x")
             await self.wait_for_members(other, "room.2", 1)
             await self.wait_for_members(other, "room.1", 0)
-            # It dies with everything: who is connected stays where he is, and nobody new gets in.
+            # Redis dies and loses its data. Connected users keep their channels, but nobody can log in.
             self.redis.end(signal.SIGKILL)
             await self.wait_for_members(other, "room.2", 1)
             with self.assertRaisesRegex(CannotConnect, "unavailable"):
                 await connect(url, user="ann", password="secret")
             await asyncio.to_thread(self.redis.start)
-            await self.wait_for_members(other, "room.2", 0)  # the back end has nothing any more
+            await self.wait_for_members(other, "room.2", 0)  # the memberships are gone
 
     async def wait_for_members(self, client: Any, channel: str, members: int) -> None:
         await until_response(lambda: client.presence(channel), lambda presence: presence.count == members)
 
 
 class SentinelTests(LinksTestCase):
-    """A primary with a replica, and a Sentinel."""
-
     @inlineCallbacks
     def test_links_recover_after_sentinel_failover(self):
-        """The primary dies: links are there again on the replica that was promoted."""
         replica = RedisProcess("--replicaof", "127.0.0.1", str(self.redis.port)).start()
         self.addCleanup(replica.close)
         sentinel = RedisProcess(sentinel=True)

@@ -35,14 +35,12 @@ from relay.test.support.servers.registry_servers import ConsulServer, EtcdServer
 
 FIRST = Instance("10.0.0.1:7400", zone="a", region="north")
 SECOND = Instance("[2001:db8::2]:7400")
-"""Only written and read: nobody dials them."""
+"""These addresses are only stored and read, never dialled."""
 
 
 class Entries(SynchronousTestCase):
-    """What other programs write."""
-
     def test_all_entry_formats_are_read(self):
-        """Relay's form, an address alone, gRPC's and Curator's."""
+        """The formats are relay's, a bare address, gRPC's and Curator's."""
         for value, wanted in (
             (b'{"address": "h:1", "weight": 0, "draining": true, "more": 1}', Instance("h:1", 0, draining=True)),
             (b"h:1", Instance("h:1")),
@@ -52,7 +50,6 @@ class Entries(SynchronousTestCase):
             self.assertEqual(instance_in(value), wanted)
 
     def test_invalid_addresses_are_skipped(self):
-        """Whatever is no address; a host never becomes more of a URL than its host."""
         for value in (
             b"",
             b"\xff",
@@ -70,7 +67,6 @@ class Entries(SynchronousTestCase):
             self.assertIsNone(instance_in(value), value[:40])
 
     def test_invalid_settings_are_reported(self):
-        """Of the section."""
         own = OutsideService(name="s", procedures=(ServiceProcedure(name="$raft.put", path="/"),))
         rpcx = OutsideService(name="s", protocol="rpcx", procedures=(ServiceProcedure(name="a", path="/Hello"),))
         for settings, part in (
@@ -91,10 +87,7 @@ class Entries(SynchronousTestCase):
 
 
 class Real(WithServers):
-    """The same of each server."""
-
-    def begin(self, server: Server) -> None:
-        """Start it."""
+    def start_server(self, server: Server) -> None:
         self.server = server
         self.addCleanup(server.close)
         server.start()
@@ -102,7 +95,7 @@ class Real(WithServers):
         self.renewed: dict[ServiceCatalog, Instance] = {}
 
     def catalog(self, **settings: Any) -> ServiceCatalog:
-        """One whose first server is not there."""
+        """Return a catalog whose first server is unreachable."""
         dead = self.server.address.replace(f"127.0.0.1:{self.server.port}", self.closed_port())
         given: dict[str, Any] = {"kind": self.server.kind, "servers": (dead, self.server.address)}
         # A ZooKeeper that starts may leave a connection unanswered, which kazoo gives up after a part of this time.
@@ -111,8 +104,8 @@ class Real(WithServers):
         self.catalogs.append(catalog_for(section, self.reactor))
         return self.catalogs[-1]
 
-    async def shows(self, catalog: ServiceCatalog, *wanted: Instance) -> None:
-        """Until the service has these; meanwhile those in ``renewed`` register, as nodes do."""
+    async def wait_for_instances(self, catalog: ServiceCatalog, *wanted: Instance) -> None:
+        """Wait until the service has exactly these instances, while renewing the registrations in ``renewed``."""
         while True:
             for each, instance in self.renewed.items():
                 await self.answered(partial(each.register, "relay", instance))
@@ -120,13 +113,13 @@ class Real(WithServers):
                 return
             await self.later(0.05)
 
-    async def life(self) -> None:
-        """Registered, renewed, withdrawn; gone when it is not renewed; there again after the server was."""
+    async def check_lifecycle(self) -> None:
+        """Check registration, renewal, withdrawal, expiry, and recovery after the server restarts."""
         writer, first, second, brief = self.catalog(), self.catalog(), self.catalog(), self.catalog(ttl_s=2)
-        await self.shows(first)
+        await self.wait_for_instances(first)
         self.renewed = {first: FIRST, second: SECOND}
         await self.answered(partial(self.catalog().register, "relay2", Instance("other:1")))
-        await self.shows(second, FIRST, SECOND)
+        await self.wait_for_instances(second, FIRST, SECOND)
         for state in ("work", "hang"):
             record = Record("a", "10.0.0.3:1", value=state.encode(), metadata={"state": state})
             await self.answered(partial(writer.register_record, "other", record))
@@ -134,19 +127,17 @@ class Real(WithServers):
             self.assertEqual(found.value.decode() or found.metadata["state"], state)
         del self.renewed[second]
         await self.answered(second.withdraw)
-        await self.shows(second, FIRST)
+        await self.wait_for_instances(second, FIRST)
         await self.answered(partial(brief.register, "relay", SECOND))
         await brief.close()
-        await self.shows(second, FIRST)
+        await self.wait_for_instances(second, FIRST)
         self.server.kill()
         with self.assertRaises(Unavailable):
             await first.instances("relay", "")
         self.server.start()
-        await self.shows(second, FIRST)
+        await self.wait_for_instances(second, FIRST)
 
     def run_all(self, *parts: Any) -> None:
-        """In turn, and close the catalogs."""
-
         async def body() -> None:
             try:
                 for each in parts:
@@ -158,10 +149,10 @@ class Real(WithServers):
         self.drive(body)
 
     def test_etcd_registry_works(self):
-        """And with a user, whose password is checked; a long answer is refused."""
-        self.begin(EtcdServer())
+        """Also covers authentication and the limit on the response size."""
+        self.start_server(EtcdServer())
 
-        async def more() -> None:
+        async def check_specifics() -> None:
             self.server.put("/services/relay/broken", b"{")
             small = self.catalog(answer_bytes_max=10, servers=(self.server.address,))
             with self.assertRaisesRegex(Unavailable, "more than 10 bytes"):
@@ -173,29 +164,29 @@ class Real(WithServers):
             user = self.catalog(username="root", password="right")
             for _ in range(2):
                 await self.answered(partial(user.register, "relay", SECOND))
-            await self.shows(user, FIRST, SECOND)
+            await self.wait_for_instances(user, FIRST, SECOND)
             wrong = self.catalog(username="root", password="wrong", servers=(self.server.address,))
             with self.assertRaisesRegex(Unavailable, "authentication failed"):
                 await wrong.instances("relay", "")
 
-        self.run_all(self.life, more)
+        self.run_all(self.check_lifecycle, check_specifics)
 
     def test_consul_registry_works(self):
-        """And services of others, with weights and maintenance; the configuration at a start."""
-        self.begin(ConsulServer())
+        """Also covers weights, maintenance mode and remote configuration."""
+        self.start_server(ConsulServer())
 
-        async def more() -> None:
+        async def check_specifics() -> None:
             entry = {"Name": "relay", "ID": "x", "Port": 9, "Weights": {"Passing": 5, "Warning": 1}}
             self.server.ask("PUT", "/v1/agent/service/register", entry | {"Meta": {"draining": "true"}})
-            await self.shows(self.catalogs[1], FIRST, Instance("127.0.0.1:9", 5, draining=True))
+            await self.wait_for_instances(self.catalogs[1], FIRST, Instance("127.0.0.1:9", 5, draining=True))
             self.server.ask("PUT", "/v1/agent/service/maintenance/x?enable=true")
-            await self.shows(self.catalogs[1], FIRST)
+            await self.wait_for_instances(self.catalogs[1], FIRST)
 
-        self.run_all(self.life, more)
-        self.starts()
+        self.run_all(self.check_lifecycle, check_specifics)
+        self.check_remote_configuration()
 
-    def starts(self) -> None:
-        """The file stands over the key; a mistake in it, or a registry that is gone, leaves the copy."""
+    def check_remote_configuration(self) -> None:
+        """The file overrides the key. If the key is invalid or the registry is down, the cached copy is used."""
         folder = self.server.folder
         section = Registry(kind="consul", servers=(self.server.address,), config_key="relay/all.toml", timeout_s=30)
         own = {"kind": "consul", "servers": section.servers, "config_key": section.config_key}
@@ -214,25 +205,24 @@ class Real(WithServers):
         self.assertEqual((timing.drain_s, timing.unready_s), (1, 3))
 
     def test_zookeeper_registry_works(self):
-        """And a node takes the place of the one before it at its address, with a user."""
-        self.begin(ZooKeeperServer())
+        """Also covers a node that replaces its predecessor at the same address."""
+        self.start_server(ZooKeeperServer())
 
-        async def more() -> None:
+        async def check_specifics() -> None:
             before, after = (self.catalog(username="relay", password="right") for _ in range(2))
             for each in (before, after):
                 await self.answered(partial(each.register, "relay", SECOND))
             await before.close()
             self.renewed[after] = SECOND
-            await self.shows(after, FIRST, SECOND)
+            await self.wait_for_instances(after, FIRST, SECOND)
 
-        self.run_all(self.life, more)
+        self.run_all(self.check_lifecycle, check_specifics)
 
 
 class KubernetesMock(WithServers):
-    """No Kubernetes runs here: the answer is made from the reference of its API."""
+    """The responses follow the Kubernetes API reference; no real cluster runs."""
 
     def test_endpoint_slices_are_followed(self):
-        """With a pod's certificate, namespace and token, which is renewed; ports by name; pods that go."""
         account, authority = Path(tempfile.mkdtemp(prefix="relay-pod-")), Authority("cluster")
         self.addCleanup(shutil.rmtree, account)
         (account / "ca.crt").write_bytes(authority.certificate)
@@ -273,10 +263,9 @@ class KubernetesMock(WithServers):
 
 
 class Whoami(BaseHTTPRequestHandler):
-    """A service."""
+    """A service that responds with the caller's user name."""
 
     def do_POST(self) -> None:
-        """Says who calls."""
         self.rfile.read(int(self.headers["content-length"]))
         self.send_response(200)
         self.send_header("Content-Type", "text/plain")
@@ -284,15 +273,12 @@ class Whoami(BaseHTTPRequestHandler):
         self.wfile.write(self.headers["relay-user"].encode())
 
     def log_message(self, *arguments: Any) -> None:
-        """Nothing."""
+        pass
 
 
 class Nodes(SynchronousTestCase):
-    """Real processes, and etcd."""
-
     def test_nodes_bootstrap_from_etcd(self):
-        """Two files name only etcd: the nodes get their configuration there, find each other, call a service, follow
-        a change and refuse a mistake; one that stops leaves, and they go on without etcd."""
+        """The files name only etcd. The nodes get their configuration and peers from it, and survive its loss."""
         etcd = EtcdServer()
         self.addCleanup(etcd.close)
         etcd.start()
@@ -326,6 +312,5 @@ class Nodes(SynchronousTestCase):
         self.assertEqual(asyncio.run(self.whoami(first)), "ann%20b")
 
     async def whoami(self, node: NodeProcess) -> Any:
-        """As a client."""
         async with await connect(node.tcp, user="ann b") as client:
             return (await client.pull("people.whoami")).value

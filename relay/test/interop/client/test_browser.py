@@ -18,8 +18,6 @@ AWAY_S = 5.0
 
 
 class Talking(SynchronousTestCase):
-    """The page as a person uses it."""
-
     def setUp(self):
         require("chromium")
         self.loop = browsers.Loop()
@@ -47,8 +45,8 @@ class Talking(SynchronousTestCase):
         await client.register("sum", lambda call: sum(call.value))
         return client
 
-    def ask(self, tab: browsers.Tab, name: str, value: str) -> str:
-        """Call a procedure with the page's form; the answer."""
+    def call(self, tab: browsers.Tab, name: str, value: str) -> str:
+        """Call a procedure through the page's form, and return the result."""
         for css, text in (("#call-name", name), ("#call-value", value)):
             tab.one(css).clear()
             tab.one(css).send_keys(text)
@@ -57,12 +55,12 @@ class Talking(SynchronousTestCase):
         return str(tab.one("#call-result").text)
 
     @staticmethod
-    def heard(tab: browsers.Tab, texts: list[str]) -> bool:
-        """Whether a tab shows these messages, in any order."""
+    def shows(tab: browsers.Tab, texts: list[str]) -> bool:
+        """Return whether a tab shows exactly these messages, in any order."""
         return sorted(tab.said()) == sorted(texts)
 
     def test_channel_direct_procedure_and_a_break(self):
-        """Channel, direct and procedure messages in all directions; five seconds without network lose nothing."""
+        """All kinds of message pass in every direction, and a five-second outage loses none."""
         ann, bob = self.ann, self.bob
         ann.wait(lambda: ann.texts("#people li span:first-child") == ["ann (you)", "bob", "py"])
 
@@ -70,13 +68,13 @@ class Talking(SynchronousTestCase):
         ann.wait(lambda: [event.value for event in self.events][:1] == [{"text": "from ann"}])
         self.loop.run(self.python.publish("lobby", {"text": "from python"}))
         for tab in (ann, bob):
-            tab.wait(partial(self.heard, tab, ["from ann", "from python"]))
+            tab.wait(partial(self.shows, tab, ["from ann", "from python"]))
 
-        self.assertEqual(self.ask(ann, "sum", "[1, 2, 3]"), "6")
-        self.assertIn('"from":"bob"', self.ask(ann, "hello.bob", '"x"'))
+        self.assertEqual(self.call(ann, "sum", "[1, 2, 3]"), "6")
+        self.assertIn('"from":"bob"', self.call(ann, "hello.bob", '"x"'))
         answer = self.loop.run(self.python.pull("hello.ann", 7))
         self.assertEqual(answer.value, {"hello": "py", "from": "ann", "value": 7})
-        self.assertIn("no provider is registered", self.ask(ann, "no.such", ""))
+        self.assertIn("no provider is registered", self.call(ann, "no.such", ""))
 
         bob.one('[data-talk="user:py"]').click()
         bob.say("for python only")
@@ -106,7 +104,7 @@ class Talking(SynchronousTestCase):
         bob.one("#show-frames").click()
         self.assertTrue(any('"resumed":true' in frame for frame in bob.texts("#frames li")))
         bob.one("#sign-out").click()
-        # Found and clicked in one step: the page makes its lists anew when it hears that bob has left.
+        # Find and click in one step, because the page rebuilds its lists when Bob leaves.
         ann.driver.execute_script("document.querySelector(arguments[0]).click()", '[data-talk="user:bob"]')
         ann.wait(lambda: ann.texts("#title .state")[0].startswith("last seen"))
         self.assertEqual(ann.complaints(), [])

@@ -16,43 +16,40 @@ LOBBY = {"pattern": "lobby", "history": {"kind": "durable"}}
 
 
 class Chat(SynchronousTestCase):
-    """The node's own page, as people use it."""
-
     def setUp(self):
         require("chromium")
 
     def test_three_pages_on_three_nodes(self):
-        """Everybody reads everybody, sees who is there, and goes on when a node dies, also who was on that one:
-        nobody misses a message."""
+        """When a node is killed, no user misses a message, including the user who was on that node."""
         with cluster(channels=[LOBBY]) as nodes:
             self.balancers: dict[int, Balancer] = {}
             self.loop = Loop()
             self.addCleanup(self.loop.close)
             self.loop.run(nodes.founded("lobby"))
-            tabs = {user: self.page(nodes, node, user) for node, user in USERS.items()}
+            tabs = {user: self.open_page(nodes, node, user) for node, user in USERS.items()}
             for user, tab in tabs.items():
                 self.wait_for_people(tab, set(USERS.values()) - {user})
                 tab.say(f"hello from {user}")
             expected = {f"hello from {user}" for user in tabs}
             for tab in tabs.values():
                 for text in expected:
-                    self.wait_for(tab, text)
+                    self.wait_for_message(tab, text)
                 self.assertEqual((set(tab.said()), len(tab.said())), (expected, len(expected)))
 
             ann, bob, eve = tabs.values()
-            self.balancers[2].down = True  # so bob is away while it is said
+            self.balancers[2].down = True  # keeps Bob offline during the next message
             nodes.nodes[2].signal(signal.SIGKILL)
             ann.say("who is still there?")
-            self.wait_for(eve, "who is still there?")
+            self.wait_for_message(eve, "who is still there?")
             self.balancers[2].down = False
-            self.wait_for(bob, "who is still there?")
+            self.wait_for_message(bob, "who is still there?")
             bob.say("on another node")
             for tab in tabs.values():
-                self.wait_for(tab, "on another node")
+                self.wait_for_message(tab, "on another node")
             self.assertEqual((bob.said(), eve.said(), len(ann.said())), (ann.said(), ann.said(), len(tabs) + 2))
 
-    def page(self, nodes: ClusterProcesses, node: int, user: str) -> Tab:
-        """A page that a balancer leads to ``node``, and to the others when that is gone."""
+    def open_page(self, nodes: ClusterProcesses, node: int, user: str) -> Tab:
+        """Open a page through a balancer that prefers ``node``, and fails over to the others."""
         order = [node, *(each for each in nodes.nodes if each != node)]
         balancer = self.balancers[node] = Balancer(lambda: [nodes.nodes[each].web for each in order])
         self.loop.run(balancer.start())
@@ -62,10 +59,8 @@ class Chat(SynchronousTestCase):
         tab.sign_in(f"http://127.0.0.1:{balancer.port}/", user)
         return tab
 
-    def wait_for(self, tab: Tab, text: str) -> None:
-        """The page shows that somebody said ``text``."""
+    def wait_for_message(self, tab: Tab, text: str) -> None:
         tab.wait(lambda: text in tab.said())
 
     def wait_for_people(self, tab: Tab, users: set[str]) -> None:
-        """The page shows that these are there, beside its own user."""
         tab.wait(lambda: set(tab.texts("#people li:not(.self) span:first-child")) == users)

@@ -20,33 +20,27 @@ from relay.test.tools.check_vectors import BROWSER_MODULE
 
 
 class Places(SynchronousTestCase):
-    """Where the modules are found."""
-
     def test_modules_are_linked_from_old_location(self) -> None:
-        """They are in ``admin/static``, too, as in the first release: each served file has a link there."""
+        """Version 0.1 had them in ``admin/static``."""
         static = PACKAGE / "admin" / "static"
         for path in [PACKAGE / name for name, _ in STATIC.values() if name.startswith(BROWSER_CLIENT)]:
             self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
 
 
 class BrowserModule(TestCase):
-    """What a page does with it."""
-
     timeout = 60
 
     def setUp(self) -> None:
-        """The program."""
         self.program = require("node")
 
-    async def check(self, script: str, **settings: Any) -> None:
-        """Run a script."""
+    async def run_script(self, script: str, **settings: Any) -> None:
         folder = tempfile.mkdtemp(prefix="relay")
         self.addCleanup(shutil.rmtree, folder)
         node = ClientNode(reactor, folder, **settings)
         await node.start()
         path, url = str(JS / script), node.url("ws", "json")
         try:
-            # node 20 has WebSocket behind the option, later ones take it, too.
+            # Node.js 20 needs this option, and later versions accept it.
             arguments = ["--experimental-websocket", path, str(BROWSER_MODULE.parent), url]
             out, err, status = await getProcessOutputAndValue(self.program, arguments, env=os.environ)
         finally:
@@ -54,29 +48,23 @@ class BrowserModule(TestCase):
         self.assertEqual((out.strip(), status), (b"ok", 0), (out + err).decode())
 
     async def test_queues_work_across_reconnects(self) -> None:
-        """Handlers, keys, the inbox, a lost connection and a lost session."""
-        await self.check("queues.mjs", timing=Timing(resume_window_s=1.5))
+        await self.run_script("queues.mjs", timing=Timing(resume_window_s=1.5))
 
     async def test_listeners_share_subscriptions_and_sessions_are_restored(self) -> None:
         """The client behaves as the Python client does for ``skipOwn``, explicit acks and shared channels."""
-        await self.check("sessions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
+        await self.run_script("sessions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
 
     async def test_heartbeats_ignore_clock_changes(self) -> None:
-        """The machine's clock is set: a connection that lives stays, one that is dead is given up."""
-        await self.check("clock.mjs", timing=Timing(heartbeat_s=0.1, heartbeat_s_min=0.1))
+        await self.run_script("clock.mjs", timing=Timing(heartbeat_s=0.1, heartbeat_s_min=0.1))
 
     async def test_position_counts_handled_events(self) -> None:
-        """A position counts what callbacks are done with."""
-        await self.check("positions.mjs")
+        await self.run_script("positions.mjs")
 
     async def test_stale_messages_are_dropped_after_reconnect(self) -> None:
-        """Messages without an answer, what is worth nothing after a break, and subscriptions that the server made."""
-        await self.check("fresh.mjs", channels=(ChannelRule(pattern="news", subscribe_for=("ann",)),))
+        await self.run_script("fresh.mjs", channels=(ChannelRule(pattern="news", subscribe_for=("ann",)),))
 
     async def test_client_survives_transient_failures(self) -> None:
-        """Wrong arguments, failing token services, silent servers and lost networks end no client."""
-        await self.check("comebacks.mjs")
+        await self.run_script("comebacks.mjs")
 
     async def test_last_values_groups_wills_and_members_work(self) -> None:
-        """Last values, groups, wills, and who is there after a new session."""
-        await self.check("channels.mjs", timing=Timing(resume_window_s=1.0))
+        await self.run_script("channels.mjs", timing=Timing(resume_window_s=1.0))

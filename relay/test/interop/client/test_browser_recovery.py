@@ -28,13 +28,10 @@ MESSAGES = 500
 
 
 class Recovery(SynchronousTestCase):
-    """``relay/client/browser/relay.js`` and the page."""
-
     def setUp(self):
         require("chromium")
 
     def test_module_recovers_history(self):
-        """Options, pages, a lost session, a lost frame, tags, what cannot be had, and a repeated publish."""
         config: dict[str, Any] = {
             "channels": [{"pattern": "mem.**", "history": {"messages_max": 50}}],
             "history": {"page_messages_max": 7},
@@ -48,15 +45,15 @@ class Recovery(SynchronousTestCase):
             self.assertEqual(tab.driver.execute_async_script(SCRIPT.read_text("utf-8")), "all well")
 
     def test_offline_page_recovers_all_messages(self):
-        """Longer than the node keeps the session: the page shows all that was said meanwhile, in order, once."""
-        shown, wanted = absence(AWAY_S, WINDOW_S)
+        """The outage is longer than the resume window."""
+        shown, wanted = run_outage(AWAY_S, WINDOW_S)
         self.assertEqual(shown, wanted)
 
 
-def absence(away_s: float, window_s: float | None) -> tuple[list[str], list[str]]:
-    """The page is cut off from the network for ``away_s`` while 500 messages pass: what it shows, and what it should.
+def run_outage(away_s: float, window_s: float | None) -> tuple[list[str], list[str]]:
+    """Take the page offline while 500 messages are published. Return the texts that it shows, and those expected.
 
-    ``window_s``: how long the node keeps a session; None: as it does by itself.
+    ``window_s`` is the node's resume window, or None for the default.
     """
     loop = Loop()
     node = NodeProcess({} if window_s is None else {"timing": {"resume_window_s": window_s}}).start()
@@ -65,14 +62,14 @@ def absence(away_s: float, window_s: float | None) -> tuple[list[str], list[str]
     tab = Tab()
     try:
         tab.sign_in(f"http://127.0.0.1:{network.port}/", "ann")
-        loop.run(say(node.tcp, ["before"]))
+        loop.run(publish_to_lobby(node.tcp, ["before"]))
         tab.wait(lambda: "before" in tab.said())
         loop.begin(network.away(away_s))
         tab.wait(lambda: "lost" in tab.one("#status").text)
         meanwhile = [f"meanwhile {number}" for number in range(MESSAGES)]
-        loop.run(say(node.tcp, meanwhile))
+        loop.run(publish_to_lobby(node.tcp, meanwhile))
         tab.wait(lambda: "connected" in tab.one("#status").text, away_s + 2 * browsers.WAIT_S)
-        loop.run(say(node.tcp, ["after"]))
+        loop.run(publish_to_lobby(node.tcp, ["after"]))
         tab.wait(lambda: "after" in tab.said())
         notes = tab.texts("#messages li.note .text")
         assert "reconnected with a new session" in notes, notes
@@ -85,8 +82,7 @@ def absence(away_s: float, window_s: float | None) -> tuple[list[str], list[str]
         loop.close()
 
 
-async def say(url: str, texts: list[str]) -> None:
-    """In the lobby, from a Python client."""
+async def publish_to_lobby(url: str, texts: list[str]) -> None:
     client: Client = await connect(url, user="py")
     async with client:
         for text in texts:
@@ -94,7 +90,7 @@ async def say(url: str, texts: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    shown, wanted = absence(AWAY_S_LONG, None)
+    shown, wanted = run_outage(AWAY_S_LONG, None)
     print(f"offline {AWAY_S_LONG:.0f} s, {MESSAGES} messages meanwhile: {len(shown)} shown of {len(wanted)},", end=" ")
     print("in order, once" if shown == wanted else "WRONG")
     sys.exit(shown != wanted)

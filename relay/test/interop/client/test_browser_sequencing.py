@@ -14,10 +14,8 @@ SEEDS = 200
 
 
 class CountedTests(SynchronousTestCase):
-    """``counted.mjs`` says what must hold."""
-
     def test_frames_arrive_once_in_order_over_two_paths(self):
-        """Ways that lose, delay and change: every frame once and in order, for each seed."""
+        """The paths lose and delay frames at random. The assertions are in ``counted.mjs``."""
         program = require("node")
         script = JS / "counted.mjs"
         argv = [program, str(script), str(BROWSER_MODULE.parent), str(SEEDS)]

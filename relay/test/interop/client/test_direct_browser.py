@@ -31,7 +31,7 @@ EXAMPLE = EXAMPLES / "video_call.html"
 
 
 class BrowserCase(SynchronousTestCase):
-    """Ann and Bob have a browser each, in homes of the kinds ``homes``."""
+    """Ann and Bob each have a browser, behind NATs of the kinds in ``homes``."""
 
     homes = "port", "port"
 
@@ -48,7 +48,7 @@ class BrowserCase(SynchronousTestCase):
         for page in (PAGE, EXAMPLE):
             shutil.copy(page, self.folder)
         self.pages = f"http://{lab.address}:8081"
-        self.run_at(lab.at_node([sys.executable, "-m", "http.server", "8081", "--directory", str(self.folder)]))
+        self.spawn(lab.at_node([sys.executable, "-m", "http.server", "8081", "--directory", str(self.folder)]))
         web = {"address": "tcp:8080", "protocols": ["http", "websocket"], "websocket": {"origins": [self.pages]}}
         self.node = lab.start_node(self.stack, web)
         self.loop = browsers.Loop()
@@ -56,17 +56,15 @@ class BrowserCase(SynchronousTestCase):
         self.client: Client = self.loop.run(connect(f"unix:{self.node.socket}", user="test"))
         self.addCleanup(lambda: self.loop.run(self.client.close()))
         for number, user in ((2, "ann"), (3, "bob")):
-            self.browse(number, user)
-        self.until("both pages are there", lambda: [self.ask(user, "state") for user in ("ann", "bob")])
+            self.start_browser(number, user)
+        self.until("both pages are there", lambda: [self.call_page(user, "state") for user in ("ann", "bob")])
 
-    def run_at(self, argv: list[str]) -> None:
-        """A process until the end of the test."""
+    def spawn(self, argv: list[str]) -> None:
         process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
 
-    def browse(self, home: int, user: str) -> None:
-        """A browser in that home, on the page of this test."""
+    def start_browser(self, home: int, user: str) -> None:
         url = f"{self.pages}/{PAGE.name}?{self.lab.address}:8080#{user}"
         options = [
             "--headless",
@@ -84,14 +82,13 @@ class BrowserCase(SynchronousTestCase):
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
         ]
         browser = require("chromium")
-        self.run_at(self.lab.at_home(home, [browser, *options, "--remote-debugging-port=0", url]))
+        self.spawn(self.lab.at_home(home, [browser, *options, "--remote-debugging-port=0", url]))
 
-    def ask(self, user: str, *what: Any) -> Any:
-        """Let a page do something."""
+    def call_page(self, user: str, *what: Any) -> Any:
         return self.loop.run(self.client.pull(f"page.{user}", list(what))).value
 
     def until(self, what: str, condition: Callable[[], Any]) -> None:
-        """Wait; fails after ``WAIT_S`` with the node's log."""
+        """Wait until ``condition()`` is true, retrying after client errors."""
         deadline = time.monotonic() + WAIT_S
         while True:
             try:
@@ -101,66 +98,64 @@ class BrowserCase(SynchronousTestCase):
                 what = f"{what} ({error})"[:400]
             time.sleep(0.05)
             if time.monotonic() > deadline:
-                states = [self.ask(user, "state") for user in ("ann", "bob")]
+                states = [self.call_page(user, "state") for user in ("ann", "bob")]
                 self.fail(f"not in time: {what}; {states}\n{self.node.log[-3000:]}")
 
     def paths(self) -> list[str]:
-        """By which way the pages send."""
-        return [self.ask(user, "state")["path"] for user in ("ann", "bob")]
+        return [self.call_page(user, "state")["path"] for user in ("ann", "bob")]
 
 
 class DirectBrowsers(BrowserCase):
-    """Both NATs keep ports, as in most homes."""
+    """Both NATs preserve ports, as most home routers do."""
 
     def test_direct_path_falls_back_and_recovers(self):
-        """At once through the node, then directly; cut off, back through the node; mended, directly again."""
-        self.ask("ann", "call", "bob")
-        self.ask("ann", "burst", 1, 2000, 10)
-        self.ask("bob", "burst", 1, 2000, 10)
-        self.assertEqual(self.ask("ann", "ask", 21), 42)
+        self.call_page("ann", "call", "bob")
+        self.call_page("ann", "burst", 1, 2000, 10)
+        self.call_page("bob", "burst", 1, 2000, 10)
+        self.assertEqual(self.call_page("ann", "ask", 21), 42)
         self.until("both send directly", lambda: self.paths() == ["direct", "direct"])
         self.lab.nft(2, CUT)
         self.until("both are back on the node", lambda: self.paths() == ["node", "node"])
-        self.assertEqual(self.ask("bob", "ask", 4), 8)
-        self.ask("ann", "burst", 2001, 4000, 10)
+        self.assertEqual(self.call_page("bob", "ask", 4), 8)
+        self.call_page("ann", "burst", 2001, 4000, 10)
         self.lab.nft(2, "delete table ip cut")
         self.until("both send directly again", lambda: self.paths() == ["direct", "direct"])
-        self.until("bob has all", lambda: self.ask("bob", "state")["got"] == 4000)
-        self.until("ann has all", lambda: self.ask("ann", "state")["got"] == 2000)
+        self.until("bob has all", lambda: self.call_page("bob", "state")["got"] == 4000)
+        self.until("ann has all", lambda: self.call_page("ann", "state")["got"] == 2000)
         for user in ("ann", "bob"):
-            state = self.ask(user, "state")
+            state = self.call_page(user, "state")
             self.assertEqual((state["wrong"], state["failed"]), (-1, ""))
-        self.ask("ann", "close")
-        self.until("bob hears of the end", lambda: self.ask("bob", "state")["paths"][-1].startswith("closed"))
+        self.call_page("ann", "close")
+        self.until("bob hears of the end", lambda: self.call_page("bob", "state")["paths"][-1].startswith("closed"))
 
 
 class ThroughTurn(BrowserCase):
-    """Ann's NAT takes random ports: her browser reaches Bob's only by TURN."""
+    """Ann's NAT uses random ports, so her browser can reach Bob's only through TURN."""
 
     homes = "sym", "port"
 
     def test_python_and_browser_calls_work(self):
-        """A client in Python calls a browser and is called by one; then the example shows each the other's picture."""
+        """A Python client calls a browser and is called by one. Then the video call example runs."""
         self.lab.home(4, "port")
         host = self.stack.enter_context(self.lab.host(4))
         for calling in (True, False):
-            host.run(self.python_talks("bob" if calling else "ann", calling))
+            host.run(self.check_python_conversation("bob" if calling else "ann", calling))
         for user in ("ann", "bob"):
-            self.ask(user, "example", f"{user}-video")
-        self.until("ready", lambda: all(self.ask(user, "seen").get("said") == "Ready" for user in ("ann", "bob")))
-        self.ask("bob", "ring")
-        self.ask("ann", "ring", "bob-video")
-        self.until("both see a picture", lambda: all(self.ask(user, "seen")["width"] for user in ("ann", "bob")))
+            self.call_page(user, "example", f"{user}-video")
+        self.until("ready", lambda: all(self.call_page(user, "seen").get("said") == "Ready" for user in ("ann", "bob")))
+        self.call_page("bob", "ring")
+        self.call_page("ann", "ring", "bob-video")
+        self.until("both see a picture", lambda: all(self.call_page(user, "seen")["width"] for user in ("ann", "bob")))
 
-    async def python_talks(self, user: str, calling: bool) -> None:
-        """Numbers go both ways while the data channel opens; one message is too long for it."""
+    async def check_python_conversation(self, user: str, calling: bool) -> None:
+        """Exchange numbers while the data channel opens, and then a message that is too large for it."""
         got: list[int] = []
-        talks: list[Direct] = []
+        conversations: list[Direct] = []
 
         def take(direct: Direct) -> None:
             direct.on_push("n", lambda event: got.append(event.value))
             direct.register("double", lambda pull: 2 * pull.value)
-            talks.append(direct)
+            conversations.append(direct)
 
         async with await connect(self.lab.url, user="python") as client:
             client.on_direct(take)
@@ -168,8 +163,8 @@ class ThroughTurn(BrowserCase):
                 take(await client.direct(user))
             else:
                 await client.pull(f"page.{user}", ["call", "python"])
-            await until(lambda: talks, "the call")
-            direct, sent = talks[0], 0
+            await until(lambda: conversations, "the call")
+            direct, sent = conversations[0], 0
             await client.pull(f"page.{user}", ["burst", 1, 300, 1])
             deadline = time.monotonic() + WAIT_S
             while direct.path != "direct" and time.monotonic() < deadline:

@@ -20,8 +20,6 @@ TIMEOUT_S = 600
 
 
 class GoClientTests(SynchronousTestCase):
-    """The Go client is formatted, passes ``go vet`` and its tests, and can be installed as the manual says."""
-
     def setUp(self):
         self.go = require("go-1.23", "docs")
 
@@ -42,16 +40,13 @@ class GoClientTests(SynchronousTestCase):
         return done.stdout
 
     def test_gofmt_changes_nothing(self):
-        """``gofmt`` would change nothing."""
         gofmt = Path(self.run_command(self.go, "env", "GOROOT").strip(), "bin", "gofmt")
         self.assertEqual(self.run_command(gofmt, "-d", "."), "")
 
     def test_go_vet_finds_nothing(self):
-        """``go vet`` finds nothing."""
         self.run_command(self.go, "vet", "./...")
 
     def test_go_tests_pass_with_race_detector(self):
-        """The module's tests and examples pass under the race detector."""
         require("cc")
         # The tests mostly wait, so more of them can run at once than there are cores.
         self.run_command(self.go, "test", "-race", "-count=1", "-parallel=16", "-timeout=8m", "./...")

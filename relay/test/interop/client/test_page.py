@@ -49,37 +49,31 @@ return found;
 
 
 class PageTests(SynchronousTestCase):
-    """Each with a browser of its own."""
-
     def setUp(self) -> None:
         require("chromium")
         self.tab = browsers.Tab()
         self.addCleanup(self.tab.close)
 
-    def node(self, config: dict[str, Any]) -> NodeProcess:
-        """A node that runs until the test ends."""
+    def start_node(self, config: dict[str, Any]) -> NodeProcess:
         node = NodeProcess(config)
         self.addCleanup(node.close)
         return node.start()
 
-    def screen(self, size: dict[str, Any], dark: bool = False) -> None:
-        """Another size and colour scheme."""
+    def set_screen(self, size: dict[str, Any], dark: bool = False) -> None:
         self.tab.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.tab.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
 
-    def picture(self, name: str) -> None:
-        """A screenshot for who wants to look."""
+    def screenshot(self, name: str) -> None:
+        """Save a screenshot if ``RELAY_SCREENSHOTS`` names a directory."""
         if folder := os.environ.get("RELAY_SCREENSHOTS"):
             self.tab.driver.save_screenshot(os.path.join(folder, f"{name}.png"))
 
     def press(self, *keys: str) -> None:
-        """Press keys where the focus is."""
         for key in keys:
             self.tab.driver.switch_to.active_element.send_keys(key)
 
-    def reach(self, css: str) -> None:
-        """Go to an element by the Tab key alone."""
+    def tab_to(self, css: str) -> None:
         for _ in range(40):
             if self.tab.driver.execute_script("return document.activeElement.matches(arguments[0])", css):
                 return
@@ -87,7 +81,7 @@ class PageTests(SynchronousTestCase):
         self.fail(f"the Tab key does not lead to {css}")
 
     def test_example_works_by_keyboard_and_on_phone(self) -> None:
-        """With docs/examples/relay.yaml: a list of origins, passwords, no lobby. By keyboard alone; then on a phone."""
+        """Uses docs/examples/relay.yaml, which restricts origins, requires passwords and has no lobby."""
         example = load(str(EXAMPLE), {"RELAY_EXAMPLE_TOKEN_KEY": "k" * 32})
         (ann,) = example.auth.static
         actions = ("publish", "subscribe", "presence", "push")
@@ -100,15 +94,15 @@ class PageTests(SynchronousTestCase):
         node.config["auth"] = {"order": ["static"], "anonymous": {"enabled": False}, "static": [user]}
         node.start()
         tab = self.tab
-        self.screen(WIDE)
+        self.set_screen(WIDE)
         tab.driver.get(node.page)
         self.press("ann", Keys.ENTER)
         tab.wait(lambda: tab.one("#sign-in-error").text != "")
-        self.picture("refused")
+        self.screenshot("refused")
         self.press(PASSWORD, Keys.ENTER)  # the focus is where the password goes
         told = "You may not join lobby; join one of room.*, news."
         tab.wait(lambda: tab.texts("#messages .note .text") == [told])
-        self.picture("no-lobby")
+        self.screenshot("no-lobby")
         self.assertFalse(tab.one("#compose").is_displayed())
         self.press("room.1", Keys.ENTER)
         tab.wait(lambda: tab.texts("#title") == ["# room.1"])
@@ -116,43 +110,42 @@ class PageTests(SynchronousTestCase):
         tab.wait(lambda: tab.said() == ["hello"])
         # Through the lists with the Tab key, and out of them again.
         tab.driver.execute_script("document.activeElement.blur()")
-        self.reach("#join-name")
+        self.tab_to("#join-name")
         self.press("news", Keys.ENTER)
         tab.wait(lambda: tab.texts("#title") == ["# news"])
-        self.reach('[data-talk="channel:room.1"]')
+        self.tab_to('[data-talk="channel:room.1"]')
         self.press(Keys.TAB)
-        self.reach("#text")
-        self.reach('[data-talk="channel:room.1"]')
+        self.tab_to("#text")
+        self.tab_to('[data-talk="channel:room.1"]')
         self.press(Keys.ENTER)
         tab.wait(lambda: tab.said() == ["hello"])
-        self.screen(PHONE)
-        self.picture("phone")
+        self.set_screen(PHONE)
+        self.screenshot("phone")
         self.assertGreater(tab.one("#messages").size["width"], 350)
         self.assertFalse(tab.one("#lists").is_displayed())
-        self.reach("#show-lists")
+        self.tab_to("#show-lists")
         self.press(Keys.ENTER)
-        self.picture("phone-lists")
+        self.screenshot("phone-lists")
         self.assertTrue(tab.one("#lists").is_displayed())
         self.assertLessEqual(tab.driver.execute_script("return document.documentElement.scrollWidth"), 390)
 
     def test_pushes_and_console_link_are_shown(self) -> None:
-        """A push of any name appears, and the page links to the console."""
-        node, tab = self.node({}), self.tab
+        node, tab = self.start_node({}), self.tab
         tab.sign_in(node.page, "ann")
         command = ["push", "--url", node.tcp, "--user", "bob", "--to", "ann", "note", "see you"]
         done = subprocess.run([sys.executable, "-m", "relay", *command], capture_output=True, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stderr)
         tab.wait(lambda: "push “note” from bob: see you" in tab.texts("#messages .note .text"))
         tab.wait(tab.one("header .console").is_displayed)
-        self.picture("push")
+        self.screenshot("push")
         self.assertEqual(tab.one("header .console").get_attribute("href"), f"{node.page.rstrip('/')}/console")
 
     def test_two_tabs_of_one_user(self) -> None:
-        """Own messages are own in both; who left is not here; texts keep their direction; contrast is WCAG's AA."""
-        node = self.node({})
+        """Both tabs mark the user's own messages. Also checks presence, text direction and WCAG AA contrast."""
+        node = self.start_node({})
         tab, other = self.tab, browsers.Tab()
         self.addCleanup(other.close)
-        self.screen(WIDE)
+        self.set_screen(WIDE)
         tab.sign_in(node.page, "ann")
         other.sign_in(node.page, "bob")
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
@@ -172,13 +165,13 @@ class PageTests(SynchronousTestCase):
         end = "const f = document.querySelector('#frames'); return f.scrollHeight - f.scrollTop - f.clientHeight"
         self.assertLess(tab.driver.execute_script(end), 2)
         for dark in (False, True):
-            self.screen(WIDE, dark)
-            self.picture("dark" if dark else "light")
+            self.set_screen(WIDE, dark)
+            self.screenshot("dark" if dark else "light")
             self.assertEqual(tab.driver.execute_script(CONTRAST), [])
 
     def test_leaving_and_returning_updates_presence(self) -> None:
-        """Who leaves the page is not there any more, also where the browser keeps it; who turns back is there again."""
-        node = self.node({})
+        """This must hold even if the browser keeps the page in its back/forward cache."""
+        node = self.start_node({})
         tab, other = self.tab, browsers.Tab()
         self.addCleanup(other.close)
         tab.sign_in(node.page, "ann")
@@ -189,14 +182,13 @@ class PageTests(SynchronousTestCase):
         tab.say("meanwhile")
         other.driver.back()
         if other.one("#welcome").is_displayed():
-            return  # this browser has not kept it
+            return  # the page was not cached
         other.wait(lambda: other.said() == ["meanwhile"])
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
 
     def test_token_only_server_prompts_for_token(self) -> None:
-        """A server that takes tokens alone leads to the field for them, and the channel's field has an example."""
         issuer = {"name": "own", "algorithms": ["HS256"], "secret": "s" * 32, "permissions": {"subscribe": ["room.**"]}}
-        node = self.node({"auth": {"jwt": [issuer]}})
+        node = self.start_node({"auth": {"jwt": [issuer]}})
         tab = self.tab
         tab.driver.get(node.page)
         self.press("ann", Keys.ENTER)
@@ -207,8 +199,8 @@ class PageTests(SynchronousTestCase):
         self.assertEqual(tab.one("#join-name").get_attribute("placeholder"), "such as room.1")
 
     def test_silent_node_is_noticed(self) -> None:
-        """A node that is silent is noticed within seconds, and what may have been sent is not called unsent."""
-        node = self.node({})
+        """A message that may have been sent must not be reported as unsent."""
+        node = self.start_node({})
         tab = self.tab
         tab.sign_in(node.page, "ann")
         node.signal(signal.SIGSTOP)

@@ -21,8 +21,8 @@ from relay.test.support.servers.redis_process import linked
 SECRET = "a secret of the test's nodes"
 
 
-async def known(ann: Client, bob: Client) -> None:
-    """Until bob's node knows all that ann has asked for: her answers wait for that no longer than 0.2 s."""
+async def wait_for_interest(ann: Client, bob: Client) -> None:
+    """Wait until Bob's node knows Ann's subscriptions. Her own requests wait at most 0.2 s for that."""
     heard = asyncio.Event()
     await ann.subscribe("probe", lambda event: heard.set())
     async with asyncio.timeout(WAIT_S):
@@ -32,23 +32,18 @@ async def known(ann: Client, bob: Client) -> None:
 
 
 class MeshTests(SynchronousTestCase):
-    """Two or three nodes with one section, the same in all."""
-
-    def node(self, mesh: dict[str, Any], **more: Any) -> NodeProcess:
-        """One that has not started."""
+    def create_node(self, mesh: dict[str, Any], **more: Any) -> NodeProcess:
         own = {"secret": SECRET, "look_s": 0.2, "forget_s": 1.0, "messages": {"answer_timeout_s": 4.0}}
         node = NodeProcess({"mesh": own | mesh, **more})
         self.addCleanup(node.close)
         return node
 
-    def wait(self, node: NodeProcess, others: int) -> None:
-        """Until it is linked to so many."""
+    def wait_for_links(self, node: NodeProcess, others: int) -> None:
         node.wait_until(lambda: linked(node) == others)
 
     def test_nodes_find_each_other_by_name(self) -> None:
-        """By a list in which each finds itself, too. One that dies is forgotten, one that comes is found; who has
-        another secret, or one node too many, stays outside and is told in the log."""
-        nodes = [self.node({}) for _ in range(3)]
+        """Each node's list includes itself. A dead node is forgotten, and one with another secret is rejected."""
+        nodes = [self.create_node({}) for _ in range(3)]
         taken = {port for node in nodes for port in (node.web, node.stream)}
         ports = list(itertools.islice((port for port in iter(free_port, 0) if port not in taken), 3))
         find = [f"localhost:{port}" for port in ports]
@@ -56,31 +51,32 @@ class MeshTests(SynchronousTestCase):
             node.config["mesh"] |= {"find": find, "listen": f"tcp:{port}:interface=127.0.0.1"}
             node.start()
         for node in nodes:
-            self.wait(node, 2)
-        asyncio.run(self.talk(nodes[0], nodes[2]))
+            self.wait_for_links(node, 2)
+        asyncio.run(self.check_messaging(nodes[0], nodes[2]))
 
         nodes[1].signal(signal.SIGKILL)
-        self.wait(nodes[0], 1)
+        self.wait_for_links(nodes[0], 1)
         nodes[1].start()
         for node in nodes:
-            self.wait(node, 2)
-        asyncio.run(self.talk(nodes[1], nodes[0]))
+            self.wait_for_links(node, 2)
+        asyncio.run(self.check_messaging(nodes[1], nodes[0]))
 
         nodes[1].stop()
-        stranger = self.node({"find": find, "listen": "tcp:0:interface=127.0.0.1", "secret": "some other secret"})
+        stranger = self.create_node(
+            {"find": find, "listen": "tcp:0:interface=127.0.0.1", "secret": "some other secret"}
+        )
         stranger.start()
         stranger.wait_until(lambda: "different secrets" in stranger.log)
         self.assertEqual(linked(stranger), 0)
 
-    async def talk(self, first: NodeProcess, second: NodeProcess) -> None:
-        """A channel, a push and a procedure from one node to the other."""
+    async def check_messaging(self, first: NodeProcess, second: NodeProcess) -> None:
         async with await connect(first.tcp, user="ann") as ann, await connect(second.tcp, user="bob") as bob:
             events: asyncio.Queue[Any] = asyncio.Queue()
             pushes: asyncio.Queue[Any] = asyncio.Queue()
             await ann.subscribe("room", lambda event: events.put_nowait(event.value))
             ann.on_push("note", lambda push: pushes.put_nowait(push.value))
             await ann.register("add", lambda pull: sum(pull.value))
-            await known(ann, bob)
+            await wait_for_interest(ann, bob)
             published = await bob.publish("room", "hello")
             assert published is not None
             self.assertEqual(published.reached, 1)
@@ -89,7 +85,6 @@ class MeshTests(SynchronousTestCase):
             self.assertEqual([await events.get(), await pushes.get()], ["hello", "see you"])
 
     def test_nodes_find_each_other_by_multicast(self) -> None:
-        """With nothing but a secret; on one machine, in one network."""
         require("namespaces")
         network = faults_network.Network()
         self.addCleanup(network.close)
@@ -97,25 +92,24 @@ class MeshTests(SynchronousTestCase):
         for number in (1, 2):
             network.add(number)
             faults_network.run("ip", "-n", network.space(number), "route", "add", "default", "dev", "eth0")
-            node = self.node({}, log={"level": "debug"})
+            node = self.create_node({}, log={"level": "debug"})
             node.inside = partial(network.inside, number)
             node.socket = str(node.folder / "relay.sock")
             node.config["listeners"] = [{"name": "local", "address": f"unix:{node.socket}"}]
             nodes.append(node.start())
         for node in nodes:
             node.wait_until(partial(self.is_linked, node))
-        asyncio.run(self.find(nodes))
+        asyncio.run(self.check_publication(nodes))
 
     def is_linked(self, node: NodeProcess) -> bool:
-        """By its log: nobody here reaches its metrics."""
+        """Read the log, because the node's metrics are unreachable from outside its namespace."""
         return "linked to node" in node.log
 
-    async def find(self, nodes: list[NodeProcess]) -> None:
-        """A message from one network to the other."""
+    async def check_publication(self, nodes: list[NodeProcess]) -> None:
         first, second = (f"unix:{node.socket}" for node in nodes)
         async with await connect(first, user="ann") as ann, await connect(second, user="bob") as bob:
             events: asyncio.Queue[Any] = asyncio.Queue()
             await ann.subscribe("room", lambda event: events.put_nowait(event.value))
-            await known(ann, bob)
+            await wait_for_interest(ann, bob)
             await bob.publish("room", "hello")
             self.assertEqual(await events.get(), "hello")

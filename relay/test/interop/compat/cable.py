@@ -30,12 +30,12 @@ HEADS: Final = {
     PONG: (),
     CLOSE: (1,),
 }
-"""The bytes of each number before the properties; 0 is a text."""
+"""The width in bytes of each header field, by packet type. 0 means a text."""
 
 
 @attrs.frozen
 class Packet:
-    """``head``: version, user, client and password; a code; the kind; id and method; id and status."""
+    """A packet. Depending on its type, ``head`` holds the login, a code, a kind, or an ID with a method or status."""
 
     type: int
     head: tuple[int | str, ...] = ()
@@ -44,7 +44,6 @@ class Packet:
 
 
 def pack(packet: Packet) -> bytes:
-    """Its bytes."""
     parts = zip(HEADS[packet.type], packet.head, strict=True)
     body = b"".join(_text(each) if isinstance(each, str) else each.to_bytes(width) for width, each in parts)
     body += bytes([len(packet.properties)])
@@ -54,14 +53,13 @@ def pack(packet: Packet) -> bytes:
 
 
 def size(data: bytes) -> int | None:
-    """Of the first packet."""
+    """Return the size of the first packet in ``data``, or None if its header is incomplete."""
     if not data or len(data) < (header := 2 + (data[0] >> 2 & 3)):
         return None
     return header + int.from_bytes(bytes([data[0] & 3]) + data[1:header])
 
 
 def unpack(data: bytes) -> Packet:
-    """One whole packet."""
     cursor = Cursor(data[2 + (data[0] >> 2 & 3) :])
 
     def text() -> str:
@@ -73,32 +71,28 @@ def unpack(data: bytes) -> Packet:
 
 
 class Cable:
-    """On a connection."""
-
     def __init__(self, pipe: Pipe, user: str, client: str) -> None:
         self.pipe = pipe
         self.user = user
         self.client = client
 
     async def send(self, packet: Packet) -> None:
-        """One packet."""
         if isinstance(self.pipe, Datagrams):
             packet = attrs.evolve(packet, properties={**packet.properties, CLIENT: self.client})
         await self.pipe.send(pack(packet))
 
     async def receive(self) -> Packet:
-        """The next packet."""
         return unpack(await self.pipe.frame(size))
 
     async def connect(self, password: str) -> int | str:
-        """The code of CONNACK."""
+        """Log in, and return the CONNACK code."""
         await self.send(Packet(CONNECT, (1, self.user, self.client, password)))
         answer = await self.receive()
         assert answer.type == CONNACK, answer
         return answer.head[0]
 
     async def request(self, method: str, body: bytes, number: int = 0) -> tuple[int | str, bytes]:
-        """Status and body of the response, which has to be next."""
+        """Send a request, and return the status and body of the response, which must be the next packet."""
         await self.send(Packet(REQUEST, (number, method), payload=body))
         answer = await self.receive()
         assert (answer.type, answer.head[0]) == (RESPONSE, number), answer

@@ -17,28 +17,23 @@ HEARTBEAT: Final = 0x80
 
 
 class Frame(NamedTuple):
-    """Data."""
-
     route: int
     seq: int
     payload: bytes
 
 
 class Heartbeat(NamedTuple):
-    """A sign of life."""
-
     time_ns: int | None = None
 
 
 class Format(NamedTuple):
-    """What both sides are configured with."""
+    """The frame format, which both sides must agree on."""
 
     byte_order: Literal["big", "little"] = "big"
     route_bytes: int = 2
     seq_bytes: int = 2
 
     def pack(self, frame: Frame | Heartbeat) -> bytes:
-        """Its bytes."""
         if isinstance(frame, Heartbeat):
             rest = bytes([HEARTBEAT])
         else:
@@ -47,11 +42,10 @@ class Format(NamedTuple):
         return len(rest).to_bytes(4, self.byte_order) + rest
 
     def size(self, data: bytes) -> int | None:
-        """Of the first frame."""
+        """Return the size of the first frame in ``data``, or None if its header is incomplete."""
         return 4 + int.from_bytes(data[:4], self.byte_order) if len(data) >= 4 else None
 
     def unpack(self, data: bytes) -> Frame | Heartbeat:
-        """One whole frame."""
         if data[4] & HEARTBEAT:
             assert len(data) in (5, 13), data
             return Heartbeat(int.from_bytes(data[5:], self.byte_order, signed=True) if data[5:] else None)
@@ -63,22 +57,18 @@ class Format(NamedTuple):
 
 
 class Due:
-    """On a connection."""
-
     def __init__(self, pipe: Pipe, form: Format) -> None:
         self.pipe = pipe
         self.format = form
 
     async def send(self, frame: Frame | Heartbeat) -> None:
-        """One frame."""
         await self.pipe.send(self.format.pack(frame))
 
     async def receive(self) -> Frame | Heartbeat:
-        """The next frame."""
         return self.format.unpack(await self.pipe.frame(self.format.size))
 
     async def request(self, route: int, payload: bytes, seq: int = 1) -> bytes:
-        """The payload of the reply, which has to be next and have the same route and seq."""
+        """Send a request, and return the payload of the reply, which must be the next frame."""
         seq = seq if self.format.seq_bytes else 0
         await self.send(Frame(route, seq, payload))
         reply = await self.receive()

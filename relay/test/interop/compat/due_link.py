@@ -53,30 +53,29 @@ class Call(NamedTuple):
 
 
 def i64(number: int | str) -> bytes:
-    """The number of a connection or a user."""
+    """Encode a connection ID or user ID."""
     return int(number).to_bytes(8, signed=True)
 
 
 class Link:
-    """Who has dialled asks, the other answers."""
+    """A link on which the dialling side sends requests, and the other side replies."""
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
         self.seq = 0
 
     async def send(self, route: int, body: bytes, seq: int = 0, header: int = 0) -> None:
-        """One frame."""
         await self.pipe.send(_HEAD.pack(_HEAD.size - 4 + len(body), header, route, seq) + body)
 
     async def receive(self) -> Call:
-        """The next frame that is no heartbeat."""
+        """Return the next frame, skipping heartbeats."""
         while (data := await self.pipe.frame(_size)) == HEARTBEAT:
             continue
         _, header, route, seq = _HEAD.unpack_from(data)
         return Call(header, route, seq, data[_HEAD.size :])
 
     async def ask(self, route: int, body: bytes = b"") -> bytes:
-        """The body of the reply."""
+        """Send a request, and return the body of the reply."""
         self.seq += 1
         await self.send(route, body, self.seq)
         reply = await self.receive()
@@ -84,7 +83,7 @@ class Link:
         return reply.body
 
     async def serve(self) -> tuple[int, bytes]:
-        """Route and body of the next request, which is answered with OK."""
+        """Acknowledge the next request, and return its route and body."""
         call = await self.receive()
         if call.seq:
             await self.send(call.route, OK, call.seq)

@@ -21,7 +21,7 @@ PACK_BYTES_MAX: Final = 16_384
 
 @attrs.frozen
 class Packet:
-    """Its fields, in the order of the JSON."""
+    """A packet, with its fields in the order of the JSON."""
 
     mod: int
     seq: int
@@ -36,7 +36,7 @@ class Packet:
 
 
 def size(data: bytes) -> int | None:
-    """Of the first frame."""
+    """Return the size of the first frame in ``data``, or None if its header is incomplete."""
     if len(data) < 4:
         return None
     length = int.from_bytes(data[:4])
@@ -45,37 +45,30 @@ def size(data: bytes) -> int | None:
 
 
 def to_json(packet: Packet) -> bytes:
-    """Its pack."""
     fields = attrs.asdict(packet) | {"data": base64.b64encode(packet.data).decode()}
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
 class Fabrica:
-    """On a connection."""
-
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
 
     async def send_pack(self, pack: bytes) -> None:
-        """In a frame."""
         await self.pipe.send(counted(4, pack))
 
     async def receive_pack(self) -> bytes:
-        """That of the next frame."""
         return (await self.pipe.frame(size))[4:]
 
     async def send(self, packet: Packet) -> None:
-        """One packet."""
         await self.send_pack(to_json(packet))
 
     async def receive(self) -> Packet:
-        """The next packet."""
         fields = json.loads(await self.receive_pack())
         assert set(fields) == set(attrs.fields_dict(Packet)), fields
         return Packet(**fields | {"data": base64.b64decode(fields["data"] or "", validate=True)})
 
     async def request(self, packet: Packet) -> Packet:
-        """The reply, which has to be next and have the same module and seq."""
+        """Send a request, and return the reply, which must be the next packet."""
         await self.send(packet)
         reply = await self.receive()
         assert (reply.mod, reply.seq) == (packet.mod, packet.seq), reply

@@ -4,27 +4,24 @@ from __future__ import annotations
 
 
 class Cursor:
-    """Takes a frame apart, from its beginning; big-endian."""
+    """Reads big-endian fields from the start of a frame."""
 
     def __init__(self, data: bytes) -> None:
         self.rest = data
 
     def take(self, count: int) -> bytes:
-        """So many bytes."""
         assert count <= len(self.rest), f"{count} bytes are wanted of {self.rest[:40]!r}"
         taken, self.rest = self.rest[:count], self.rest[count:]
         return taken
 
     def number(self, width: int) -> int:
-        """Unsigned."""
         return int.from_bytes(self.take(width))
 
     def counted(self, width: int) -> bytes:
-        """Bytes after their count."""
+        """Read bytes that are prefixed with their length."""
         return self.take(self.number(width))
 
     def varint(self) -> int:
-        """LEB128."""
         value = shift = 0
         while (byte := self.number(1)) & 0x80:
             value |= (byte & 0x7F) << shift
@@ -33,12 +30,12 @@ class Cursor:
 
 
 def counted(width: int, data: bytes) -> bytes:
-    """Bytes after their count."""
+    """Prefix ``data`` with its length."""
     return len(data).to_bytes(width) + data
 
 
 def varint(value: int) -> bytes:
-    """LEB128, of the two's complement in 64 bits if it is negative."""
+    """Encode as LEB128. A negative value uses 64-bit two's complement."""
     value &= (1 << 64) - 1
     out = bytearray()
     while value > 0x7F:
@@ -48,7 +45,7 @@ def varint(value: int) -> bytes:
 
 
 def protobuf(fields: dict[int, int | bytes]) -> bytes:
-    """A message of proto3, which leaves out what is 0 or empty."""
+    """Encode a proto3 message, omitting fields that are 0 or empty."""
     return b"".join(
         varint(number << 3 | 2) + varint(len(value)) + value
         if isinstance(value, bytes)
@@ -59,7 +56,7 @@ def protobuf(fields: dict[int, int | bytes]) -> bytes:
 
 
 def fields_of(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
-    """The signed numbers and the bytes of a message of protobuf."""
+    """Decode a protobuf message into its signed integer fields and its byte fields."""
     cursor, numbers, strings = Cursor(message), {}, {}
     while cursor.rest:
         number, kind = divmod(cursor.varint(), 8)

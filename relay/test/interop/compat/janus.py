@@ -40,43 +40,41 @@ SKEW_S_MAX: Final = 5
 
 
 def pack(packet: Packet) -> bytes:
-    """As protobuf."""
     compress = len(packet.data) >= COMPRESS_FROM_BYTES
     numbers = {number: getattr(packet, name) for number, name in NUMBERS.items()}
     return protobuf({DATA: zlib.compress(packet.data, 1) if compress else packet.data, **numbers, COMPRESS: compress})
 
 
 def unpack(data: bytes) -> Packet:
-    """Of protobuf."""
     numbers, strings = fields_of(data)
     body = zlib.decompress(strings[DATA]) if numbers.get(COMPRESS) else strings.get(DATA, b"")
     return Packet(data=body, **{name: numbers.get(number, 0) for number, name in NUMBERS.items()})
 
 
 def seal(key: bytes, plain: bytes, nonce: bytes = b"") -> bytes:
-    """A pack, or a token."""
+    """Encrypt a pack or a token."""
     nonce = nonce or os.urandom(12)
     return nonce + AESGCM(key).encrypt(nonce, plain, None)
 
 
 def token_for(key: bytes, account: int, timeout: int, nonce: bytes = b"") -> bytes:
-    """What the account service gives a client of server 1."""
+    """Return the token that the account service would issue for server 1."""
     return base64.urlsafe_b64encode(seal(key, protobuf({3: account, 4: 1, 5: timeout}), nonce))
 
 
 def greeting(secret: X25519PrivateKey, signer: Ed25519PrivateKey, token: bytes, now: int) -> Packet:
-    """The client's handshake with server 1."""
+    """Return the client's handshake packet for server 1."""
     public = secret.public_key().public_bytes_raw()
     return Packet(SYSTEM, HANDSHAKE, data=protobuf({1: public, 2: signer.sign(public), 3: token, 4: 1, 5: now}))
 
 
-def is_since(told_s: float, since_s: float) -> bool:
-    """Whether a time that the server tells is between then and now, as exactly as Janus wants it."""
-    return since_s - SKEW_S_MAX <= told_s <= time.time() + SKEW_S_MAX
+def is_since(timestamp_s: float, since_s: float) -> bool:
+    """Return whether a server timestamp is between ``since_s`` and now, within the skew that Janus allows."""
+    return since_s - SKEW_S_MAX <= timestamp_s <= time.time() + SKEW_S_MAX
 
 
 class Janus(Fabrica):
-    """On a connection. ``server``: the key that it signs with; None where it does not encrypt."""
+    """A Janus client. ``server`` is the server's public signing key, or None if it does not encrypt."""
 
     def __init__(self, pipe: Pipe, signer: Ed25519PrivateKey, server: Ed25519PublicKey | None) -> None:
         super().__init__(pipe)
@@ -99,12 +97,10 @@ class Janus(Fabrica):
             self.key = secret.exchange(X25519PublicKey.from_public_bytes(strings[1]))
 
     async def send(self, packet: Packet) -> None:
-        """One packet, with the next index."""
         plain = pack(attrs.evolve(packet, index=self.index))
         self.index += 1
         await self.send_pack(seal(self.key, plain) if self.key else plain)
 
     async def receive(self) -> Packet:
-        """The next packet."""
         data = await self.receive_pack()
         return unpack(AESGCM(self.key).decrypt(data[:12], data[12:], None) if self.key else data)

@@ -43,21 +43,20 @@ Message = dict[str, Any]
 
 
 def pack(message: Message) -> bytes:
-    """Its frames."""
     text = json.dumps(BLANK | message, separators=(",", ":")).encode()
     pieces = [text[at : at + FRAGMENT_BYTES_MAX] for at in range(0, len(text), FRAGMENT_BYTES_MAX)]
     return b"".join(MORE + counted(3, each) for each in pieces[:-1]) + LAST + counted(3, pieces[-1])
 
 
 def register(node: str, token: str, now: int | str, nonce: int | str) -> Message:
-    """The first message of each side."""
+    """Return the message with which each side opens a link."""
     signed = f"{node}|{now}|{nonce}"
     signature = hmac.new(token.encode(), signed.encode(), "md5").hexdigest()
     return {"Type": REGISTER, "Data": f"{signed}|{signature}", "From": node}
 
 
 class Node:
-    """``neighbour``: the node at the other end."""
+    """A Majula node. ``neighbour`` is the name of the node at the other end."""
 
     def __init__(self, pipe: Pipe, name: str, token: str) -> None:
         self.pipe = pipe
@@ -68,7 +67,6 @@ class Node:
         self._unclaimed: list[Message] = []
 
     async def send_register(self) -> None:
-        """Begin."""
         await self.pipe.send(pack(register(self.name, self.token, int(time.time()), secrets.randbits(63))))
 
     async def join(self) -> None:
@@ -93,11 +91,11 @@ class Node:
         await self.next(COST_REQUEST)
 
     async def send(self, kind: int, data: Any, to: str = "", **more: Any) -> None:
-        """To one node; ``data`` that is no text goes as JSON."""
+        """Send to one node. ``data`` is encoded as JSON unless it is a string."""
         await self.flood(kind, data, **{"To": to or self.neighbour, "Route": self.neighbour, "TTL": 100, **more})
 
     async def flood(self, kind: int, data: Any, **more: Any) -> None:
-        """To all."""
+        """Send to all nodes."""
         message = {
             "Type": kind,
             "Data": data if isinstance(data, str) else json.dumps(data),
@@ -109,7 +107,7 @@ class Node:
         await self.pipe.send(pack(message | more))
 
     async def next(self, kind: int, wanted: Callable[[Message], bool] = lambda message: True) -> Message:
-        """The oldest such message that was not returned yet. Requests for the cost are answered meanwhile."""
+        """Return the oldest unclaimed message that matches, answering cost requests meanwhile."""
         for at in itertools.count():
             if at == len(self._unclaimed):
                 self._unclaimed.append(message := await self._read())
@@ -121,7 +119,6 @@ class Node:
         return self._unclaimed.pop(at)
 
     async def call(self, provider: str, fun: str, params: Any, to: str = "") -> Any:
-        """The data of the response."""
         number = next(self._numbers)
         await self.send(RPC_REQUEST, {"Fun": fun, "Params": params}, to, Entity=provider, InvokeId=number)
         response = await self.next(RPC_RESPONSE)
@@ -129,7 +126,7 @@ class Node:
         return json.loads(response["Data"])
 
     async def answer(self, provider: str, fun: str, params: Any, result: Any) -> Message:
-        """The next request has to be this one."""
+        """Check that the next request is this one, and respond with ``result``."""
         request = await self.next(RPC_REQUEST)
         assert (request["Entity"], json.loads(request["Data"])) == (provider, {"Fun": fun, "Params": params}), request
         assert request["To"] == request["Route"] == self.name, request
@@ -148,17 +145,15 @@ class Node:
 
 
 class Json:
-    """One object a message: the WebSocket API, and signaling."""
+    """Sends one JSON object per message, as the WebSocket API and signaling do."""
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
 
     async def send(self, **fields: Any) -> None:
-        """One object."""
         await self.pipe.send(json.dumps(fields).encode())
 
     async def receive(self) -> Any:
-        """The next one."""
         return json.loads(await self.pipe.piece())
 
 

@@ -22,61 +22,57 @@ from relay.wire.kcp import smux
 
 HOST: Final = "127.0.0.1"
 KCP: Final = KcpSettings(cipher="null", error_correction="10/3", profile="game")
-"""Cipher and error correction of the clients of all five."""
+"""The cipher and error correction that all the original clients use."""
 
 Size = Callable[[bytes], int | None]
-"""The size of the frame at the beginning of some bytes; None while they do not tell."""
+"""Returns the size of the first frame in some bytes, or None if more bytes are needed."""
 
 
 class Pipe:
-    """One connection. ``whole``: it carries messages, and each that arrives has to be exactly one frame."""
+    """A connection. If ``whole`` is set, it carries messages, and each must be exactly one frame."""
 
     whole = False
 
     def __init__(self) -> None:
         self._pieces: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._held = b""
+        self._buffer = b""
 
     async def send(self, data: bytes) -> None:
-        """Bytes of the stream, or one message."""
         raise NotImplementedError
 
     async def close(self) -> None:
-        """Leave."""
         raise NotImplementedError
 
     def arrived(self, piece: bytes | None) -> None:
-        """For the transport; None is the end."""
+        """Accept data from the transport. None means that the connection has closed."""
         self._pieces.put_nowait(piece)
 
     async def piece(self) -> bytes:
-        """What arrives next. Raises ``EOFError``."""
+        """Return the next data that arrives, or raise ``EOFError``."""
         piece = await self._pieces.get()
         if piece is None:
             self.arrived(None)
-            raise EOFError(f"the server closed the connection, {len(self._held)} bytes into a frame")
+            raise EOFError(f"the server closed the connection, {len(self._buffer)} bytes into a frame")
         return piece
 
     async def frame(self, size_of: Size) -> bytes:
-        """The next frame. Raises ``EOFError``."""
+        """Return the next frame, or raise ``EOFError``."""
         if self.whole:
             message = await self.piece()
             assert size_of(message) == len(message), f"not one frame: {message[:40].hex(' ')}"
             return message
-        while (size := size_of(self._held)) is None or size > len(self._held):
-            self._held += await self.piece()
-        found, self._held = self._held[:size], self._held[size:]
+        while (size := size_of(self._buffer)) is None or size > len(self._buffer):
+            self._buffer += await self.piece()
+        found, self._buffer = self._buffer[:size], self._buffer[size:]
         return found
 
     async def ended(self) -> None:
-        """Wait until the server closes; nothing may come before."""
-        more = self._held or await self._pieces.get()
+        """Wait until the server closes the connection, and check that it sends nothing first."""
+        more = self._buffer or await self._pieces.get()
         assert more is None, f"instead of the end: {more[:40].hex(' ')}"
 
 
 class Socket(Pipe, asyncio.Protocol):
-    """TCP, with or without TLS."""
-
     transport: Any
 
     def connection_made(self, transport: Any) -> None:
@@ -96,8 +92,6 @@ class Socket(Pipe, asyncio.Protocol):
 
 
 class Datagrams(Pipe, asyncio.DatagramProtocol):
-    """UDP."""
-
     whole = True
     transport: Any
 
@@ -115,8 +109,6 @@ class Datagrams(Pipe, asyncio.DatagramProtocol):
 
 
 class WebSocket(Pipe):
-    """Messages that are all binary, or all text."""
-
     whole = True
 
     def __init__(self, connection: Any, text: bool) -> None:
@@ -145,7 +137,7 @@ class WebSocket(Pipe):
 
 
 class Kcp(Pipe, asyncio.DatagramProtocol):
-    """A session of KCP, which has no end that the other side would see."""
+    """A KCP session. The peer cannot see when it closes."""
 
     def connection_made(self, transport: Any) -> None:
         def send(datagrams: Sequence[bytes]) -> None:
@@ -174,10 +166,10 @@ class Kcp(Pipe, asyncio.DatagramProtocol):
         self.arrived(data)
 
     def reached(self) -> None:
-        """The server has answered."""
+        pass
 
     def writable(self, yes: bool) -> None:
-        """The session queues what it is given."""
+        pass
 
     def lost(self, reason: str) -> None:
         self.arrived(None)
@@ -192,14 +184,12 @@ class Smux(Kcp):
         self.streams: dict[int, Stream] = {}
 
     def open(self) -> Stream:
-        """One more."""
         stream = Stream(self, self.mux.open())
         self.streams[stream.number] = stream
         self.flush()
         return stream
 
     def flush(self) -> None:
-        """Send what smux has to say."""
         output, self.mux.output = self.mux.output, []
         for each in output:
             self.connection.write(each)
@@ -215,8 +205,6 @@ class Smux(Kcp):
 
 
 class Stream(Pipe):
-    """A stream of smux."""
-
     def __init__(self, session: Smux, number: int) -> None:
         super().__init__()
         self.session = session
@@ -266,12 +254,10 @@ class _QuicEvents(QuicConnectionProtocol):
 
 
 async def tcp(port: int, tls: ssl.SSLContext | None = None) -> Pipe:
-    """TCP or TLS."""
     return (await asyncio.get_running_loop().create_connection(Socket, HOST, port, ssl=tls))[1]
 
 
 async def datagrams(port: int, kind: Callable[[], Any] = Datagrams) -> Any:
-    """UDP, or ``Kcp`` or ``Smux`` on it."""
     return (await asyncio.get_running_loop().create_datagram_endpoint(kind, remote_addr=(HOST, port)))[1]
 
 
@@ -283,7 +269,6 @@ async def websocket(
     origin: str = "",
     text: bool = False,
 ) -> Pipe:
-    """WebSocket; the server has to answer with the same subprotocol."""
     opening: Awaitable[Any] = connect(
         f"{'wss' if tls else 'ws'}://{HOST}:{port}{path}",
         ssl=tls,
@@ -300,7 +285,7 @@ async def websocket(
 
 
 async def quic(port: int, certificate: str) -> Pipe:
-    """QUIC without ALPN, as the clients of Cable and erpc have it."""
+    """Connect without ALPN, as the Cable and erpc clients do."""
     configuration = QuicConfiguration(is_client=True, server_name=HOST, cafile=certificate)
     pipe = Quic(QuicConnection(configuration=configuration))
     loop = asyncio.get_running_loop()

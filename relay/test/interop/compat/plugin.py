@@ -11,8 +11,6 @@ from relay.interfaces import INode, IRelayPlugin
 
 @implementer(IRelayPlugin)
 class Five:
-    """The plugin."""
-
     name = "five"
     node: INode
 
@@ -24,8 +22,6 @@ class Five:
 
 
 class Home:
-    """``group.home``."""
-
     prefix = "group"
 
     def __init__(self, plugin: Five) -> None:
@@ -34,7 +30,7 @@ class Home:
     @alias("fabrica.1.0")
     @alias("fabrica.auth")
     def login(self, ctx: Context, words: bytes) -> bytes:
-        """``USER CHANNEL …``"""
+        """Log in with a body of the form ``USER CHANNEL ...``."""
         if not words:
             raise Denied("no user")
         user, *channels = words.decode().split()
@@ -48,5 +44,4 @@ class Home:
     @alias("fabrica.pack")
     @alias("janus.2.0")
     def test(self, body: bytes) -> bytes:
-        """The same."""
         return body

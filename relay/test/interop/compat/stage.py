@@ -25,22 +25,24 @@ from relay.test.support.fixtures.token import SECRET
 
 API_KEY: Final = "the-key-of-the-back-ends-in-this-test"
 SCENARIO_S: Final = 120.0
-PATIENCE_S: Final = 600.0
-"""For the time-outs of node and clients that no scenario is about: a machine that stalls must not reach them."""
-BELOW: Final[dict[str, dict[str, Any]]] = {
+LONG_TIMEOUT_S: Final = 600.0
+"""The value for timeouts that no scenario tests. A stalled host must not reach it."""
+DATAGRAM_SETTINGS: Final[dict[str, dict[str, Any]]] = {
     "UDP": {"transport": "udp"},
     "QUIC": {"transport": "quic"},
     "KCP": {"transport": "kcp", "kcp": {"cipher": "null", "smux": False, "error_correction": "off"}},
     "KCP, smux": {"transport": "kcp", "kcp": {"cipher": "null", "error_correction": "10/3"}},
 }
-"""The listeners on datagrams, as the manual has them."""
+"""The settings of the datagram listeners, as in the manual."""
 SECURE: Final = ("TLS", "WebSocket, TLS", "QUIC")
 
 
 @attrs.define(eq=False)
-class Way:
-    """A listener. ``options``: its section for the dialect; ``more``: its other settings. Without
-    ``listens`` it is a port that another section of the configuration names."""
+class ListenerSpec:
+    """A listener, with the dialect's section in ``options`` and its other settings in ``more``.
+
+    If ``listens`` is false, it is only a port that another section of the configuration uses.
+    """
 
     dialect: str
     transport: str
@@ -52,13 +54,11 @@ class Way:
 
     @property
     def port(self) -> int:
-        """Chosen when it is first asked for."""
         self._port = self._port or free_port()
         return self._port
 
     def listener(self, tls: dict[str, str]) -> dict[str, Any]:
-        """Its configuration."""
-        below = BELOW.get(self.transport, {})
+        below = DATAGRAM_SETTINGS.get(self.transport, {})
         return {
             "address": f"udp:{HOST}:{self.port}" if below else f"tcp:{self.port}:interface={HOST}",
             "protocols": [self.dialect, *(["websocket"] if "WebSocket" in self.transport else [])],
@@ -69,14 +69,14 @@ class Way:
         }
 
 
-Scenario = Callable[["Stage", Way], Awaitable[None]]
+Scenario = Callable[["Stage", ListenerSpec], Awaitable[None]]
 
 
 @attrs.frozen
 class Row:
-    """A scenario on a listener."""
+    """One scenario on one listener."""
 
-    way: Way
+    way: ListenerSpec
     scenario: Scenario
 
     @property
@@ -85,31 +85,29 @@ class Row:
         return (self.scenario.__doc__ or "").splitlines()[0].rstrip(".")
 
 
-def rows(ways: Iterable[Way], *scenarios: Scenario) -> list[Row]:
-    """Each scenario on each listener."""
+def rows(ways: Iterable[ListenerSpec], *scenarios: Scenario) -> list[Row]:
     return [Row(way, each) for way in ways for each in scenarios]
 
 
-def same(got: object, wanted: object) -> None:
-    """Raises ``AssertionError`` with both."""
+def assert_equal(got: object, wanted: object) -> None:
     if got != wanted:
         raise AssertionError(f"got {got!r:.400}, wanted {wanted!r:.400}")
 
 
 async def failure(action: Awaitable[object]) -> BaseException:
-    """What it raises; it has to."""
+    """Return the exception that ``action`` must raise."""
     (outcome,) = await asyncio.gather(action, return_exceptions=True)
     assert isinstance(outcome, BaseException), f"no error, but {outcome!r}"
     return outcome
 
 
 def token(user: str, *channels: str) -> str:
-    """With which a user logs in, as a member of these channels."""
+    """Return a token that logs ``user`` in and subscribes to ``channels``."""
     return jwt.encode({"sub": user, "subscriptions": list(channels)}, SECRET, "HS256")
 
 
 class Stage(contextlib.AsyncExitStack):
-    """For one scenario. ``url``: of relay's own protocol; ``certificate``: the file of the node's."""
+    """Opens one scenario's connections, and closes them afterwards. ``url`` is for relay's own protocol."""
 
     _numbers = itertools.count(1000)
 
@@ -118,32 +116,33 @@ class Stage(contextlib.AsyncExitStack):
         self.url = url
         self.certificate = certificate
         self._tls = tls
-        self._smux: dict[Way, pipes.Smux] = {}
+        self._smux: dict[ListenerSpec, pipes.Smux] = {}
 
-    def name(self) -> str:
-        """For a user or a channel that no other scenario has; a number, as Janus' users are."""
+    def unique_name(self) -> str:
+        """Return a unique user or channel name. It is numeric, because Janus requires that of users."""
         return str(next(self._numbers))
 
-    async def own(self, user: str = "") -> Any:
-        """relay's Python client."""
-        options = ClientOptions(connect_timeout_s=PATIENCE_S, request_timeout_s=PATIENCE_S, close_timeout_s=SCENARIO_S)
+    async def relay_client(self, user: str = "") -> Any:
+        options = ClientOptions(
+            connect_timeout_s=LONG_TIMEOUT_S, request_timeout_s=LONG_TIMEOUT_S, close_timeout_s=SCENARIO_S
+        )
         return await self.enter_async_context(await connect(self.url, user=user or self.name(), options=options))
 
     async def provider(self, name: str, answer: Callable[[Event], Any] = lambda pull: pull.body[::-1]) -> Any:
-        """relay's client provides a procedure, which reverses bodies; a queue of what it gets."""
+        """Register a procedure, which by default reverses the body. Return a queue of its calls and pushes."""
         asked: asyncio.Queue[Event] = asyncio.Queue()
 
         def handle(pull: Event) -> Any:
             asked.put_nowait(pull)
             return answer(pull)
 
-        own = await self.own()
+        own = await self.relay_client()
         await own.register(name, handle)
         own.on_push(name, asked.put_nowait)
         return asked
 
-    async def pipe(self, way: Way, **websocket: Any) -> Pipe:
-        """A connection; the streams of smux are all of one session."""
+    async def pipe(self, way: ListenerSpec, **websocket: Any) -> Pipe:
+        """Open a connection. All smux streams to one listener share a session."""
         tls = self._tls if way.transport in SECURE else None
         if way.transport == "KCP, smux":
             if way not in self._smux:
@@ -152,7 +151,7 @@ class Stage(contextlib.AsyncExitStack):
             pipe: Pipe = self._smux[way].open()
         elif way.transport == "QUIC":
             pipe = await pipes.quic(way.port, self.certificate)
-        elif way.transport in BELOW:
+        elif way.transport in DATAGRAM_SETTINGS:
             pipe = await pipes.datagrams(way.port, pipes.Kcp if way.transport == "KCP" else pipes.Datagrams)
         elif "WebSocket" in way.transport:
             pipe = await pipes.websocket(way.port, tls, **websocket)
@@ -162,9 +161,9 @@ class Stage(contextlib.AsyncExitStack):
         return pipe
 
     async def http(
-        self, way: Way, path: str, body: Any = None, headers: dict[str, str] | None = None, key: bool = True
+        self, way: ListenerSpec, path: str, body: Any = None, headers: dict[str, str] | None = None, key: bool = True
     ) -> Any:
-        """Status and answer of a GET, or of a POST of bytes or JSON."""
+        """Return the status and body of the response to a GET, or to a POST of bytes or JSON."""
         fields = ({"X-API-Key": API_KEY} if key else {}) | (headers or {})
         if isinstance(body, dict):
             body, fields["Content-Type"] = json.dumps(body).encode(), "application/json"

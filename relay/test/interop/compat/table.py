@@ -30,7 +30,7 @@ from relay.test.interop.compat import (
     with_teleport,
 )
 from relay.test.interop.compat.pipes import HOST
-from relay.test.interop.compat.stage import API_KEY, PATIENCE_S, SCENARIO_S, Row, Stage
+from relay.test.interop.compat.stage import API_KEY, LONG_TIMEOUT_S, SCENARIO_S, Row, Stage
 from relay.test.interop.run import build, go, go_version
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.servers.node_process import NodeProcess
@@ -44,20 +44,20 @@ ROWS: Final = [
     *with_majula.ROWS,
     *with_majula_api.ROWS,
 ]
-"""Those of the one node that need no Go."""
+"""The rows for the first node that do not need Go."""
 SECOND_ROWS: Final = [*with_due_cluster.GATE_ROWS, *with_majula_api.CLUSTER_ROWS]
-"""Those of a second node: it is a gate among those of due where the first is a node, and a cluster of one."""
+"""The rows for the second node, which is a due gate and a cluster of one."""
 GO_MIN: Final = (1, 25)
 
 
 @contextlib.contextmanager
 def serving(second: bool = False) -> Iterator[NodeProcess]:
-    """The node of ``ROWS``, or that of ``SECOND_ROWS``."""
+    """Run the node for ``ROWS``, or the one for ``SECOND_ROWS``."""
     user, password = with_teleport.PASSWORD
     auth = {
         "order": ["static", "jwt", "anonymous"],
         "anonymous": {"names": True},
-        "allow_anonymous": True,  # the clients of a gate count as on other machines
+        "allow_anonymous": True,  # a gate's clients count as remote
         "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
         "janus": {"key": with_fabrica.ACCOUNT_KEY.decode()},
@@ -66,8 +66,8 @@ def serving(second: bool = False) -> Iterator[NodeProcess]:
     node = NodeProcess(
         {"auth": auth, "api": {"keys": [key]}, "handlers": {"plugins": ["relay.test.interop.compat.plugin:Five"]}}
     )
-    node.config["timing"] |= {"handshake_timeout_s": PATIENCE_S, "heartbeat_s": PATIENCE_S}
-    node.config["limits"] = {"deadline_s_default": PATIENCE_S}
+    node.config["timing"] |= {"handshake_timeout_s": LONG_TIMEOUT_S, "heartbeat_s": LONG_TIMEOUT_S}
+    node.config["limits"] = {"deadline_s_default": LONG_TIMEOUT_S}
     try:
         tls = dict(zip(("certificate", "key"), make_certificate(str(node.folder)), strict=True))
         if second:
@@ -87,7 +87,7 @@ def serving(second: bool = False) -> Iterator[NodeProcess]:
 
 
 def outcomes(node: NodeProcess, rows: list[Row]) -> Iterator[tuple[Row, str]]:
-    """Each row, with what was wrong. One after the other, as some send to all."""
+    """Yield each row with its problem, or with "". Rows run one at a time, because some of them broadcast."""
     certificate = str(node.folder / "certificate.pem")
     tls = ssl.create_default_context(cafile=certificate)
 
@@ -100,13 +100,13 @@ def outcomes(node: NodeProcess, rows: list[Row]) -> Iterator[tuple[Row, str]]:
             try:
                 runner.run(play(row))
             except Exception as error:  # noqa: BLE001  # whatever it is, it is this row's result
-                yield row, _told(error)
+                yield row, _describe_error(error)
             else:
                 yield row, ""
 
 
-def _told(error: BaseException) -> str:
-    """The error, and the lines of ours at which it came; for a time-out those that were waiting."""
+def _describe_error(error: BaseException) -> str:
+    """Format an error with the scenario's lines from its traceback. For a timeout, use the lines that were waiting."""
     source = (error.__cause__ or error) if isinstance(error, TimeoutError) else error
     frames = traceback.extract_tb(source.__traceback__)
     places = [f"{Path(each.filename).name}:{each.lineno}: {each.line}" for each in frames]
@@ -114,12 +114,12 @@ def _told(error: BaseException) -> str:
 
 
 def line(row: Row) -> str:
-    """Its first columns."""
+    """Format the columns that identify a row."""
     return f"{row.way.dialect:9} {row.way.transport:14} {row.way.variant:24} {row.feature:80}"
 
 
 def table(only: str = "") -> int:
-    """Print the rows that have ``only`` in their line."""
+    """Run and print the rows whose line contains ``only``, and return the exit status."""
     compiler = go()
     with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
     every = *ROWS, *(with_go.ROWS if with_compiler else ()), *SECOND_ROWS
@@ -127,9 +127,9 @@ def table(only: str = "") -> int:
     if compiler is not None and any(each in with_go.ROWS for each in rows):
         build(compiler, "five")
     print(f"{'dialect':9} {'transport':14} {'variant':24} {'feature':80} right")
-    for second, its in itertools.groupby(rows, lambda row: row in SECOND_ROWS):
+    for second, node_rows in itertools.groupby(rows, lambda row: row in SECOND_ROWS):
         with serving(second) as node:
-            for row, problem in outcomes(node, list(its)):
+            for row, problem in outcomes(node, list(node_rows)):
                 print(line(row), f"NO\n{problem}" if problem else "yes", flush=True)
                 wrong += bool(problem)
     for dialect, reason in with_go.NOT_TRIED.items():

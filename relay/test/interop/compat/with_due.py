@@ -11,7 +11,7 @@ from relay.client.events import Answer
 from relay.test.interop.compat import with_teleport
 from relay.test.interop.compat.due import Due, Format, Frame, Heartbeat
 from relay.test.interop.compat.janus import is_since
-from relay.test.interop.compat.stage import Stage, Way, rows, same
+from relay.test.interop.compat.stage import ListenerSpec, Stage, assert_equal, rows
 from relay.test.interop.compat.teleport import PUSH
 
 LOGIN, ECHO, MOVE, CHAT, TABLE, CABLE = 1, 2, 3, 4, 5, 6
@@ -24,8 +24,8 @@ ROUTES: Final = [
 ]
 
 
-def _way(transport: str, variant: str = "", **options: Any) -> Way:
-    return Way("due", transport, variant, {"routes": ROUTES, "heartbeat_s": 600, **options})
+def _way(transport: str, variant: str = "", **options: Any) -> ListenerSpec:
+    return ListenerSpec("due", transport, variant, {"routes": ROUTES, "heartbeat_s": 600, **options})
 
 
 TRANSPORTS: Final = [_way(each) for each in ("TCP", "TLS", "WebSocket", "WebSocket, TLS", "KCP")]
@@ -42,115 +42,115 @@ TICKING: Final = _way("TCP", "tick", heartbeat="tick", heartbeat_s=1, heartbeat_
 IMPATIENT: Final = _way("TCP", "interval 0.02 s", heartbeat_s=0.02)
 
 
-def format_of(way: Way) -> Format:
-    """What its clients are configured with."""
+def format_of(way: ListenerSpec) -> Format:
+    """Return the frame format of a listener."""
     return Format(**{key: value for key, value in way.options.items() if key in Format._fields})
 
 
-async def player(stage: Stage, way: Way, *words: str) -> Due:
-    """A client; logged in, if there are ``words``: the user and its channels."""
+async def player(stage: Stage, way: ListenerSpec, *words: str) -> Due:
+    """Return a client. If ``words`` gives a user and channels, log it in."""
     client = Due(await stage.pipe(way), format_of(way))
     if words:
-        same(await client.request(LOGIN, " ".join(words).encode()), b"auth success")
+        assert_equal(await client.request(LOGIN, " ".join(words).encode()), b"auth success")
     return client
 
 
-async def requests(stage: Stage, way: Way) -> None:
+async def requests(stage: Stage, way: ListenerSpec) -> None:
     """Request to a handler and to relay's client; 100 at once."""
     client = await player(stage, way)
-    same(await client.request(ECHO, b""), b"")
+    assert_equal(await client.request(ECHO, b""), b"")
     await stage.provider("due.7")
     payload = bytes(range(250)) * 20
-    same(await client.request(7, payload), payload[::-1])
+    assert_equal(await client.request(7, payload), payload[::-1])
     sent = [Frame(ECHO, each, b"%d" % each) for each in range(100)]
     for each in sent:
         await client.send(each)
-    same([await client.receive() for _ in sent], sent)
+    assert_equal([await client.receive() for _ in sent], sent)
 
 
-async def long_reply(stage: Stage, way: Way) -> None:
+async def long_reply(stage: Stage, way: ListenerSpec) -> None:
     """A short first request with a long reply."""
     await stage.provider("due.8", lambda pull: bytes(5000))
-    same(await (await player(stage, way)).request(8, b""), bytes(5000))
+    assert_equal(await (await player(stage, way)).request(8, b""), bytes(5000))
 
 
-async def extremes(stage: Stage, way: Way) -> None:
+async def extremes(stage: Stage, way: ListenerSpec) -> None:
     """Least and greatest route and seq; heartbeat."""
-    client, own = await player(stage, way), await stage.own()
+    client, own = await player(stage, way), await stage.relay_client()
     routes, seqs = (1 << 8 * each >> 1 for each in client.format[1:])
     for route, seq in ((-routes, seqs - 1), (routes - 1, -seqs)):
         await own.register(f"due.{route}", lambda pull: pull.body[::-1])
-        same(await client.request(route, b"hi", seq), b"ih")
+        assert_equal(await client.request(route, b"hi", seq), b"ih")
     await client.send(Heartbeat())
-    same(await client.receive(), Heartbeat())
+    assert_equal(await client.receive(), Heartbeat())
 
 
-async def pushes(stage: Stage, way: Way) -> None:
+async def pushes(stage: Stage, way: ListenerSpec) -> None:
     """Login by a handler; pushes and channels with relay's client."""
-    user, own = stage.name(), await stage.own()
+    user, own = stage.unique_name(), await stage.relay_client()
     client = await player(stage, way, user, "lobby.chat")
     await own.push("due.9", b"\xff", user=user)
-    same(await client.receive(), Frame(9, 0, b"\xff"))
+    assert_equal(await client.receive(), Frame(9, 0, b"\xff"))
     await own.push("any.name", b"a", user=user, metadata={"due.route": "11", "due.seq": "-3"})
-    same(await client.receive(), Frame(11, -3, b"a"))
+    assert_equal(await client.receive(), Frame(11, -3, b"a"))
     await own.publish("lobby.chat", b"hello")
-    same(await client.receive(), Frame(CHAT, 0, b"hello"))
+    assert_equal(await client.receive(), Frame(CHAT, 0, b"hello"))
     moves, chat = await stage.provider("arena.move"), await own.subscribe("lobby.chat")
     await client.send(Frame(MOVE, 0, b"left"))
     await client.send(Frame(CHAT, 0, b"hi"))
     for event, body in ((await moves.get(), b"left"), (await anext(aiter(chat)), b"hi")):
-        same((event.sender_user, event.body), (user, body))
+        assert_equal((event.sender_user, event.body), (user, body))
 
 
-async def answers(stage: Stage, way: Way) -> None:
+async def answers(stage: Stage, way: ListenerSpec) -> None:
     """Reply on another route, and in parts; no answer to an unknown route."""
 
     async def parts(pull: Any) -> Any:
         yield b"one"
         yield b"two"
 
-    client, own = await player(stage, way), await stage.own()
+    client, own = await player(stage, way), await stage.relay_client()
     await own.register("due.12", lambda pull: Answer(b"there", metadata={"due.route": "13"}))
     await own.register("due.14", parts)
     await client.send(Frame(99, 1, b""))
     await client.send(Frame(12, 2, b""))
-    same(await client.receive(), Frame(13, 2, b"there"))
+    assert_equal(await client.receive(), Frame(13, 2, b"there"))
     await client.send(Frame(14, 3, b""))
-    same([await client.receive() for _ in range(3)], [Frame(14, 3, each) for each in (b"one", b"two", b"")])
+    assert_equal([await client.receive() for _ in range(3)], [Frame(14, 3, each) for each in (b"one", b"two", b"")])
 
 
-async def stateful(stage: Stage, way: Way) -> None:
+async def stateful(stage: Stage, way: ListenerSpec) -> None:
     """A stateful route goes to the provider that has bound the user."""
-    users = stage.name(), stage.name()
+    users = stage.unique_name(), stage.unique_name()
     for user in users:
-        own = await stage.own()
+        own = await stage.relay_client()
         await own.register("table.play", lambda pull, user=user: user.encode(), policy="round_robin")
         await own.pull("$route.bind", {"procedure": "table.play", "key": user})
     for user in users:
         client = await player(stage, way)
         await client.send(Frame(TABLE, 9, b"before the login"))
         await client.request(LOGIN, user.encode())
-        same([await client.request(TABLE, b"") for _ in range(3)], [user.encode()] * 3)
+        assert_equal([await client.request(TABLE, b"") for _ in range(3)], [user.encode()] * 3)
 
 
-async def meets_teleport(stage: Stage, way: Way) -> None:
+async def meets_teleport(stage: Stage, way: ListenerSpec) -> None:
     """Request to a peer of Teleport, and a push from it."""
-    user = stage.name()
+    user = stage.unique_name()
     client, peer = await player(stage, way, user), await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
     got, _ = await asyncio.gather(client.request(50, b"ask"), with_teleport.answer_one(peer, "/due/50", b"ask", b"so"))
-    same(got, b"so")
+    assert_equal(got, b"so")
     await peer.send(PUSH, "/due/51", b"[1]", metadata={"relay.user": user})
-    same(await client.receive(), Frame(51, 0, b"[1]"))
+    assert_equal(await client.receive(), Frame(51, 0, b"[1]"))
 
 
-async def timed(stage: Stage, way: Way) -> None:
+async def timed(stage: Stage, way: ListenerSpec) -> None:
     """The heartbeat has the time in nanoseconds."""
     client, before = await player(stage, way), time.time()
     await client.send(Heartbeat())
     assert is_since(told_s := _time_of(await client.receive()), before), told_s
 
 
-async def ticks(stage: Stage, way: Way) -> None:
+async def ticks(stage: Stage, way: ListenerSpec) -> None:
     """The server sends heartbeats by itself, and answers none."""
     before, client = time.time(), await player(stage, way)
     await client.send(Heartbeat())
@@ -158,7 +158,7 @@ async def ticks(stage: Stage, way: Way) -> None:
     assert waited_s > way.options["heartbeat_s"] / 4, f"an answer, after {waited_s} s"
 
 
-async def silent(stage: Stage, way: Way) -> None:
+async def silent(stage: Stage, way: ListenerSpec) -> None:
     """A silent client is closed."""
     await (await player(stage, way)).pipe.ended()
 

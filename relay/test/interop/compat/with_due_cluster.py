@@ -5,69 +5,74 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from relay.test.interop.compat import due_link as its
+from relay.test.interop.compat import due_link as protocol
 from relay.test.interop.compat import pipes, with_cable, with_due
 from relay.test.interop.compat.cable import MESSAGE, USER, Packet
 from relay.test.interop.compat.due import Format, Frame
 from relay.test.interop.compat.due_link import OK, Link, i64
 from relay.test.interop.compat.pipes import HOST
-from relay.test.interop.compat.stage import PATIENCE_S, Stage, Way, rows, same
+from relay.test.interop.compat.stage import LONG_TIMEOUT_S, ListenerSpec, Stage, assert_equal, rows
 
-AS_NODE: Final = Way("due", "link, TCP", "relay as node", listens=False)
-AS_GATE: Final = Way("due", "link, TCP", "relay as gate", listens=False)
-OTHER: Final = Way("due", "link, TCP", listens=False)
+AS_NODE: Final = ListenerSpec("due", "link, TCP", "relay as node", listens=False)
+AS_GATE: Final = ListenerSpec("due", "link, TCP", "relay as gate", listens=False)
+OTHER: Final = ListenerSpec("due", "link, TCP", listens=False)
 """Where the gate or node of the scenario listens."""
 ROUTE: Final = 60
 
 pack = Format().pack
 
 
-def section(way: Way) -> dict[str, Any]:
-    """``due_cluster``."""
+def section(way: ListenerSpec) -> dict[str, Any]:
+    """Return the ``due_cluster`` settings."""
     ours, other = {"id": "relay", "address": f"{HOST}:{way.port}"}, {"id": "other", "address": f"{HOST}:{OTHER.port}"}
-    waits = {"connect_s": PATIENCE_S, "heartbeat_s": PATIENCE_S}
+    waits = {"connect_s": LONG_TIMEOUT_S, "heartbeat_s": LONG_TIMEOUT_S}
     if way is AS_GATE:
         return ours | waits | {"role": "gate", "peers": [other | {"routes": [ROUTE]}]}
     return ours | waits | {"role": "node", "peers": [other], "clients": {"routes": with_due.ROUTES}}
 
 
-class Other:
-    """A gate or a node of due. ``asks``: its link to relay; ``asked``: what comes on the links from relay."""
+class DuePeer:
+    """Plays a due gate or node. ``link`` is its link to relay, and ``requests`` has what relay sends to it."""
 
-    asks: Link
+    link: Link
 
     def __init__(self) -> None:
-        self.asked: asyncio.Queue[tuple[int, bytes] | BaseException] = asyncio.Queue()
+        self.requests: asyncio.Queue[tuple[int, bytes] | BaseException] = asyncio.Queue()
         self._serving: list[tuple[pipes.Socket, asyncio.Task[None]]] = []
 
-    async def start(self, stage: Stage, way: Way) -> Other:
+    async def start(self, stage: Stage, way: ListenerSpec) -> DuePeer:
         """Listen, and dial."""
         server = await asyncio.get_running_loop().create_server(lambda: self._accept(way), HOST, OTHER.port)
         stage.push_async_callback(self._stop, server)
-        self.asks = Link(await stage.pipe(way))
-        same(await self.asks.ask(its.HANDSHAKE, (its.NODE if way is AS_GATE else its.GATE) + b"other"), OK)
-        await self.asks.pipe.send(its.HEARTBEAT)
+        self.link = Link(await stage.pipe(way))
+        assert_equal(
+            await self.link.ask(protocol.HANDSHAKE, (protocol.NODE if way is AS_GATE else protocol.GATE) + b"other"), OK
+        )
+        await self.link.pipe.send(protocol.HEARTBEAT)
         return self
 
     async def next(self) -> tuple[int, bytes]:
         """Route and body of relay's next request."""
-        found = await self.asked.get()
+        found = await self.requests.get()
         if isinstance(found, BaseException):
             raise found
         return found
 
-    def _accept(self, way: Way) -> pipes.Socket:
+    def _accept(self, way: ListenerSpec) -> pipes.Socket:
         pipe = pipes.Socket()
         self._serving.append((pipe, asyncio.create_task(self._serve(Link(pipe), way))))
         return pipe
 
-    async def _serve(self, link: Link, way: Way) -> None:
+    async def _serve(self, link: Link, way: ListenerSpec) -> None:
         try:
-            same(await link.serve(), (its.HANDSHAKE, (its.GATE if way is AS_GATE else its.NODE) + b"relay"))
+            assert_equal(
+                await link.serve(),
+                (protocol.HANDSHAKE, (protocol.GATE if way is AS_GATE else protocol.NODE) + b"relay"),
+            )
             while True:
-                self.asked.put_nowait(await link.serve())
+                self.requests.put_nowait(await link.serve())
         except (AssertionError, EOFError) as error:
-            self.asked.put_nowait(error)
+            self.requests.put_nowait(error)
 
     async def _stop(self, server: asyncio.Server) -> None:
         server.close()
@@ -76,79 +81,82 @@ class Other:
             await pipe.close()
 
 
-async def behind_a_gate(stage: Stage, way: Way) -> None:
+async def behind_a_gate(stage: Stage, way: ListenerSpec) -> None:
     """Deliver, push, bind, disconnect; with relay's client and one of Cable."""
-    gate, user, cid = await Other().start(stage, way), stage.name(), i64(5)
+    gate, user, cid = await DuePeer().start(stage, way), stage.unique_name(), i64(5)
 
     async def deliver(uid: int | str, frame: Frame) -> None:
-        await gate.asks.send(its.DELIVER, cid + i64(uid) + pack(frame))
+        await gate.link.send(protocol.DELIVER, cid + i64(uid) + pack(frame))
 
     async def pushed(frame: Frame) -> None:
-        same(await gate.next(), (its.PUSH, its.CONNECTION + cid + pack(frame)))
+        assert_equal(await gate.next(), (protocol.PUSH, protocol.CONNECTION + cid + pack(frame)))
 
-    same(await gate.asks.ask(its.GET_STATE), OK + b"\1")
-    await gate.asks.send(its.TRIGGER, its.CONNECTED + cid)
+    assert_equal(await gate.link.ask(protocol.GET_STATE), OK + b"\1")
+    await gate.link.send(protocol.TRIGGER, protocol.CONNECTED + cid)
     await deliver(0, Frame(with_due.ECHO, 1, b"hello"))
     await pushed(Frame(with_due.ECHO, 1, b"hello"))
     await deliver(0, Frame(with_due.LOGIN, 2, user.encode()))
-    bound = (its.BIND, cid + i64(user)), (its.PUSH, its.CONNECTION + cid + pack(Frame(1, 2, b"auth success")))
-    same((await gate.next(), await gate.next()), bound)
+    bound = (
+        (protocol.BIND, cid + i64(user)),
+        (protocol.PUSH, protocol.CONNECTION + cid + pack(Frame(1, 2, b"auth success"))),
+    )
+    assert_equal((await gate.next(), await gate.next()), bound)
     asked = await stage.provider("table.play")
     await deliver(user, Frame(with_due.TABLE, 3, b"ab"))
     await pushed(Frame(with_due.TABLE, 3, b"ba"))
-    same((await asked.get()).sender_user, user)
+    assert_equal((await asked.get()).sender_user, user)
     await (await with_cable.member(stage, with_cable.TCP)).send(Packet(MESSAGE, (3,), {USER: user}, b"hi"))
     await pushed(Frame(with_due.CABLE, 0, b"hi"))
     await stage.http(with_cable.BACK_END, f"/kickUser?uid={user}")
     route, body = await gate.next()
-    same((route, body[:-1]), (its.DISCONNECT, its.CONNECTION + cid))
-    watched = await (await stage.own()).subscribe("$user.77", presence=True)
-    await gate.asks.send(its.DELIVER, i64(6) + i64(77) + pack(Frame(with_due.ECHO, 1, b"")))
-    same((await anext(aiter(watched))).kind, "occupied")
-    await gate.asks.send(its.TRIGGER, its.DISCONNECTED + i64(6) + i64(77))
-    same((await anext(aiter(watched))).kind, "vacated")
+    assert_equal((route, body[:-1]), (protocol.DISCONNECT, protocol.CONNECTION + cid))
+    watched = await (await stage.relay_client()).subscribe("$user.77", presence=True)
+    await gate.link.send(protocol.DELIVER, i64(6) + i64(77) + pack(Frame(with_due.ECHO, 1, b"")))
+    assert_equal((await anext(aiter(watched))).kind, "occupied")
+    await gate.link.send(protocol.TRIGGER, protocol.DISCONNECTED + i64(6) + i64(77))
+    assert_equal((await anext(aiter(watched))).kind, "vacated")
 
 
-async def before_a_node(stage: Stage, way: Way) -> None:
+async def before_a_node(stage: Stage, way: ListenerSpec) -> None:
     """Deliver, and all that a node may ask of a gate; a push of relay's client."""
-    node, user = await Other().start(stage, way), stage.name()
-    client, ask, frame = await with_due.player(stage, with_due.TCP), node.asks.ask, Frame(ROUTE, 7, b"hello")
+    node, user = await DuePeer().start(stage, way), stage.unique_name()
+    client, ask, frame = await with_due.player(stage, with_due.TCP), node.link.ask, Frame(ROUTE, 7, b"hello")
     await client.send(frame)
-    while (request := await node.next())[0] == its.TRIGGER:
-        same(request[1][:1], its.CONNECTED)
+    while (request := await node.next())[0] == protocol.TRIGGER:
+        assert_equal(request[1][:1], protocol.CONNECTED)
     cid, uid, one = request[1][:8], i64(user), OK + i64(1)
-    same(request, (its.DELIVER, cid + i64(0) + pack(frame)))
-    same(await ask(its.BIND, cid + uid), OK)
-    same(await ask(its.IS_ONLINE, its.USER + uid), OK + b"\1")
-    same(await ask(its.GET_IP, its.USER + uid), OK + bytes([127, 0, 0, 1]))
-    same([await ask(its.STAT, each) for each in (its.CONNECTION, its.USER)], [one, one])
-    same(await ask(its.GET_STATE), OK + b"\1")
-    same(await ask(its.SUBSCRIBE, its.USER + b"\0\1" + uid + b"hall"), OK)
+    assert_equal(request, (protocol.DELIVER, cid + i64(0) + pack(frame)))
+    assert_equal(await ask(protocol.BIND, cid + uid), OK)
+    assert_equal(await ask(protocol.IS_ONLINE, protocol.USER + uid), OK + b"\1")
+    assert_equal(await ask(protocol.GET_IP, protocol.USER + uid), OK + bytes([127, 0, 0, 1]))
+    assert_equal([await ask(protocol.STAT, each) for each in (protocol.CONNECTION, protocol.USER)], [one, one])
+    assert_equal(await ask(protocol.GET_STATE), OK + b"\1")
+    assert_equal(await ask(protocol.SUBSCRIBE, protocol.USER + b"\0\1" + uid + b"hall"), OK)
     for route, target, answer in (
-        (its.PUSH, its.CONNECTION + cid, OK),
-        (its.PUSH, its.USER + uid, OK),
-        (its.BROADCAST, its.USER, one),
-        (its.MULTICAST, its.USER + b"\0\2" + uid + i64(1), one),
-        (its.PUBLISH, b"\4hall", one),
+        (protocol.PUSH, protocol.CONNECTION + cid, OK),
+        (protocol.PUSH, protocol.USER + uid, OK),
+        (protocol.BROADCAST, protocol.USER, one),
+        (protocol.MULTICAST, protocol.USER + b"\0\2" + uid + i64(1), one),
+        (protocol.PUBLISH, b"\4hall", one),
     ):
-        same(await ask(route, target + pack(Frame(61, route, b"news"))), answer)
-        same(await client.receive(), Frame(61, route, b"news"))
-    same(await ask(its.UNSUBSCRIBE, its.USER + b"\0\1" + uid + b"hall"), OK)
-    same(await ask(its.PUBLISH, b"\4hall" + pack(frame)), OK)
-    same(await ask(its.PUSH, its.USER + i64(1) + pack(frame)), its.NO_SESSION)
-    await (await stage.own()).push("due.9", b"hi", user=user)
-    same(await client.receive(), Frame(9, 0, b"hi"))
+        assert_equal(await ask(route, target + pack(Frame(61, route, b"news"))), answer)
+        assert_equal(await client.receive(), Frame(61, route, b"news"))
+    assert_equal(await ask(protocol.UNSUBSCRIBE, protocol.USER + b"\0\1" + uid + b"hall"), OK)
+    assert_equal(await ask(protocol.PUBLISH, b"\4hall" + pack(frame)), OK)
+    assert_equal(await ask(protocol.PUSH, protocol.USER + i64(1) + pack(frame)), protocol.NO_SESSION)
+    await (await stage.relay_client()).push("due.9", b"hi", user=user)
+    assert_equal(await client.receive(), Frame(9, 0, b"hi"))
     await client.send(frame)
-    while (request := await node.next())[0] == its.TRIGGER:
-        same(request[1], its.RECONNECTED + cid + uid)
-    same(request, (its.DELIVER, cid + uid + pack(frame)))
-    same(await ask(its.UNBIND, uid), OK)
-    same(await ask(its.IS_ONLINE, its.USER + uid), OK + b"\0")
-    await node.asks.send(its.PUSH, its.CONNECTION + cid + pack(frame), header=its.THEN_CLOSE)
-    same(await client.receive(), frame)
+    while (request := await node.next())[0] == protocol.TRIGGER:
+        assert_equal(request[1], protocol.RECONNECTED + cid + uid)
+    assert_equal(request, (protocol.DELIVER, cid + uid + pack(frame)))
+    assert_equal(await ask(protocol.UNBIND, uid), OK)
+    assert_equal(await ask(protocol.IS_ONLINE, protocol.USER + uid), OK + b"\0")
+    await node.link.send(protocol.PUSH, protocol.CONNECTION + cid + pack(frame), header=protocol.THEN_CLOSE)
+    assert_equal(await client.receive(), frame)
     await client.pipe.ended()
     route, body = await node.next()
-    same((route, body[:9]), (its.TRIGGER, its.DISCONNECTED + cid))
+    assert_equal((route, body[:9]), (protocol.TRIGGER, protocol.DISCONNECTED + cid))
 
 
 ROWS: Final = rows([AS_NODE], behind_a_gate)

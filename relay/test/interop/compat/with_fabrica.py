@@ -14,7 +14,7 @@ from relay.test.interop.compat.fabrica import PACK_BYTES_MAX, Fabrica, Packet
 from relay.test.interop.compat.fields import fields_of, protobuf
 from relay.test.interop.compat.janus import HEARTBEAT, LOGOUT, SYSTEM, UNEXPECTED, Janus, is_since, token_for
 from relay.test.interop.compat.pipes import Pipe
-from relay.test.interop.compat.stage import Stage, Way, failure, rows, same
+from relay.test.interop.compat.stage import ListenerSpec, Stage, assert_equal, failure, rows
 from relay.test.interop.compat.teleport import PUSH
 
 ACCOUNT_KEY: Final = b"0123456789abcdef0123456789abcdef"
@@ -27,15 +27,15 @@ KEYS: Final = {
 }
 ROOMS: Final = {"modules": [{"mod": 6, "type": "room"}]}
 TRANSPORTS: Final = ("TCP", "TLS", "WebSocket", "KCP", "KCP, smux")
-FABRICA: Final = [Way("fabrica", each, options=ROOMS) for each in TRANSPORTS]
-JANUS: Final = [Way("janus", each, options=KEYS) for each in TRANSPORTS]
-RAW: Final = Way("fabrica", "TCP", "raw packs", {"packets": "raw"})
-PLAIN: Final = Way("janus", "TCP", "not encrypted", {"encrypted": False, "clock_skew_s_max": 120})
+FABRICA: Final = [ListenerSpec("fabrica", each, options=ROOMS) for each in TRANSPORTS]
+JANUS: Final = [ListenerSpec("janus", each, options=KEYS) for each in TRANSPORTS]
+RAW: Final = ListenerSpec("fabrica", "TCP", "raw packs", {"packets": "raw"})
+PLAIN: Final = ListenerSpec("janus", "TCP", "not encrypted", {"encrypted": False, "clock_skew_s_max": 120})
 ENDING: Final = [each for each in (*FABRICA, *JANUS) if each.transport != "KCP"]
-"""Where a client sees that its connection is closed."""
+"""The listeners on which a client can see that its connection is closed."""
 
 
-async def _pipe(stage: Stage, way: Way) -> Pipe:
+async def _pipe(stage: Stage, way: ListenerSpec) -> Pipe:
     # A server of Fabrica with its default list of origins takes just this one, so that is what clients send.
     return await stage.pipe(way, path="/ws", origin="*")
 
@@ -44,81 +44,85 @@ def _token(user: str, lifetime_s: int = 600) -> bytes:
     return token_for(ACCOUNT_KEY, int(user), int(time.time()) + lifetime_s)
 
 
-async def _janus(stage: Stage, way: Way, signer: Ed25519PrivateKey = CLIENT_KEY) -> Janus:
+async def _janus(stage: Stage, way: ListenerSpec, signer: Ed25519PrivateKey = CLIENT_KEY) -> Janus:
     return Janus(await _pipe(stage, way), signer, SERVER_KEY.public_key() if "server_key" in way.options else None)
 
 
-async def player(stage: Stage, way: Way, user: str) -> Any:
-    """A client of either kind that is logged in."""
+async def player(stage: Stage, way: ListenerSpec, user: str) -> Any:
+    """Return a Fabrica or Janus client that is logged in."""
     if way.dialect == "janus":
         janus = await _janus(stage, way)
         await janus.shake_hands(_token(user))
         return janus
     client = Fabrica(await _pipe(stage, way))
-    same(await client.request(Packet(1, 0, 1, data=user.encode())), Packet(1, 0, 1, data=b"auth success"))
+    assert_equal(await client.request(Packet(1, 0, 1, data=user.encode())), Packet(1, 0, 1, data=b"auth success"))
     return client
 
 
-async def requests(stage: Stage, way: Way) -> None:
+async def requests(stage: Stage, way: ListenerSpec) -> None:
     """Login; requests to a handler and to relay's client, with the key of the object."""
-    user = stage.name()
+    user = stage.unique_name()
     client = await player(stage, way, user)
-    same((await client.request(Packet(2, 0, 1, data=b"Hello Alice!"))).data, b"Hello Alice!")
+    assert_equal((await client.request(Packet(2, 0, 1, data=b"Hello Alice!"))).data, b"Hello Alice!")
     for mod, obj, key in ((3, -5, "player:-5"), (6, 1 << 40, f"room:{1 << 40}")):
         asked = await stage.provider(f"{way.dialect}.{mod}.7")
         reply = await client.request(Packet(mod, 7, obj, 9, b"\0\xff", data_version=4))
         pull = await asked.get()
-        same((reply.obj, reply.index, reply.data), (obj, int(pull.metadata["index"]), b"\xff\0"))
-        same((pull.sender_user, pull.fields["ordering_key"], pull.metadata["data_version"]), (user, key, "4"))
+        assert_equal((reply.obj, reply.index, reply.data), (obj, int(pull.metadata["index"]), b"\xff\0"))
+        assert_equal((pull.sender_user, pull.fields["ordering_key"], pull.metadata["data_version"]), (user, key, "4"))
     sent = [b"%d" % each * 50 for each in range(100)]
     for each in sent:
         await client.send(Packet(2, 0, data=each))
-    same([(await client.receive()).data for _ in sent], sent)
+    assert_equal([(await client.receive()).data for _ in sent], sent)
 
 
-async def pushes(stage: Stage, way: Way) -> None:
+async def pushes(stage: Stage, way: ListenerSpec) -> None:
     """Push, multicast and broadcast from relay's client."""
-    users, channel, own = (stage.name(), stage.name()), f"room.{stage.name()}", await stage.own()
+    users, channel, own = (
+        (stage.unique_name(), stage.unique_name()),
+        f"room.{stage.unique_name()}",
+        await stage.relay_client(),
+    )
     first, second = [await player(stage, way, each) for each in users]
     for each in users:
         joining = {"uid": each, "channels": {channel: ""}}
-        same((await stage.http(with_cable.BACK_END, "/joinChannel", joining))[0], 200)
+        assert_equal((await stage.http(with_cable.BACK_END, "/joinChannel", joining))[0], 200)
     await own.push(f"{way.dialect}.4.1", b"one", user=users[0])
     await own.publish(channel, b"some", metadata={"mod": "4", "seq": "2"})
     await own.push(f"{way.dialect}.4.3", b"all", all=True)
     wanted = [(4, 1, b"one"), (4, 2, b"some"), (4, 3, b"all")]
     for client, its in ((first, wanted), (second, wanted[1:])):
-        same([(each.mod, each.seq, each.data) for each in [await client.receive() for _ in its]], its)
+        assert_equal([(each.mod, each.seq, each.data) for each in [await client.receive() for _ in its]], its)
 
 
-async def meets_others(stage: Stage, way: Way) -> None:
+async def meets_others(stage: Stage, way: ListenerSpec) -> None:
     """Request to a peer of Teleport, and a push from it."""
-    user = stage.name()
+    user = stage.unique_name()
     client, peer = await player(stage, way, user), await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
     answering = with_teleport.answer_one(peer, f"/{way.dialect}/50/1", b"\x08\x01", b"\x08\x02")
     reply, _ = await asyncio.gather(client.request(Packet(50, 1, data=b"\x08\x01")), answering)
-    same(reply.data, b"\x08\x02")
+    assert_equal(reply.data, b"\x08\x02")
     await peer.send(PUSH, f"/{way.dialect}/51/2", b"[1]", metadata={"relay.user": user})
     pushed = await client.receive()
-    same((pushed.mod, pushed.seq, pushed.data), (51, 2, b"[1]"))
+    assert_equal((pushed.mod, pushed.seq, pushed.data), (51, 2, b"[1]"))
 
 
-async def too_long(stage: Stage, way: Way) -> None:
+async def too_long(stage: Stage, way: ListenerSpec) -> None:
     """A pack of 16 385 bytes ends its connection, and no other."""
-    client, other = await player(stage, way, stage.name()), await player(stage, way, stage.name())
+    client, other = await player(stage, way, stage.unique_name()), await player(stage, way, stage.unique_name())
     await client.send_pack(bytes(PACK_BYTES_MAX + 1))
-    await _put_out(client)
-    same((await other.request(Packet(2, 0, data=b"still"))).data, b"still")
+    await _expect_disconnect(client)
+    assert_equal((await other.request(Packet(2, 0, data=b"still"))).data, b"still")
 
 
-async def _put_out(client: Fabrica) -> None:
+async def _expect_disconnect(client: Fabrica) -> None:
     if isinstance(client, Janus):
         last = await client.receive()
-        same((last.mod, last.seq), (SYSTEM, LOGOUT))
+        assert_equal((last.mod, last.seq), (SYSTEM, LOGOUT))
     await client.pipe.ended()
 
 
-async def refused(stage: Stage, way: Way) -> None:
+async def refused(stage: Stage, way: ListenerSpec) -> None:
     """A login that fails ends the connection without a reply."""
     if way.dialect == "fabrica":
         client = Fabrica(await _pipe(stage, way))
@@ -136,50 +140,50 @@ async def refused(stage: Stage, way: Way) -> None:
         assert isinstance(outcome, EOFError), (why, outcome)
 
 
-async def system(stage: Stage, way: Way) -> None:
+async def system(stage: Stage, way: ListenerSpec) -> None:
     """Heartbeat; a call that fails; the user as object; 100 KB compressed."""
-    user, now = stage.name(), int(time.time())
+    user, now = stage.unique_name(), int(time.time())
     client = await player(stage, way, user)
     numbers, _ = fields_of((await client.request(Packet(SYSTEM, HEARTBEAT, data=protobuf({1: now})))).data)
     assert is_since(numbers[1], now) and numbers[2] == 1, numbers
     await client.send(Packet(99, 1))
     failed = await client.receive()
-    same((failed.mod, failed.seq), (SYSTEM, UNEXPECTED))
+    assert_equal((failed.mod, failed.seq), (SYSTEM, UNEXPECTED))
     data = b"".join(b"%d," % (each % 1000) for each in range(26_000))
     reply = await client.request(Packet(2, 0, data=data))
-    same((reply.obj, reply.data), (int(user), data))
+    assert_equal((reply.obj, reply.data), (int(user), data))
 
 
-async def replayed(stage: Stage, way: Way) -> None:
+async def replayed(stage: Stage, way: ListenerSpec) -> None:
     """An index that comes again ends the connection."""
-    client = await player(stage, way, stage.name())
+    client = await player(stage, way, stage.unique_name())
     await client.request(Packet(2, 0, data=b"once"))
     client.index -= 1
     await client.send(Packet(2, 0, data=b"once"))
-    await _put_out(client)
+    await _expect_disconnect(client)
 
 
-async def kicked(stage: Stage, way: Way) -> None:
+async def kicked(stage: Stage, way: ListenerSpec) -> None:
     """A user who is kicked gets the logout 4."""
-    user = stage.name()
+    user = stage.unique_name()
     client = await player(stage, way, user)
     await stage.http(with_cable.BACK_END, f"/kickUser?uid={user}")
     last = await client.receive()
-    same((last.mod, last.seq, list(fields_of(last.data)[0].values())), (SYSTEM, LOGOUT, [4]))
+    assert_equal((last.mod, last.seq, list(fields_of(last.data)[0].values())), (SYSTEM, LOGOUT, [4]))
 
 
-async def raw(stage: Stage, way: Way) -> None:
+async def raw(stage: Stage, way: ListenerSpec) -> None:
     """Packs as they are, up to 16 384 bytes; one from a client of Cable."""
-    client, user = Fabrica(await _pipe(stage, way)), stage.name()
+    client, user = Fabrica(await _pipe(stage, way)), stage.unique_name()
     for sent, wanted in ((user.encode(), b"auth success"), (bytes(PACK_BYTES_MAX), bytes(PACK_BYTES_MAX))):
         await client.send_pack(sent)
-        same(await client.receive_pack(), wanted)
+        assert_equal(await client.receive_pack(), wanted)
     sender = await with_cable.member(stage, with_cable.TCP)
     await sender.send(cable.Packet(cable.MESSAGE, (0,), {cable.USER: user}, b"hi"))
-    same(await client.receive_pack(), b"hi")
+    assert_equal(await client.receive_pack(), b"hi")
 
 
-async def foreign_page(stage: Stage, way: Way) -> None:
+async def foreign_page(stage: Stage, way: ListenerSpec) -> None:
     """A page of another site is refused."""
     for origin in ("http://other.example", "null"):
         outcome = await failure(stage.pipe(way, path="/ws", origin=origin))

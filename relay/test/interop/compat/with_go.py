@@ -8,7 +8,7 @@ from typing import Final
 
 from relay.test.interop.compat import with_due, with_fabrica
 from relay.test.interop.compat.pipes import HOST
-from relay.test.interop.compat.stage import Stage, Way, rows, same
+from relay.test.interop.compat.stage import ListenerSpec, Stage, assert_equal, rows
 from relay.test.support.paths import BENCH
 
 NOT_TRIED: Final = {
@@ -21,7 +21,7 @@ NOT_TRIED: Final = {
 """Why there are no rows with their whole Go clients."""
 
 
-async def _run(way: Way, *flags: str) -> None:
+async def _run(way: ListenerSpec, *flags: str) -> None:
     command = str(BENCH / ".build" / "five"), way.dialect, f"-peer={HOST}:{way.port}", *flags
     # due's packages write a log into the working directory.
     with tempfile.TemporaryDirectory() as folder:
@@ -33,10 +33,10 @@ async def _run(way: Way, *flags: str) -> None:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
-    same(said.decode().splitlines()[-1:], ["ok"])
+    assert_equal(said.decode().splitlines()[-1:], ["ok"])
 
 
-async def due(stage: Stage, way: Way) -> None:
+async def due(stage: Stage, way: ListenerSpec) -> None:
     """Go, due's packer: heartbeat, requests to relay's client."""
     await stage.provider("due.7")
     form = with_due.format_of(way)
@@ -46,7 +46,7 @@ async def due(stage: Stage, way: Way) -> None:
     )
 
 
-async def fabrica(stage: Stage, way: Way) -> None:
+async def fabrica(stage: Stage, way: ListenerSpec) -> None:
     """Go, kcp-go and smux: four streams log in and ask relay's client."""
     await stage.provider("fabrica.3.7")
     await _run(way)

@@ -6,22 +6,24 @@ import asyncio
 import json
 from typing import Any, Final
 
-from relay.test.interop.compat import majula as its
+from relay.test.interop.compat import majula as protocol
 from relay.test.interop.compat import pipes, with_cable, with_majula
 from relay.test.interop.compat.cable import CHANNEL, MESSAGE, Packet
 from relay.test.interop.compat.majula import Json
-from relay.test.interop.compat.stage import API_KEY, Stage, Way, rows, same
+from relay.test.interop.compat.stage import API_KEY, ListenerSpec, Stage, assert_equal, rows
 from relay.test.interop.compat.with_majula import RELAY
 
 API: Final = {"protocols": ["majula", "http"]}
-HTTP: Final = Way("majula", "HTTP", "API", more=API)
-SOCKETS: Final = [Way("majula", each, "API", more=API) for each in ("WebSocket", "WebSocket, TLS")]
-SIGNALING: Final = Way("majula", "WebSocket", "signaling", more={"protocols": ["majula-signaling", "http"]})
-PROBES: Final = Way("majula", "UDP", "signaling", more={"protocols": ["majula-signaling"], "transport": "stun"})
+HTTP: Final = ListenerSpec("majula", "HTTP", "API", more=API)
+SOCKETS: Final = [ListenerSpec("majula", each, "API", more=API) for each in ("WebSocket", "WebSocket, TLS")]
+SIGNALING: Final = ListenerSpec("majula", "WebSocket", "signaling", more={"protocols": ["majula-signaling", "http"]})
+PROBES: Final = ListenerSpec(
+    "majula", "UDP", "signaling", more={"protocols": ["majula-signaling"], "transport": "stun"}
+)
 
 
-async def client(stage: Stage, way: Way, name: str) -> Json:
-    """Of the WebSocket API."""
+async def client(stage: Stage, way: ListenerSpec, name: str) -> Json:
+    """Return a client of the WebSocket API."""
     made = Json(await stage.pipe(way, path=f"/majula/ws/{name}", text=True))
     await made.send(method="REGISTER_CLIENT", args={"client_id": name})
     await made.send(method="HEARTBEAT")
@@ -29,73 +31,73 @@ async def client(stage: Stage, way: Way, name: str) -> Json:
 
 
 async def call(caller: Json, provider: str, fun: str, node: str = RELAY, **args: Any) -> Any:
-    """The result, which has to be next."""
+    """Make a call, and return its result, which must be the next message."""
     await caller.send(method="RPC", fun=fun, invokeid=3, args={"_target_node": node, "_provider": provider, **args})
     answer = await caller.receive()
     answer.pop("detail", None)  # relay's own: the cause of a failure
-    same(answer, {"method": "RPC_RESULT", "fun": fun, "invokeid": 3, "result": answer.get("result")})
+    assert_equal(answer, {"method": "RPC_RESULT", "fun": fun, "invokeid": 3, "result": answer.get("result")})
     return answer["result"]
 
 
-async def socket_calls(stage: Stage, way: Way) -> None:
+async def socket_calls(stage: Stage, way: ListenerSpec) -> None:
     """RPC to a built-in, to relay's client and from it, to a linked node."""
-    name, own = f"c{stage.name()}", await stage.own()
+    name, own = f"c{stage.unique_name()}", await stage.relay_client()
     socket, node = await client(stage, way, name), await with_majula.linked(stage, with_majula.TCP)
     await socket.send(method="REGISTER_RPC", fun="greet", args={"parameters": {}, "results": {}, "note": ""})
-    same(await call(socket, "init", "add", a=5, b=6), {"sum": 11})
+    assert_equal(await call(socket, "init", "add", a=5, b=6), {"sum": 11})
     await own.register("calc.echo", lambda pull: pull.value)
-    same(await call(socket, "calc", "echo", a=[1]), {"a": [1]})
-    same((await call(socket, "calc", "nothing"))["error"], f"RPC to calc on {RELAY} failed")
+    assert_equal(await call(socket, "calc", "echo", a=[1]), {"a": [1]})
+    assert_equal((await call(socket, "calc", "nothing"))["error"], f"RPC to calc on {RELAY} failed")
     asking = asyncio.ensure_future(own.pull(f"{name}.greet", {"who": "you"}))
     asked = await socket.receive()
-    same((asked["method"], asked["fun"], asked["args"]), ("RPC_CALL_FROM_REMOTE", "greet", {"who": "you"}))
+    assert_equal((asked["method"], asked["fun"], asked["args"]), ("RPC_CALL_FROM_REMOTE", "greet", {"who": "you"}))
     await socket.send(method="RETURN_RESULT", fun="greet", invokeid=asked["invokeid"], result={"hi": 1})
-    same((await asking).value, {"hi": 1})
+    assert_equal((await asking).value, {"hi": 1})
     answering = node.answer("init", "add", {"a": 1}, {"sum": 1})
-    same((await asyncio.gather(call(socket, "init", "add", node.name, a=1), answering))[0], {"sum": 1})
+    assert_equal((await asyncio.gather(call(socket, "init", "add", node.name, a=1), answering))[0], {"sum": 1})
 
 
-async def socket_messages(stage: Stage, way: Way) -> None:
+async def socket_messages(stage: Stage, way: ListenerSpec) -> None:
     """Topics with a client of Cable; private messages with relay's client."""
-    name, user, topic = f"c{stage.name()}", stage.name(), f"news.{stage.name()}"
-    socket, own = await client(stage, way, name), await stage.own(user)
+    name, user, topic = f"c{stage.unique_name()}", stage.unique_name(), f"news.{stage.unique_name()}"
+    socket, own = await client(stage, way, name), await stage.relay_client(user)
     member, private = await with_cable.member(stage, with_cable.TCP, topic), own.on_push("majula.private")
     await socket.send(method="SUBSCRIBE", topic=topic)
     await socket.send(method="PUBLISH", topic=topic, args={"n": 1})
-    same(await socket.receive(), {"method": "SUB_RESULT", "topic": topic, "args": {"n": 1}})
-    same(json.loads((await member.receive()).payload), {"n": 1})
+    assert_equal(await socket.receive(), {"method": "SUB_RESULT", "topic": topic, "args": {"n": 1}})
+    assert_equal(json.loads((await member.receive()).payload), {"n": 1})
     await member.send(Packet(MESSAGE, (0,), {CHANNEL: topic}, b'{"n":2}'))
-    same((await socket.receive())["args"], {"n": 2})
+    assert_equal((await socket.receive())["args"], {"n": 2})
     await socket.send(method="UNSUBSCRIBE", topic=topic)
     await socket.send(method="SEND", args={"target_node": RELAY, "target_client": user, "content": "psst"})
-    same((await anext(aiter(private))).value, "psst")
+    assert_equal((await anext(aiter(private))).value, "psst")
     await own.publish(topic, {"n": 3})
     await own.push("any", "hi", user=name)
-    same(await socket.receive(), {"method": "PRIVATE_MESSAGE", "args": {"source_node": RELAY, "message": "hi"}})
+    assert_equal(await socket.receive(), {"method": "PRIVATE_MESSAGE", "args": {"source_node": RELAY, "message": "hi"}})
 
 
-async def requests(stage: Stage, way: Way) -> None:
+async def requests(stage: Stage, way: ListenerSpec) -> None:
     """/pub, /rpc, /send and /list_rpc with relay's client; their errors."""
 
     async def ask(path: str, body: Any = None) -> Any:
         return await stage.http(way, f"/majula/{path}", body, key=False)
 
-    user, topic = stage.name(), f"news.{stage.name()}"
-    own, calc = await stage.own(user), {"target_node": RELAY, "provider": "calc"}
+    user, topic = stage.unique_name(), f"news.{stage.unique_name()}"
+    own, calc = await stage.relay_client(user), {"target_node": RELAY, "provider": "calc"}
     events, private = await own.subscribe(topic), own.on_push("majula.private")
     published = {"status": "published", "topic": topic, "client": "me", "message": "hi"}
-    same(await ask(f"pub/me?topic={topic}", {"topic": "another", "msg": "hi"}), (200, published))
-    same((await anext(aiter(events))).value, "hi")
+    assert_equal(await ask(f"pub/me?topic={topic}", {"topic": "another", "msg": "hi"}), (200, published))
+    assert_equal((await anext(aiter(events))).value, "hi")
     await own.register("calc.echo", lambda pull: pull.value)
     called = calc | {"fun": "echo", "args": {"a": 5}, "client": "me", "result": {"a": 5}, "success": True}
-    same(await ask("rpc/me", calc | {"fun": "echo", "args": '{"a":5}'}), (200, called))
-    same(await ask("rpc/me", calc | {"fun": "echo", "a": 5}), (200, called))
+    assert_equal(await ask("rpc/me", calc | {"fun": "echo", "args": '{"a":5}'}), (200, called))
+    assert_equal(await ask("rpc/me", calc | {"fun": "echo", "a": 5}), (200, called))
     status, failed = await ask("rpc", calc | {"fun": "nothing"})
-    same((status, failed["success"], bool(failed["error"])), (200, False, True))
-    same(await ask("list_rpc", calc), (200, calc | {"rpcs": [{"name": "echo", "note": ""}]}))
+    assert_equal((status, failed["success"], bool(failed["error"])), (200, False, True))
+    assert_equal(await ask("list_rpc", calc), (200, calc | {"rpcs": [{"name": "echo", "note": ""}]}))
     target = {"target_node": RELAY, "target_client": user}
     sent = target | {"status": "sent", "source_client": "me", "message": "psst"}
-    same(await ask("send/me", target | {"msg": "psst"}), (200, sent))
+    assert_equal(await ask("send/me", target | {"msg": "psst"}), (200, sent))
     assert "psst" in str((await anext(aiter(private))).value)
     for path, error in (
         ("sub", "missing topic"),
@@ -104,10 +106,10 @@ async def requests(stage: Stage, way: Way) -> None:
         (f"rpc?fun=a&target_node={RELAY}&provider=b&args=%7B", "invalid args JSON"),
         ("send", "missing required fields: to_node, to_client, msg"),
     ):
-        same(await ask(path), (400, {"error": error}))
+        assert_equal(await ask(path), (400, {"error": error}))
 
 
-async def streams(stage: Stage, way: Way) -> None:
+async def streams(stage: Stage, way: ListenerSpec) -> None:
     """/sub and /h as server-sent events, from a linked node."""
 
     async def opened(path: str) -> pipes.Pipe:
@@ -124,55 +126,57 @@ async def streams(stage: Stage, way: Way) -> None:
         await up_to(pipe, b"data: ")
         return json.loads(await up_to(pipe, b"\n\n"))
 
-    name, topic = f"c{stage.name()}", f"news.{stage.name()}"
+    name, topic = f"c{stage.unique_name()}", f"news.{stage.unique_name()}"
     events, packages = await opened(f"sub?topic={topic}"), await opened(f"h/{name}")
     node = await with_majula.linked(stage, with_majula.TCP)
     for payload, args in (('{"n":1}', {"args": {"n": 1}}), ("text", {})):
-        await node.send(its.PUBLISH, f"{topic}|{payload}")
-        same(await event(events), {"method": "PUBLISH", "topic": topic, **args})
-    await node.send(its.P2P, {"target_client": name, "payload": "hi"})
-    same(await event(packages), {"method": "PRIVATE_MESSAGE", "args": {"source_node": node.name, "message": "hi"}})
+        await node.send(protocol.PUBLISH, f"{topic}|{payload}")
+        assert_equal(await event(events), {"method": "PUBLISH", "topic": topic, **args})
+    await node.send(protocol.P2P, {"target_client": name, "payload": "hi"})
+    assert_equal(
+        await event(packages), {"method": "PRIVATE_MESSAGE", "args": {"source_node": node.name, "message": "hi"}}
+    )
 
 
-async def signals(stage: Stage, way: Way) -> None:
+async def signals(stage: Stage, way: ListenerSpec) -> None:
     """Register, heartbeat, request and response; /api/nodes, /api/health."""
 
-    async def say(node: str, kind: str, to: str = "", **data: Any) -> None:
+    async def send(node: str, kind: str, to: str = "", **data: Any) -> None:
         fields = {"type": kind, "from": node, "to": to, "data": data, "timestamp": "2026-01-01T00:00:00Z"}
         await sockets[node].send(**fields)
 
-    async def hear(node: str, kind: str) -> Any:
+    async def receive(node: str, kind: str) -> Any:
         message = await sockets[node].receive()
-        same(message["type"], kind)
+        assert_equal(message["type"], kind)
         return message["data"]
 
-    one, other = f"n{stage.name()}", f"n{stage.name()}"
+    one, other = f"n{stage.unique_name()}", f"n{stage.unique_name()}"
     sockets = {each: Json(await stage.pipe(way, path="/ws", text=True)) for each in (one, other)}
     for each in sockets:
-        await say(each, "register", node_id=each, name=f"the {each}")
-        same((await hear(each, "register_response"))["status"], "success")
-    await say(one, "heartbeat", timestamp=1)
-    await hear(one, "heartbeat_response")
-    await say(one, "request_kcp_connection", to_node_id="nobody", invoke_id="i1")
+        await send(each, "register", node_id=each, name=f"the {each}")
+        assert_equal((await receive(each, "register_response"))["status"], "success")
+    await send(one, "heartbeat", timestamp=1)
+    await receive(one, "heartbeat_response")
+    await send(one, "request_kcp_connection", to_node_id="nobody", invoke_id="i1")
     why = "target node not found"
     failed = {"error": why, "error_msg": why, "invoke_id": "i1", "from_node_id": one, "to_node_id": "nobody"}
-    same(await hear(one, "kcp_connection_response"), failed | {"public_addr": "", "success": False})
-    await say(one, "request_kcp_connection", other, to_node_id=other, invoke_id="i2")
+    assert_equal(await receive(one, "kcp_connection_response"), failed | {"public_addr": "", "success": False})
+    await send(one, "request_kcp_connection", other, to_node_id=other, invoke_id="i2")
     request = {"to_node_id": other, "invoke_id": "i2", "from_node_id": one}
-    same(await hear(other, "request_kcp_connection"), request)
+    assert_equal(await receive(other, "request_kcp_connection"), request)
     response = request | {"public_addr": "192.0.2.1:4000", "success": True, "error_msg": ""}
-    await say(other, "kcp_connection_response", one, **response)
-    same(await hear(one, "kcp_connection_response"), response)
+    await send(other, "kcp_connection_response", one, **response)
+    assert_equal(await receive(one, "kcp_connection_response"), response)
     status, listed = await stage.http(way, "/api/nodes", key=False)
     found = {each["id"]: (each["name"], each["status"]) for each in listed["nodes"]}
-    same((status, listed["count"], found), (200, 2, {each: (f"the {each}", "online") for each in sockets}))
+    assert_equal((status, listed["count"], found), (200, 2, {each: (f"the {each}", "online") for each in sockets}))
     _, health = await stage.http(way, "/api/health", key=False)
-    same((health["status"], set(health)), ("healthy", {"status", "total_nodes", "online_nodes", "timestamp"}))
+    assert_equal((health["status"], set(health)), ("healthy", {"status", "total_nodes", "online_nodes", "timestamp"}))
 
 
-async def probes(stage: Stage, way: Way) -> None:
+async def probes(stage: Stage, way: ListenerSpec) -> None:
     """A registered node learns its public address."""
-    name, socket = f"n{stage.name()}", Json(await stage.pipe(SIGNALING, path="/ws", text=True))
+    name, socket = f"n{stage.unique_name()}", Json(await stage.pipe(SIGNALING, path="/ws", text=True))
     await socket.send(type="register", data={"node_id": name, "name": name})
     await socket.receive()
     pipe: Any = await stage.pipe(way)
@@ -180,33 +184,35 @@ async def probes(stage: Stage, way: Way) -> None:
     host, port = pipe.transport.get_extra_info("sockname")
     place = {"public_ip": host, "public_port": port, "public_addr": f"{host}:{port}"}
     rest = {"node_id": name, "local_port": 4000, "success": True, "error_message": ""}
-    same(await Json(pipe).receive(), place | rest)
+    assert_equal(await Json(pipe).receive(), place | rest)
 
 
-async def keys(stage: Stage, way: Way) -> None:
+async def keys(stage: Stage, way: ListenerSpec) -> None:
     """/raft and /elect, on a cluster of one node; the same keys by WebSocket."""
 
     async def ask(path: str, **fields: Any) -> Any:
         status, answer = await stage.http(way, f"/majula/{path}", {"group": "g", **fields})
-        same((status, answer.get("status"), answer.get("group")), (200, "ok", "g"))
+        assert_equal((status, answer.get("status"), answer.get("group")), (200, "ok", "g"))
         return answer
 
-    same((await ask("raft/put", key="k", value={"n": 1}))["result"]["success"], True)
-    same((await ask("raft/get", key="k"))["result"], {"success": True, "value": {"n": 1}})
-    socket = await client(stage, SOCKETS[0], f"c{stage.name()}?api_key={API_KEY}")
+    assert_equal((await ask("raft/put", key="k", value={"n": 1}))["result"]["success"], True)
+    assert_equal((await ask("raft/get", key="k"))["result"], {"success": True, "value": {"n": 1}})
+    socket = await client(stage, SOCKETS[0], f"c{stage.unique_name()}?api_key={API_KEY}")
     await socket.send(method="GET_FROM_GROUP", invokeid=4, args={"group": "g", "key": "k"})
     result = {"success": True, "value": {"n": 1}}
-    same(await socket.receive(), {"method": "GET_FROM_GROUP_RESPONSE", "invokeid": 4, "result": result})
-    same((await ask("raft/delete", key="k"))["key"], "k")
-    same(await stage.http(way, "/majula/raft/get?group=g&key=k"), (500, {"error": "leveldb: not found"}))
-    same((await ask("elect/join", base_overtime_t=1000))["config"], {"BaseOvertimeT": 1000, "GroupName": "g"})
+    assert_equal(await socket.receive(), {"method": "GET_FROM_GROUP_RESPONSE", "invokeid": 4, "result": result})
+    assert_equal((await ask("raft/delete", key="k"))["key"], "k")
+    assert_equal(await stage.http(way, "/majula/raft/get?group=g&key=k"), (500, {"error": "leveldb: not found"}))
+    assert_equal((await ask("elect/join", base_overtime_t=1000))["config"], {"BaseOvertimeT": 1000, "GroupName": "g"})
     twice = {"error": "candidate for group g already exists"}
-    same(await stage.http(way, "/majula/elect/join?group=g"), (500, twice))
+    assert_equal(await stage.http(way, "/majula/elect/join?group=g"), (500, twice))
     while not (stats := (await ask("elect/status"))["stats"])["is_duty"]:
         continue
-    same((stats["state"], set(stats)), (2, {"id", "state", "group", "heartbeat_count", "state_changes", "is_duty"}))
-    same([(await ask(f"elect/{each}"))["action"] for each in ("giveup", "leave")], ["giveup", "leave"])
-    same((await stage.http(way, "/majula/elect/status?group=g"))[0], 404)
+    assert_equal(
+        (stats["state"], set(stats)), (2, {"id", "state", "group", "heartbeat_count", "state_changes", "is_duty"})
+    )
+    assert_equal([(await ask(f"elect/{each}"))["action"] for each in ("giveup", "leave")], ["giveup", "leave"])
+    assert_equal((await stage.http(way, "/majula/elect/status?group=g"))[0], 404)
 
 
 CLUSTER_ROWS: Final = rows([HTTP], keys)

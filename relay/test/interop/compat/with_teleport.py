@@ -7,20 +7,20 @@ from typing import Any, Final
 
 from relay.client.events import Answer
 from relay.errors import ApplicationError, NotFound
-from relay.test.interop.compat.stage import Stage, Way, failure, rows, same, token
+from relay.test.interop.compat.stage import ListenerSpec, Stage, assert_equal, failure, rows, token
 from relay.test.interop.compat.teleport import CALL, LAYOUTS, PUSH, REPLY, STATUS, Teleport
 
 PASSWORD: Final = "joe", "a pass: word"
 
 
-def _way(transport: str, version: str, variant: str = "", **options: Any) -> Way:
+def _way(transport: str, version: str, variant: str = "", **options: Any) -> ListenerSpec:
     setting = int(version) if version.isdigit() else version
-    return Way("teleport", transport, f"{version} {variant}".strip(), {"version": setting, **options})
+    return ListenerSpec("teleport", transport, f"{version} {variant}".strip(), {"version": setting, **options})
 
 
 VERSIONS: Final = [_way("TCP", each) for each in LAYOUTS]
 TRANSPORTS: Final = [_way(each, "7") for each in ("TLS", "KCP")] + [_way("TLS", "3")]
-AUTO: Final = Way("teleport", "TCP", "auto")
+AUTO: Final = ListenerSpec("teleport", "TCP", "auto")
 RPC: Final = _way("TCP", "7", "naming rpc", naming="rpc")
 LOGINS: Final = [_way(each, "7", "auth", auth=True) for each in ("TCP", "TLS", "KCP")]
 SERVING: Final = [
@@ -30,25 +30,25 @@ SERVING: Final = [
 FOR_OTHERS: Final = _way("TCP", "7", provides=["due.50", "fabrica.50.1", "janus.50.1", "peer.greet"])
 
 
-async def peer(stage: Stage, way: Way) -> Teleport:
-    """One whose session is there."""
+async def peer(stage: Stage, way: ListenerSpec) -> Teleport:
+    """Return a peer whose session has started."""
     made = Teleport(await stage.pipe(way), str(way.options["version"]))
     if not way.options.get("auth"):
-        same((await made.call("/heartbeat")).code, 0)
+        assert_equal((await made.call("/heartbeat")).code, 0)
     return made
 
 
 async def answer_one(serving: Teleport, route: str, body: bytes, answer: bytes) -> None:
-    """The next message has to be this call."""
+    """Check that the next message is this call, and reply with ``answer``."""
     call = await serving.receive()
-    same((call.route, call.body), (route, body))
+    assert_equal((call.route, call.body), (route, body))
     await serving.reply(call, answer)
 
 
-async def calls(stage: Stage, way: Way) -> None:
+async def calls(stage: Stage, way: ListenerSpec) -> None:
     """Call of a handler and of relay's client; metadata, codecs."""
     client = await peer(stage, way)
-    same((await client.call("/group/home/test", b'{"a":1}')).body, b'{"a":1}')
+    assert_equal((await client.call("/group/home/test", b'{"a":1}')).body, b'{"a":1}')
     asked = await stage.provider("shop.look_up", lambda pull: Answer(pull.value, pull.codec, {"from": "a&b =é"}))
     for codec, name, body in (
         ("j", "json", b"[1,2]"),
@@ -58,20 +58,20 @@ async def calls(stage: Stage, way: Way) -> None:
         ("x", "raw", b"<a/>"),
     ):
         reply = await client.call("/shop/look_up", body, codec=codec, metadata={"to": "c&d =é"})
-        same((reply.code, reply.codec, reply.body, reply.metadata), (0, codec, body, {"from": "a&b =é"}))
+        assert_equal((reply.code, reply.codec, reply.body, reply.metadata), (0, codec, body, {"from": "a&b =é"}))
         pull = await asked.get()
-        same((pull.codec, pull.metadata), (name, {"to": "c&d =é"}))
+        assert_equal((pull.codec, pull.metadata), (name, {"to": "c&d =é"}))
 
 
-async def filters(stage: Stage, way: Way) -> None:
+async def filters(stage: Stage, way: ListenerSpec) -> None:
     """Filters gzip and md5, 100 KB."""
     client = await peer(stage, way)
     body = b" ".join(b"%d" % each for each in range(20_000))
     for each in ("g", "m", "gm", "mg"):
-        same((await client.call("/group/home/test", body, codec="s", filters=each)).body, body)
+        assert_equal((await client.call("/group/home/test", body, codec="s", filters=each)).body, body)
 
 
-async def errors(stage: Stage, way: Way) -> None:
+async def errors(stage: Stage, way: ListenerSpec) -> None:
     """Errors: 404, and an application's own."""
 
     def refuse(pull: Any) -> None:
@@ -79,51 +79,51 @@ async def errors(stage: Stage, way: Way) -> None:
 
     client = await peer(stage, way)
     reply = await client.call("/group/nobody/home", b"{}")
-    same((reply.code, reply.text, reply.body), (404, "Not Found", b""))
-    same(reply.codec, "\0" if client.version in STATUS else "j")
+    assert_equal((reply.code, reply.text, reply.body), (404, "Not Found", b""))
+    assert_equal(reply.codec, "\0" if client.version in STATUS else "j")
     await stage.provider("shop.buy", refuse)
     reply = await client.call("/shop/buy", b"{}")
     assert reply.code == 1404 and "sold out & gone" in reply.text + reply.cause, reply
 
 
-async def pushes(stage: Stage, way: Way) -> None:
+async def pushes(stage: Stage, way: ListenerSpec) -> None:
     """Push to relay's client; channels both ways."""
-    client, user, channel = await peer(stage, way), stage.name(), f"room.{stage.name()}"
-    own = await stage.own(user)
+    client, user, channel = await peer(stage, way), stage.unique_name(), f"room.{stage.unique_name()}"
+    own = await stage.relay_client(user)
     got = own.on_push("push.test")
     query = "?tag=from home" if client.version == "3" else ""
     await client.send(PUSH, f"/push/test{query}", b'{"id":1}', metadata={"relay.user": user})
     event = await anext(aiter(got))
-    same((event.value, event.metadata.get("tag")), ({"id": 1}, "from home" if query else None))
-    same((await client.call("/relay/subscribe", metadata={"relay.channel": channel})).code, 0)
+    assert_equal((event.value, event.metadata.get("tag")), ({"id": 1}, "from home" if query else None))
+    assert_equal((await client.call("/relay/subscribe", metadata={"relay.channel": channel})).code, 0)
     await own.publish(channel, {"n": 1})
     message = await client.receive()
-    same((message.type, message.route, message.body), (PUSH, "/" + channel.replace(".", "/"), b'{"n":1}'))
-    same((await client.call("/relay/unsubscribe", metadata={"relay.channel": channel})).code, 0)
+    assert_equal((message.type, message.route, message.body), (PUSH, "/" + channel.replace(".", "/"), b'{"n":1}'))
+    assert_equal((await client.call("/relay/unsubscribe", metadata={"relay.channel": channel})).code, 0)
     events = await own.subscribe(channel)
-    same((await client.call("/relay/publish", b"[2]", metadata={"relay.channel": channel})).code, 0)
-    same((await anext(aiter(events))).value, [2])
+    assert_equal((await client.call("/relay/publish", b"[2]", metadata={"relay.channel": channel})).code, 0)
+    assert_equal((await anext(aiter(events))).value, [2])
 
 
-async def heartbeats(stage: Stage, way: Way) -> None:
+async def heartbeats(stage: Stage, way: ListenerSpec) -> None:
     """Heartbeats; 100 calls at once."""
     client = await peer(stage, way)
     route = "/heartbeat" if client.version in STATUS else "/heart/beat"
     reply = await client.call(route, metadata={"hb_": "3"})
-    same((reply.code, reply.body), (0, b"null"))
+    assert_equal((reply.code, reply.body), (0, b"null"))
     await client.send(PUSH, route, metadata={"hb_": "3"})
     sent = {await client.send(CALL, "/group/home/test", b"%d" % each): b"%d" % each for each in range(100)}
     replies = [await client.receive() for _ in sent]
-    same({each.seq: each.body for each in replies if each.type == REPLY}, sent)
+    assert_equal({each.seq: each.body for each in replies if each.type == REPLY}, sent)
 
 
-async def serves(stage: Stage, way: Way) -> None:
+async def serves(stage: Stage, way: ListenerSpec) -> None:
     """relay's client calls the peer; its errors."""
-    client, own = await peer(stage, way), await stage.own()
+    client, own = await peer(stage, way), await stage.relay_client()
     name = way.options["provides"][0].replace("*", "add")
     route = "/" + name.replace(".", "/")
     reply, _ = await asyncio.gather(own.pull(name, [1, 2]), answer_one(client, route, b"[1,2]", b"3"))
-    same(reply.value, 3)
+    assert_equal(reply.value, 3)
     for code, kind in ((404, NotFound), (1001, ApplicationError)):
         asking = asyncio.ensure_future(own.pull(name, []))
         await client.reply(await client.receive(), code=code, text="no numbers", cause="none given")
@@ -131,40 +131,40 @@ async def serves(stage: Stage, way: Way) -> None:
         assert isinstance(error, kind) and "no numbers" in str(error), repr(error)
 
 
-async def recognized(stage: Stage, way: Way) -> None:
+async def recognized(stage: Stage, way: ListenerSpec) -> None:
     """Each version is recognized, and they meet in a channel."""
-    channel = {"relay.channel": f"room.{stage.name()}"}
+    channel = {"relay.channel": f"room.{stage.unique_name()}"}
     clients = [Teleport(await stage.pipe(way), each) for each in LAYOUTS]
     for each in clients:
-        same((await each.call("/relay/subscribe", metadata=channel)).code, 0)
+        assert_equal((await each.call("/relay/subscribe", metadata=channel)).code, 0)
     await clients[0].send(PUSH, "/relay/publish", b"[1]", metadata=channel)
     for each in clients[1:]:
-        same((await each.receive()).body, b"[1]")
+        assert_equal((await each.receive()).body, b"[1]")
 
 
-async def named(stage: Stage, way: Way) -> None:
+async def named(stage: Stage, way: ListenerSpec) -> None:
     """Routes as a.b, both ways."""
-    client, channel = await peer(stage, way), f"Room.{stage.name()}"
+    client, channel = await peer(stage, way), f"Room.{stage.unique_name()}"
     await stage.provider("Hello.Say")
-    same((await client.call("Hello.Say", b"\x08\x01", codec="p")).body, b"\x01\x08")
+    assert_equal((await client.call("Hello.Say", b"\x08\x01", codec="p")).body, b"\x01\x08")
     await client.call("/relay/subscribe", metadata={"relay.channel": channel})
-    await (await stage.own()).publish(channel, "hi")
-    same((await client.receive()).route, channel)
+    await (await stage.relay_client()).publish(channel, "hi")
+    assert_equal((await client.receive()).route, channel)
 
 
-async def logs_in(stage: Stage, way: Way) -> None:
+async def logs_in(stage: Stage, way: ListenerSpec) -> None:
     """AUTH_CALL: token, password, refusal; push and call to the user."""
-    user = stage.name()
-    client, own = await peer(stage, way), await stage.own()
+    user = stage.unique_name()
+    client, own = await peer(stage, way), await stage.relay_client()
     reply = await client.authenticate(token(user))
-    same((reply.code, reply.seq, reply.codec, reply.body), (0, 1, "s", b"pass"))
+    assert_equal((reply.code, reply.seq, reply.codec, reply.body), (0, 1, "s", b"pass"))
     await own.push("push.status", "x", user=user)
     message = await client.receive()
-    same((message.type, message.route, message.codec, message.body), (PUSH, "/push/status", "s", b"x"))
+    assert_equal((message.type, message.route, message.codec, message.body), (PUSH, "/push/status", "s", b"x"))
     answer, _ = await asyncio.gather(own.pull("who.is", {}, user=user), answer_one(client, "/who/is", b"{}", b"[7]"))
-    same(answer.value, [7])
-    same((await (await peer(stage, way)).authenticate(":".join(PASSWORD))).code, 0)
-    same((await (await peer(stage, way)).authenticate("joe:wrong")).code, 401)
+    assert_equal(answer.value, [7])
+    assert_equal((await (await peer(stage, way)).authenticate(":".join(PASSWORD))).code, 0)
+    assert_equal((await (await peer(stage, way)).authenticate("joe:wrong")).code, 401)
 
 
 ROWS: Final = [

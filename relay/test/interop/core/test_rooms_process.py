@@ -33,10 +33,8 @@ class Patient(Arena):
 
 
 class ArenaCase(SynchronousTestCase):
-    """Needs the documentation, which an installed package has not."""
-
-    def node(self, **settings: Any) -> NodeProcess:
-        """One with the arena, whose limits of time no busy machine reaches; not started yet."""
+    def create_node(self, **settings: Any) -> NodeProcess:
+        """Return an unstarted node with the arena, and with timeouts that a busy host cannot reach."""
         require("docs")
         rooms = {"classes": ["patient:Patient"], "nodes_timeout_s": WAIT_S, "lost_s": 600}
         node = NodeProcess({"rooms": rooms, **settings})
@@ -47,73 +45,73 @@ class ArenaCase(SynchronousTestCase):
 
 
 class NodesTests(ArenaCase):
-    """Two nodes."""
-
     def test_room_survives_drain_of_its_node(self):
-        """Players of both are in one room, one of them by UDP. It outlives the node that it was made on."""
+        """Players on both nodes share the room, and one of them uses UDP."""
         ports = [free_port(), free_port()]
         mesh = {
             "secret": "a secret of the test's nodes",
             "look_s": 0.2,
             "find": [f"127.0.0.1:{each}" for each in ports],
         }
-        nodes = [self.node(mesh={**mesh, "listen": f"tcp:{each}:interface=127.0.0.1"}) for each in ports]
+        nodes = [self.create_node(mesh={**mesh, "listen": f"tcp:{each}:interface=127.0.0.1"}) for each in ports]
         udp = free_port()
         nodes[1].config["listeners"].append({"address": f"udp:127.0.0.1:{udp}", "transport": "udp"})
         asyncio.run(self.play(nodes[0].start(), nodes[1], f"udp://127.0.0.1:{udp}"))
 
     async def steer(self, room: JoinedRoom, dx: float, *others: JoinedRoom) -> None:
-        """Until all see it."""
+        """Send an input, and wait until every player sees its effect."""
         number = room.input({"dx": dx, "dy": 0})
         await until(lambda: all(each.state["blobs"][room.member]["dx"] == dx for each in (room, *others)))
         self.assertEqual(room.taken, number)
 
     async def play(self, first: NodeProcess, second: NodeProcess, udp: str) -> None:
-        """The room is made while there is only the first."""
+        """Create the room before the second node starts, so that the first node hosts it."""
         events: list[str] = []
         options = ClientOptions(request_timeout_s=WAIT_S)
         async with await connect(first.tcp, second.tcp, prefer=True, user="ann", options=options) as ann:
-            own = await ann.rooms.create("arena.*", {"map": "ice"}, on_event=lambda name, value: events.append(name))
+            anns_room = await ann.rooms.create(
+                "arena.*", {"map": "ice"}, on_event=lambda name, value: events.append(name)
+            )
             await asyncio.to_thread(second.start)
             await until(lambda: linked(first) == linked(second) == 1)
             async with await connect(udp, user="bob", options=options) as bob:
-                self.assertEqual([each.room for each in await bob.rooms.list("arena.*")], [own.name])
-                far = await bob.rooms.join_or_create("arena.*", {"map": "ice"})
-                self.assertEqual((far.name, sorted(far.state["blobs"])), (own.name, sorted((own.member, far.member))))
-                await until(lambda: far.member in own.state["blobs"])
-                await self.steer(far, 0.5, own)
-                own.input({"dx": 7, "dy": 0})
+                self.assertEqual([each.room for each in await bob.rooms.list("arena.*")], [anns_room.name])
+                bobs_room = await bob.rooms.join_or_create("arena.*", {"map": "ice"})
+                self.assertEqual(
+                    (bobs_room.name, sorted(bobs_room.state["blobs"])),
+                    (anns_room.name, sorted((anns_room.member, bobs_room.member))),
+                )
+                await until(lambda: bobs_room.member in anns_room.state["blobs"])
+                await self.steer(bobs_room, 0.5, anns_room)
+                anns_room.input({"dx": 7, "dy": 0})
                 await until(lambda: "$bad_input" in events)
                 with self.assertRaises(errors.NoProvider):
-                    await far.ask("anything")
-                tick = far.tick
+                    await bobs_room.ask("anything")
+                tick = bobs_room.tick
                 first.signal(signal.SIGTERM)
                 await until(lambda: first.process is not None and first.process.poll() is not None)
-                await self.steer(own, -0.25, far)
-                await self.steer(far, 0.75, own)
-                self.assertEqual((far.tick > tick, second.metrics()['relay_rooms{pattern="arena.*"}']), (True, 1))
-                # A session that begins anew takes up its seat.
+                await self.steer(anns_room, -0.25, bobs_room)
+                await self.steer(bobs_room, 0.75, anns_room)
+                self.assertEqual((bobs_room.tick > tick, second.metrics()['relay_rooms{pattern="arena.*"}']), (True, 1))
+                # A new session gets its seat back.
                 session = ann.welcome.session
                 ann._core.link._resume_key = None
                 assert ann._driver._adapter is not None
                 ann._driver._adapter.lost("cut")
                 await until(lambda: ann.state == "ready" and ann.welcome.session != session)
-                await self.steer(own, 1, far)
-                await far.leave()
-            await until(lambda: list(own.state["blobs"]) == [own.member])
+                await self.steer(anns_room, 1, bobs_room)
+                await bobs_room.leave()
+            await until(lambda: list(anns_room.state["blobs"]) == [anns_room.member])
             second.signal(signal.SIGTERM)
-            async for _ in own:
+            async for _ in anns_room:
                 pass
-            self.assertEqual((own.reason, far.reason), ("closed", "left"))
+            self.assertEqual((anns_room.reason, bobs_room.reason), ("closed", "left"))
 
 
 class PageTests(ArenaCase):
-    """The example as its configuration has it."""
-
     def test_page_plays_and_keeps_seat_on_reload(self):
-        """With a bot; a reload keeps the seat; a name stays text; no state breaks the drawing."""
         require("chromium")
-        node = self.node()
+        node = self.create_node()
         example = load(str(ARENA / "relay.yaml"), {})
         self.assertEqual(example.rooms.classes, ("arena:Arena",))
         node.config["listeners"][0]["http"] = {"files": example.listeners[0].http.files}

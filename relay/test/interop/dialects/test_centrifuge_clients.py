@@ -33,8 +33,6 @@ PROGRAM_S = 60
 
 
 class CentrifugeClients(SynchronousTestCase):
-    """With a node of their own."""
-
     def setUp(self) -> None:
         self.node = NodeProcess(CONFIG)
         self.node.config["listeners"][0]["centrifuge"] = {"delta": ["delta.**"]}
@@ -42,17 +40,15 @@ class CentrifugeClients(SynchronousTestCase):
         self.node.start()
         self.ticket = jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
-    def program(self, *command: str) -> None:
-        """One that says "ok"."""
+    def assert_prints_ok(self, *command: str) -> None:
         done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
 
     def test_centrifuge_js_interoperates(self) -> None:
-        """Events, recovery, presence, calls, the server's subscriptions, and tokens; over WebSocket, HTTP streaming and
-        server-sent events."""
+        """Runs over WebSocket, HTTP streaming and server-sent events."""
         require("npm")
         for transport in ("websocket", "http_stream", "sse"):
-            self.program(
+            self.assert_prints_ok(
                 "node",
                 "--experimental-websocket",
                 str(JS / "centrifuge_node.mjs"),
@@ -66,21 +62,19 @@ class CentrifugeClients(SynchronousTestCase):
             )
 
     def test_centrifuge_python_interoperates(self) -> None:
-        """Events, recovery, history, presence and calls."""
-        place = self.node.websocket.replace("/ws", PATH)
-        self.program(
+        url = self.node.websocket.replace("/ws", PATH)
+        self.assert_prints_ok(
             sys.executable,
             "-m",
             "relay.test.interop.peers.centrifuge_python",
             self.node.tcp,
-            place,
+            url,
             self.ticket,
             "json",
             "protobuf",
         )
 
     def test_centrifuge_go_interoperates(self) -> None:
-        """Likewise."""
         compiler = require("go")
-        place = self.node.websocket.replace("/ws", PATH)
-        self.program(str(build(compiler, "centrifuge")), place, f"127.0.0.1:{self.node.stream}", self.ticket)
+        url = self.node.websocket.replace("/ws", PATH)
+        self.assert_prints_ok(str(build(compiler, "centrifuge")), url, f"127.0.0.1:{self.node.stream}", self.ticket)

@@ -69,7 +69,6 @@ CONFIG = {
     "channels": [{"pattern": "kept.**", "history": {}}, {"pattern": "news.**", "presence": True}],
 }
 Json = dict[str, Any]
-"""Any: as JSON has it."""
 SEEDS: tuple[Json, ...] = (
     {"channel": "kept:a", "data": {"a": 1}, "tags": {"a": "b"}, "idempotency_key": "k"},
     {"channel": "kept:a", "b64data": "AP8=", "limit": -1, "since": {"offset": 1, "epoch": "x"}, "reverse": True},
@@ -84,30 +83,26 @@ SEEDS: tuple[Json, ...] = (
 
 @functools.cache
 def node() -> NodeProcess:
-    """One for all of them."""
+    """Return the node that the tests share."""
     found = NodeProcess(CONFIG)
     atexit.register(found.close)
     return found.start()
 
 
 class BackEnds(SynchronousTestCase):
-    """What each library does."""
-
     def setUp(self) -> None:
         self.node = node()
-        self.back = cent.Client(f"{self.node.page}api", KEY)
-        self.addCleanup(self.back.close)
+        self.backend = cent.Client(f"{self.node.page}api", KEY)
+        self.addCleanup(self.backend.close)
 
     def history(self, channel: str, **more: Any) -> cent.HistoryResult:
-        """What was published there."""
-        return self.back.history(cent.HistoryRequest(channel=channel, **more))
+        return self.backend.history(cent.HistoryRequest(channel=channel, **more))
 
     def publish(self, channel: str, data: Any, **more: Any) -> cent.PublishResult:
-        """Publish."""
-        return self.back.publish(cent.PublishRequest(channel=channel, data=data, **more))
+        return self.backend.publish(cent.PublishRequest(channel=channel, data=data, **more))
 
     def listen(self, user: str) -> HTTPResponse:
-        """A client that was let in, and hears by lines."""
+        """Connect a client that receives one JSON message per line."""
         token = jwt.encode({"sub": user, "info": {"n": 1}}, SECRET, "HS256")
         body = json.dumps({"token": token, "subs": {"news:mine": {}}}).encode()
         stream = urllib.request.urlopen(f"{self.node.page}connection/uni_http_stream", body, 20)
@@ -115,15 +110,15 @@ class BackEnds(SynchronousTestCase):
         self.addCleanup(stream.close)
         return stream
 
-    def next(self, stream: HTTPResponse) -> Json:
-        """The next thing it hears, but for pings."""
+    def receive(self, stream: HTTPResponse) -> Json:
+        """Return the next message, skipping pings."""
         while True:
             found: Json = json.loads(stream.readline())
             if found:
                 return found
 
-    def raw(self, path: str, body: object, **headers: str) -> tuple[int, Json]:
-        """Status and answer of a request."""
+    def raw_request(self, path: str, body: object, **headers: str) -> tuple[int, Json]:
+        """Return the status and body of a request that is made without a library."""
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         request = urllib.request.Request(f"{self.node.page}{path}", data, named)
@@ -136,10 +131,9 @@ class BackEnds(SynchronousTestCase):
                 return error.code, json.loads(text) if text.startswith(b"{") else {}
 
     def test_publish_broadcast_and_history_work(self) -> None:
-        """Publish and broadcast; what is kept is found again, by pages."""
         first = self.publish("kept:cent", {"text": "é"}, tags={"a": "b"})
         self.assertEqual(first.offset, 1)
-        both = self.back.broadcast(cent.BroadcastRequest(channels=["kept:cent", "news:cent", "long" * 1000], data=2))
+        both = self.backend.broadcast(cent.BroadcastRequest(channels=["kept:cent", "news:cent", "long" * 1000], data=2))
         self.assertEqual([each.result.offset if each.result else None for each in both.responses], [2, 0, None])
         self.assertEqual(both.responses[2].error and both.responses[2].error.code, 107)
         found = self.history("kept:cent", limit=10)
@@ -149,47 +143,47 @@ class BackEnds(SynchronousTestCase):
         self.assertEqual([each.data for each in after.publications], [{"text": "é"}])
         self.assertEqual((self.history("kept:cent").publications, found.offset), ([], 2))
         self.publish("kept:gone", 1)
-        self.back.history_remove(cent.HistoryRemoveRequest(channel="kept:gone"))
+        self.backend.history_remove(cent.HistoryRemoveRequest(channel="kept:gone"))
         self.assertEqual(self.history("kept:gone", limit=10).publications, [])
         with self.assertRaises(cent.CentApiResponseError) as caught:
             self.history("kept:cent", limit=1, since=cent.StreamPosition(offset=1, epoch="another"))
         self.assertEqual(caught.exception.code, 112)
 
     def test_user_operations_work(self) -> None:
-        """Subscribed, seen, told to bring a new token, and sent away."""
         stream = self.listen("joe")
-        client = self.next(stream)["connect"]["client"]
-        ((name, info),) = self.back.presence(cent.PresenceRequest(channel="news:mine")).presence.items()
+        client = self.receive(stream)["connect"]["client"]
+        ((name, info),) = self.backend.presence(cent.PresenceRequest(channel="news:mine")).presence.items()
         self.assertEqual((name, info.user, info.conn_info), (client, "joe", {"n": 1}))
-        stats = self.back.presence_stats(cent.PresenceStatsRequest(channel="news:mine"))
+        stats = self.backend.presence_stats(cent.PresenceStatsRequest(channel="news:mine"))
         self.assertEqual((stats.num_clients, stats.num_users), (1, 1))
         # Its token alone would not allow it.
-        self.back.subscribe(cent.SubscribeRequest(user="joe", channel="private:joe"))
-        self.assertEqual(self.next(stream), {"channel": "private:joe", "subscribe": {}})
+        self.backend.subscribe(cent.SubscribeRequest(user="joe", channel="private:joe"))
+        self.assertEqual(self.receive(stream), {"channel": "private:joe", "subscribe": {}})
         self.publish("private:joe", "for you")
-        self.assertEqual(self.next(stream)["pub"]["data"], "for you")
-        self.assertIn("private:joe", self.back.channels(cent.ChannelsRequest(pattern="private:*")).channels)
-        self.back.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="private:joe"))
-        self.assertEqual(self.next(stream)["unsubscribe"]["code"], 2000)
-        self.back.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client="another"))
-        self.back.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client=client))
-        ended = self.next(stream)  # what it had subscribed to itself
+        self.assertEqual(self.receive(stream)["pub"]["data"], "for you")
+        self.assertIn("private:joe", self.backend.channels(cent.ChannelsRequest(pattern="private:*")).channels)
+        self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="private:joe"))
+        self.assertEqual(self.receive(stream)["unsubscribe"]["code"], 2000)
+        self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client="another"))
+        self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client=client))
+        ended = self.receive(stream)  # its own subscription
         self.assertEqual((ended["channel"], ended["unsubscribe"]["code"]), ("news:mine", 2000))
-        self.assertEqual(self.back.presence(cent.PresenceRequest(channel="news:mine")).presence, {})
-        self.back.disconnect(cent.DisconnectRequest(user="joe", whitelist=[client]))
-        self.back.refresh(cent.RefreshRequest(user="joe", expired=True))
-        self.assertEqual(self.next(stream)["disconnect"]["code"], 3005)
+        self.assertEqual(self.backend.presence(cent.PresenceRequest(channel="news:mine")).presence, {})
+        self.backend.disconnect(cent.DisconnectRequest(user="joe", whitelist=[client]))
+        self.backend.refresh(cent.RefreshRequest(user="joe", expired=True))
+        self.assertEqual(self.receive(stream)["disconnect"]["code"], 3005)
         stream = self.listen("joe")
-        self.next(stream)
-        self.back.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=4000, reason="enough")))
-        self.assertEqual(self.next(stream), {"disconnect": {"code": 4000, "reason": "enough"}})
+        self.receive(stream)
+        self.backend.disconnect(
+            cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=4000, reason="enough"))
+        )
+        self.assertEqual(self.receive(stream), {"disconnect": {"code": 4000, "reason": "enough"}})
         with self.assertRaises(cent.CentApiResponseError) as caught:
-            self.back.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=1, reason="")))
+            self.backend.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=1, reason="")))
         self.assertEqual(caught.exception.code, 107)
 
     def test_batches_node_info_and_errors_work(self) -> None:
-        """Batches, the node, and what is refused."""
-        batch = self.back.batch(
+        batch = self.backend.batch(
             cent.BatchRequest(
                 requests=[
                     cent.PublishRequest(channel="news:batch", data=1),
@@ -198,11 +192,11 @@ class BackEnds(SynchronousTestCase):
             )
         )
         self.assertEqual(len(batch.replies), 2)
-        self.assertGreaterEqual(self.back.info(cent.InfoRequest()).nodes[0].uptime, 0)
+        self.assertGreaterEqual(self.backend.info(cent.InfoRequest()).nodes[0].uptime, 0)
         for attempt, code in (
             (lambda: self.history("news:none", limit=1), 108),
             (lambda: self.publish("long" * 1000, 1), 107),
-            (lambda: self.back.history_remove(cent.HistoryRemoveRequest(channel="news:none")), 108),
+            (lambda: self.backend.history_remove(cent.HistoryRemoveRequest(channel="news:none")), 108),
         ):
             with self.assertRaises(cent.CentApiResponseError) as caught:
                 attempt()
@@ -212,28 +206,27 @@ class BackEnds(SynchronousTestCase):
         self.assertRaises(cent.CentUnauthorizedError, wrong.info, cent.InfoRequest())
 
     def test_by_hand(self) -> None:
-        """As older libraries write it, with each way to say the key; HTTP's errors for who wants them."""
+        """Covers the request format of older libraries, each way to pass the key, and HTTP error codes."""
         command = {"method": "publish", "params": {"channel": "news:old", "data": 1}}
         for headers, path in (
             ({"Authorization": f"apikey {KEY}"}, "api"),
             ({"X_API_Key": KEY}, "api"),
             ({}, f"api?api_key={KEY}"),
         ):
-            self.assertEqual(self.raw(path, command, **headers), (200, {"result": {}}))
-        self.assertEqual(self.raw("api/publish", command["params"])[0], 401)
+            self.assertEqual(self.raw_request(path, command, **headers), (200, {"result": {}}))
+        self.assertEqual(self.raw_request("api/publish", command["params"])[0], 401)
         by = {"X_API_Key": KEY}
-        self.assertEqual(self.raw("api/nothing", {}, **by)[0], 404)
+        self.assertEqual(self.raw_request("api/nothing", {}, **by)[0], 404)
         for body in (b"{", b"[1]", b"\xff"):
-            self.assertEqual(self.raw("api/publish", body, **by)[0], 400)
-        self.assertEqual(self.raw("api/publish", {"channel": 1}, **by)[1]["error"]["code"], 107)
-        self.assertEqual(self.raw("api/publish", {"channel": "a"}, **by)[1]["error"]["code"], 107)
-        status, error = self.raw("api/rpc", {"method": "nobody"}, X_Centrifugo_Error_Mode="transport", **by)
+            self.assertEqual(self.raw_request("api/publish", body, **by)[0], 400)
+        self.assertEqual(self.raw_request("api/publish", {"channel": 1}, **by)[1]["error"]["code"], 107)
+        self.assertEqual(self.raw_request("api/publish", {"channel": "a"}, **by)[1]["error"]["code"], 107)
+        status, error = self.raw_request("api/rpc", {"method": "nobody"}, X_Centrifugo_Error_Mode="transport", **by)
         self.assertEqual((status, error["code"]), (404, 104))
-        denied = self.raw("api/publish", {"channel": "a", "data": 1}, X_API_Key=READER)
+        denied = self.raw_request("api/publish", {"channel": "a", "data": 1}, X_API_Key=READER)
         self.assertEqual(denied[1]["error"]["code"], 103)
 
     def test_npm_library_works(self) -> None:
-        """The library for Node."""
         require("npm")
         program = str(JS / "centrifugo_back_end.mjs")
         command = ("node", program, str(npm.packages(npm.CENT)), self.node.page, KEY)
@@ -242,12 +235,9 @@ class BackEnds(SynchronousTestCase):
 
 
 class Garbage(ApiCase):
-    """Requests that no library sends, to a core without sockets."""
-
     @given(st.sampled_from(tuple(METHODS)), st.integers(0, 2**32))
     @runs(300)
     def test_mutated_requests_cause_no_internal_error(self, method: str, seed: int) -> None:
-        """Each has a result or an error, and none of our own."""
         rng = random.Random(seed)
         body = mutated(json.dumps(rng.choice(SEEDS)).encode(), rng)
         talk = Talk(*self.paths.routes(), client=HERE, wheel=self.core.hub.wheel)
@@ -274,10 +264,10 @@ class Garbage(ApiCase):
 
 
 class Crowds(ApiCase):
-    """A user with more sessions than a list has."""
+    """The user has more sessions than fit on one page."""
 
     def test_all_but_some(self) -> None:
-        """Each ends that is not to stay, also on later pages."""
+        """A disconnect spares only the whitelisted sessions, on every page."""
         self.patch(api, "PAGE_MAX", 2)
         core = self.core
         SessionOperations(self.dispatcher, core.hub, core.sessions, Revocations(Path(), core.hub.wall, maybeDeferred))

@@ -11,27 +11,25 @@ from relay.test.interop.compat.teleport import AUTH_CALL, AUTH_REPLY, CALL, PUSH
 from relay.test.interop.compat.with_fabrica import ACCOUNT_KEY, CLIENT_KEY, SERVER_KEY
 
 
-def spelled(text: str) -> bytes:
-    """Hex digits, and text between bars."""
+def parse_bytes(text: str) -> bytes:
+    """Decode hexadecimal digits, with literal text between bars."""
     parts = enumerate(text.split("|"))
     return b"".join(part.encode() if index % 2 else bytes.fromhex(part) for index, part in parts)
 
 
 class CapturedBytesTests(SynchronousTestCase):
-    """The clients write and read what was captured of the originals, so that they can stand for them."""
+    """The test clients must match captures of the original clients in order to stand in for them."""
 
     def test_due_client_matches_captured_bytes(self) -> None:
-        """Frames of two formats, and the heartbeat."""
         for form, frame, text in (
             (due.Format(), due.Frame(1, 1, b"hello world"), "00000010 00 0001 0001 |hello world|"),
             (due.Format(), due.Frame(2, 0, b""), "00000005 00 0002 0000"),
             (due.Format("big", 4, 4), due.Frame(1, 1, b"hi"), "0000000b 00 00000001 00000001 6869"),
             (due.Format(), due.Heartbeat(), "00000001 80"),
         ):
-            self.assertEqual((form.pack(frame), form.unpack(spelled(text))), (spelled(text), frame))
+            self.assertEqual((form.pack(frame), form.unpack(parse_bytes(text))), (parse_bytes(text), frame))
 
     def test_teleport_client_matches_captured_bytes(self) -> None:
-        """Versions 3 and 7."""
         test, ok = "/group/home/test", "0006 |code=0|"
         for version, message, text in (
             (
@@ -93,11 +91,10 @@ class CapturedBytesTests(SynchronousTestCase):
                 f"00000023 00 0132 01 0a |/heartbeat| {ok} 0005 |hb_=3| 6a",
             ),
         ):
-            data = spelled(text)
+            data = parse_bytes(text)
             self.assertEqual((teleport.pack(message, version), teleport.unpack(data, version)), (data, message))
 
     def test_cable_client_matches_captured_bytes(self) -> None:
-        """Each type of packet, and a length of three bytes."""
         for fields, text in (
             ((cable.CONNECT, (1, "1", "2", "tok")), "000a 01 0131 0132 03746f6b 00"),
             ((cable.CONNECT, (1, "1", "2", "tok"), {3: "2"}), "000d 01 0131 0132 03746f6b 01 030132"),
@@ -112,11 +109,10 @@ class CapturedBytesTests(SynchronousTestCase):
             ((cable.RESPONSE, (0, 200)), "4004 0000 c8 00"),
             ((cable.CLOSE, (8,)), "7002 08 00"),
         ):
-            packet, data = cable.Packet(*fields), spelled(text)
+            packet, data = cable.Packet(*fields), parse_bytes(text)
             self.assertEqual((cable.pack(packet), cable.unpack(data), cable.size(data)), (data, packet, len(data)))
 
     def test_fabrica_client_matches_captured_bytes(self) -> None:
-        """The login of the library's example."""
         self.assertEqual(
             fabrica.to_json(fabrica.Packet(1, 0, 1, data=b"Hi! 100")),
             b'{"mod":1,"seq":0,"obj":1,"index":0,"data":"SGkhIDEwMA==","data_version":0,"conn_id":0,"frag_id":0,'
@@ -124,7 +120,7 @@ class CapturedBytesTests(SynchronousTestCase):
         )
 
     def test_janus_client_matches_derived_bytes(self) -> None:
-        """Token, handshake and a sealed heartbeat; these were derived from Janus' definitions, not captured."""
+        """These bytes were derived from Janus's definitions, not captured."""
         ours, theirs = (X25519PrivateKey.from_private_bytes(each * 32) for each in (b"\1", b"\2"))
         public = "a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209"
         token = "BQUFBQUFBQUFBQUF8Uzi5lZ7cfBTjOjgwYgMRi2FymDtsXzzwzA="
@@ -132,20 +128,19 @@ class CapturedBytesTests(SynchronousTestCase):
         self.assertEqual(janus.token_for(ACCOUNT_KEY, 42, 2_000_000_000, b"\5" * 12), token.encode())
         self.assertEqual(
             janus.pack(janus.greeting(ours, CLIENT_KEY, token.encode(), 1_900_000_000)),
-            spelled(f"0aa201 0a20 {public} 1240 {signed} 1a34 |{token}| 2001 2880e6fe8907 2001 2801"),
+            parse_bytes(f"0aa201 0a20 {public} 1240 {signed} 1a34 |{token}| 2001 2880e6fe8907 2001 2801"),
         )
         key = theirs.public_key().public_bytes_raw()
         signed = SERVER_KEY.sign(key).hex()
-        reply = janus.unpack(spelled(f"0a6c 0a20 {key.hex()} 1240 {signed} 1880e6fe8907 2801 2001 2801"))
+        reply = janus.unpack(parse_bytes(f"0a6c 0a20 {key.hex()} 1240 {signed} 1880e6fe8907 2801 2001 2801"))
         self.assertEqual((reply.mod, reply.seq, fields_of(reply.data)[0]), (1, 1, {3: 1_900_000_000, 5: 1}))
         heartbeat = janus.pack(fabrica.Packet(1, 2, index=1, data=protobuf({1: 1_900_000_001})))
         self.assertEqual(
             janus.seal(ours.exchange(theirs.public_key()), heartbeat, b"\6" * 12),
-            b"\6" * 12 + spelled("e55202c8794ed3aa7e5c84fb213388b40a9d6e4aeff6bc09366249e2ac37"),
+            b"\6" * 12 + parse_bytes("e55202c8794ed3aa7e5c84fb213388b40a9d6e4aeff6bc09366249e2ac37"),
         )
 
     def test_majula_client_matches_captured_bytes(self) -> None:
-        """A register with its signature."""
         self.assertEqual(
             majula.pack(majula.register("py1", "default_token", 1_700_000_000, 42)),
             b'\2\0\0\xc3{"Type":5,"Data":"py1|1700000000|42|c92d8d688dd8b442e6527c622db6645e","BundleTo":null,'
@@ -155,11 +150,8 @@ class CapturedBytesTests(SynchronousTestCase):
 
 
 class NodeTests(SynchronousTestCase):
-    """One node with a listener for each dialect, transport and variant."""
-
     def test_all_scenarios_pass(self) -> None:
-        """The rows of ``python -m relay.test.interop five`` that need neither Go nor a second node are right, and
-        the node logs no failure."""
+        """Runs the rows of ``python -m relay.test.interop five`` that need neither Go nor a second node."""
         with table.serving() as node:
             for row, problem in table.outcomes(node, table.ROWS):
                 if problem:

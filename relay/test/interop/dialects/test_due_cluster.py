@@ -64,19 +64,16 @@ REGISTERED = (
     b'{"id":"node-1","name":"node","kind":"node","alias":"game","state":"work","events":[1,2,3],'
     b'"routes":[{},{"i":2,"a":true}],"endpoint":"drpc://127.0.0.1:4001?is_secure=false","weight":1}'
 )
-"""As a node of due v2.5.8 describes itself."""
+"""The registry entry of a due v2.5.8 node."""
 
 
 def on_route(route: int) -> bytes:
-    """As ``HI``."""
+    """Return ``HI`` with another route."""
     return HI[:5] + route.to_bytes(2) + HI[7:]
 
 
 class FrameTests(SynchronousTestCase):
-    """Of the links."""
-
     def test_each_route_matches_its_bytes(self) -> None:
-        """Each route has its bytes, in both directions."""
         self.assertEqual({each.route for each, _ in BODIES}, set(link.LAYOUTS))
         for request, body in BODIES:
             rest = bytes((request.last << 6, request.route)) + request.seq.to_bytes(8) + bytes.fromhex(body)
@@ -86,7 +83,6 @@ class FrameTests(SynchronousTestCase):
     @given(st.lists(st.integers(0, 600)))
     @runs(100)
     def test_frames_are_independent_of_chunking(self, cuts: list[int]) -> None:
-        """However frames are cut they are the same; heartbeats and empty frames are left out."""
         frames = [link.write(each) for each, _ in BODIES]
         data, reader = (bytes.fromhex("00000001 80") + bytes(4)).join(frames), link.LinkFrameDecoder(100)
         pieces = [data[start:end] for start, end in pairwise(sorted({0, *cuts, len(data)}))]
@@ -95,7 +91,6 @@ class FrameTests(SynchronousTestCase):
     @given(st.integers(1, 17), st.binary(max_size=30))
     @runs(500)
     def test_garbage_is_refused_or_round_trips(self, route: int, body: bytes) -> None:
-        """A body is refused, or means what is written as one that means the same."""
         try:
             request = link.read(link.HEAD.pack(10 + len(body), 0, route, 1) + body)
         except errors.RemoteProtocolError:
@@ -103,7 +98,6 @@ class FrameTests(SynchronousTestCase):
         self.assertEqual(link.read(link.write(request)), request)
 
     def test_frame_size_is_checked_early(self) -> None:
-        """A frame is refused by its size alone; so is one without room for its head."""
         self.assertRaises(errors.FrameTooLarge, list, link.LinkFrameDecoder(100).receive(bytes.fromhex("00000061")))
         self.assertRaises(
             errors.RemoteProtocolError, list, link.LinkFrameDecoder(100).receive(bytes.fromhex("00000002 0001"))
@@ -111,10 +105,8 @@ class FrameTests(SynchronousTestCase):
 
 
 class ChoiceTests(SynchronousTestCase):
-    """Which node gets a frame."""
-
     def test_nodes_are_chosen_by_weight_and_state(self) -> None:
-        """Those that work, by weight; busy ones when none does; never one that hangs."""
+        """Busy nodes are chosen only if no node is working, and hanging nodes never."""
 
         def chosen(*states: str) -> str:
             nodes = RouteTable(
@@ -126,7 +118,7 @@ class ChoiceTests(SynchronousTestCase):
         self.assertRaises(errors.NoProvider, chosen, "hang")
 
     def test_route_kinds_restrict_access(self) -> None:
-        """Internal ones are for no client, authorized ones for users, stateful ones for the user's node."""
+        """Internal routes reject all clients, authorized ones need a user, and stateful ones use the user's node."""
         routes = [Route(1, internal=True), Route(2, authorized=True), Route(3, stateful=True)]
         nodes = RouteTable(Instance(each, "", alias="game", state="work", routes=routes) for each in "ab")
         for route, uid in ((1, 7), (2, 0), (3, 0)):
@@ -136,7 +128,6 @@ class ChoiceTests(SynchronousTestCase):
             self.assertRaises(errors.NoProvider, nodes.choose, 3, 7, bound)
 
     def test_unusable_registry_entries_are_skipped(self) -> None:
-        """What cannot be connected to is left out."""
         found = instance_in(REGISTERED)
         assert found is not None
         self.assertEqual((found.address, found.routes), (("127.0.0.1", 4001), [Route(0), Route(2, authorized=True)]))
@@ -145,12 +136,11 @@ class ChoiceTests(SynchronousTestCase):
 
 
 class GateTests(LinkedCase):
-    """Nodes of due behind relay."""
+    """relay is the gate in front of due nodes."""
 
     role = "gate"
 
     def test_node_receives_client_events_and_frames(self) -> None:
-        """A node hears that a client comes, is bound and goes, and gets its frames; only its pushes are answers."""
         client = self.door.connect()
         self.assertEqual(self.said(client, HI), b"")
         self.assertEqual(self.ask(link.BIND, target=1, uid=7), "0000")
@@ -215,7 +205,6 @@ class GateTests(LinkedCase):
         self.assertEqual(([each.frame for each in self.heard()], lookups), ([HI] * (WAITING_MAX - 1), []))
 
     def test_other_routes_stay_with_relay(self) -> None:
-        """Other routes are relay's, users are the same for both, and other protocols do not reach the nodes."""
         self.provide("due.3")
         client = self.door.connect()
         client.feed(on_route(2) + on_route(3))
@@ -230,7 +219,6 @@ class GateTests(LinkedCase):
         self.assertEqual(refusal.get(kinds.ERROR_CODE), errors.Unsupported.code)
 
     def test_gate_answers_queries_about_clients(self) -> None:
-        """About clients that are there, and others; a total of none is left out."""
         self.door.connect()
         self.assertEqual((self.ask(link.STAT, link.USER), self.ask(link.IS_ONLINE, link.USER, 7)), ("0000", "000000"))
         self.ask(link.BIND, target=1, uid=7)
@@ -246,7 +234,6 @@ class GateTests(LinkedCase):
         self.assertEqual(self.ask(link.PUSH, link.CONNECTION, 1, frame=HI[:-1]), "0002")
 
     def test_multicast_reports_recipients(self) -> None:
-        """Some, all, users, the members of a channel; each with how many it reached."""
         clients = [self.door.connect() for _ in range(3)]
         self.ask(link.BIND, target=3, uid=7)
         self.ask(link.SUBSCRIBE, link.CONNECTION, targets=(1, 2, 9), text="hall/1")
@@ -262,7 +249,7 @@ class GateTests(LinkedCase):
         self.assertEqual(self.ask(link.PUBLISH, text="empty", frame=HI), "0000")
 
     def test_gate_closes_client_sessions(self) -> None:
-        """By a request, behind a push, and when the user connects again: then the nodes hear of nobody's end."""
+        """A session closes on request, after a final push, or when its user connects again."""
         clients = [self.door.connect() for _ in range(4)]
         self.ask(link.DISCONNECT, link.CONNECTION, 1)
         self.ask(link.PUSH, link.CONNECTION, 2, frame=HI, last=True)
@@ -274,7 +261,6 @@ class GateTests(LinkedCase):
         self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
 
     def test_unreachable_node_is_logged_and_redialled(self) -> None:
-        """Frames for it are lost, and the log says so; a second later relay connects again, as after a lost link."""
         self.reachable = False
         client = self.door.connect()
         self.reachable = True
@@ -287,14 +273,12 @@ class GateTests(LinkedCase):
             self.ours[-1].lose()
 
     def test_node_without_handshake_is_dropped(self) -> None:
-        """One that does not answer the handshake is given up."""
         self.door.connect()
         self.pass_time(3.1)
         self.assertEqual(self.ours[0].ended, "aborted")
         self.assert_logged("for other are lost")
 
     def test_buffers_for_slow_node_are_bounded(self) -> None:
-        """What waits for it is bounded, before its handshake and after; so are the answers that it does not read."""
         self.join(waiting_bytes_max=100)
         client = self.door.connect()
         client.feed(HI * 5)
@@ -308,7 +292,6 @@ class GateTests(LinkedCase):
         self.assertEqual(self.theirs.ended, "aborted")
 
     def test_silent_links_are_closed(self) -> None:
-        """relay sends them on its links, and closes those of others that are silent or never say who they are."""
         self.join(heartbeat_s=2)
         self.door.connect()
         self.heard()
@@ -320,7 +303,6 @@ class GateTests(LinkedCase):
         self.assertEqual([each.ended for each in (self.theirs, silent, unknown)], ["", "aborted", "aborted"])
 
     def test_links_need_allowed_network_and_handshake(self) -> None:
-        """Those of the allowed networks, so many of them, with a handshake, in the protocol."""
         self.join(allow=("127.0.0.0/8",), links_max=2)
         self.assertIsNone(self.links.buildProtocol(IPv4Address("TCP", "192.0.2.7", 1)))
         long_id = link.write(Request(link.HANDSHAKE, 1, link.NODE, text="n" * 256))
@@ -333,16 +315,14 @@ class GateTests(LinkedCase):
 
 
 class NodeTests(LinkedCase):
-    """Gates of due before relay."""
+    """relay is a node behind due gates."""
 
     role = "node"
 
     def deliver(self, cid: int, uid: int = 0, frame: bytes = HI) -> str:
-        """A frame of that client."""
         return self.ask(link.DELIVER, target=cid, uid=uid, frame=frame)
 
     def test_remote_clients_can_call(self) -> None:
-        """Each client is a session from elsewhere, which needs no heartbeats; each answer is a push of its own."""
         self.join(heartbeat_s=100, clients=Due(routes=(DueRoute(route=1, name="shop.buy"),), heartbeat_s=1))
         self.provide("shop.buy")
         self.ask(link.TRIGGER, link.CONNECTED, 3)
@@ -357,7 +337,7 @@ class NodeTests(LinkedCase):
         self.assertEqual((session.ended, self.heard()), (True, []))
 
     def test_user_binding_is_shared_with_gate(self) -> None:
-        """Whoever binds a client, both know; a frame that was under way does not undo it."""
+        """A frame that was already in flight does not undo a new binding."""
         self.deliver(3, 7)
         session = self.core.hub.sessions[self.session()]
         self.assertEqual((session.user, self.heard()), ("7", []))
@@ -372,7 +352,7 @@ class NodeTests(LinkedCase):
         self.assertEqual((session.user, self.heard()), ("", []))
 
     def test_node_closes_client_sessions(self) -> None:
-        """A client that is sent away leaves its gate too, unless this node drains; those of a lost gate end."""
+        """The gate is told to disconnect the client, unless this node is draining."""
         for cid, reason, told in ((3, kinds.KICKED, [link.DISCONNECT]), (4, kinds.DRAIN, [])):
             self.deliver(cid)
             self.core.hub.sessions[self.session()].close(reason)
@@ -387,7 +367,6 @@ class NodeTests(LinkedCase):
         self.assertEqual((len(self.core.hub.sessions), self.core.gate.addresses.total), (1, 1))
 
     def test_bad_frames_and_excess_clients_are_refused(self) -> None:
-        """Half a frame costs no later one; clients count as connections."""
         self.join(Limits(connections_max=2))
         self.provide("due.1")
         self.assertEqual([self.deliver(3, frame=HI[:-1]), self.deliver(3), self.deliver(4)], ["0002", "0000", "0002"])
@@ -395,7 +374,6 @@ class NodeTests(LinkedCase):
         self.assert_logged("limits.connections_max")
 
     def test_unsafe_or_unused_settings_are_rejected(self) -> None:
-        """What would be unsafe or have no effect is a mistake."""
         section = DueCluster(role="node", address="10.0.0.5:4000", locator=DueLocator(address="redis"))
         found = "\n".join(problems(Config(due_cluster=section, workers=2)))
         for words in (".allow: any", ".peers: list", ".locator: has", ".locator.address", ".role: the", ": a gate or"):
@@ -403,10 +381,7 @@ class NodeTests(LinkedCase):
 
 
 class ServerTests(WithServers):
-    """With the servers by which due's instances find each other and their users."""
-
     def test_locator_finds_gate_of_user(self) -> None:
-        """Nodes find the gate of a user, unless another has taken over; the gate follows the user's nodes."""
         redis = RedisProcess()
         self.addCleanup(redis.close)
         redis.start().ask("HSET", "due:locate:locate:user:7:node", "game", "a")
@@ -438,7 +413,6 @@ class ServerTests(WithServers):
         self.drive(run)
 
     def test_gate_uses_and_joins_registry(self) -> None:
-        """A gate provides the routes of registered nodes, and is registered with its state until it stops."""
         etcd = EtcdServer()
         self.addCleanup(etcd.close)
         etcd.start()
@@ -474,7 +448,6 @@ class ServerTests(WithServers):
         self.drive(run)
 
     def test_gate_uses_and_joins_consul(self) -> None:
-        """The same works with Consul, where the entries are service metadata."""
         consul = ConsulServer()
         self.addCleanup(consul.close)
         consul.start()

@@ -23,10 +23,7 @@ PACKAGES = npm.CENTRIFUGE | npm.MQTT | {"autobahn-browser": npm.AUTOBAHN["autoba
 
 
 class Greenhouse(SynchronousTestCase):
-    """docs/examples/greenhouse."""
-
     def test_all_protocols_exchange_messages(self) -> None:
-        """Each hears the others, and what it is told has an effect."""
         require("npm", "chromium")
         folder = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, folder)
@@ -40,7 +37,7 @@ class Greenhouse(SynchronousTestCase):
         self.addCleanup(example.send_signal, signal.SIGINT)
         tab = browsers.Tab()
         self.addCleanup(tab.close)
-        tab.wait(lambda: self.opened(tab, f"http://127.0.0.1:{page}/?port={web}"))
+        tab.wait(lambda: self.try_open(tab, f"http://127.0.0.1:{page}/?port={web}"))
         tab.wait(lambda: tab.one("#temperature").text.endswith("°C"))
         tab.complaints()  # the page may have been faster than the node
         tab.driver.execute_script("const all = document.getElementById('wanted'); all.value = 18; all.onchange();")
@@ -49,14 +46,13 @@ class Greenhouse(SynchronousTestCase):
         tab.one("#shade").click()
         tab.wait(lambda: tab.one("#shade").text == "Raise the blinds")
         tab.driver.switch_to.default_content()
-        tab.wait(lambda: {line.split()[0] for line in self.said(tab)} == {"sensor", "service", "desk", "phone"})
-        self.assertIn("phone shade: true", self.said(tab))
+        tab.wait(lambda: {line.split()[0] for line in self.log_lines(tab)} == {"sensor", "service", "desk", "phone"})
+        self.assertIn("phone shade: true", self.log_lines(tab))
         self.assertIn("open", tab.one("#window").text)
         self.assertEqual(tab.complaints(), [])
 
     @staticmethod
-    def opened(tab: browsers.Tab, url: str) -> bool:
-        """Whether the page is there."""
+    def try_open(tab: browsers.Tab, url: str) -> bool:
         try:
             tab.driver.get(url)
         except WebDriverException:
@@ -64,8 +60,7 @@ class Greenhouse(SynchronousTestCase):
         return True
 
     @staticmethod
-    def said(tab: browsers.Tab) -> list[str]:
-        """The lines about the channel."""
+    def log_lines(tab: browsers.Tab) -> list[str]:
         lines = tab.driver.execute_script(
             "return [...document.querySelectorAll('#log li')].map((each) => `${each.dataset.from} ${each.textContent}`)"
         )

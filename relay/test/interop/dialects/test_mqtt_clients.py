@@ -33,7 +33,7 @@ TLS = free_port()
 
 @functools.cache
 def node() -> NodeProcess:
-    """One for all of them; at ``TLS`` it speaks MQTT alone."""
+    """Return the shared node, which also has an MQTT-only listener on the port ``TLS``."""
     found = NodeProcess({"auth": AUTH})
     certificate, key = make_certificate(str(found.folder))
     address = f"tcp:{TLS}:interface=127.0.0.1"
@@ -44,27 +44,21 @@ def node() -> NodeProcess:
 
 
 def ticket() -> str:
-    """What joe logs in with."""
     return jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
 
 class MqttClients(SynchronousTestCase):
-    """Programs that say "ok"."""
-
-    def program(self, *command: str) -> None:
-        """One of them."""
+    def assert_prints_ok(self, *command: str) -> None:
         done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
 
     def test_paho_interoperates(self) -> None:
-        """Every QoS, a burst, sessions, wills, tokens and properties, over TCP, WebSocket and TLS."""
         places = (f"tcp:{node().stream}", f"ws:{node().web}", f"tls:{TLS}")
-        self.program(sys.executable, "-m", "relay.test.interop.peers.mqtt_paho", node().tcp, ticket(), *places)
+        self.assert_prints_ok(sys.executable, "-m", "relay.test.interop.peers.mqtt_paho", node().tcp, ticket(), *places)
 
     def test_mqtt_js(self) -> None:
-        """Every QoS, tokens, aliases and identifiers, over TCP and WebSocket."""
         require("npm")
-        self.program(
+        self.assert_prints_ok(
             "node",
             "--experimental-websocket",
             str(JS / "mqtt_node.mjs"),
@@ -77,14 +71,11 @@ class MqttClients(SynchronousTestCase):
         )
 
     def test_mosquitto_clients_interoperate(self) -> None:
-        """The commands that everybody types, in each version and with each QoS."""
         require("mosquitto-clients")
-        self.program(sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node().stream))
+        self.assert_prints_ok(sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node().stream))
 
 
 class Backlog(SynchronousTestCase):
-    """A client for which a lot is waiting."""
-
     def test_everything_arrives_once(self) -> None:
         """A short run of ``python -m relay.test.campaigns.mqtt_backlog``, with more than ``mqtt.waiting_max``."""
         command = [sys.executable, "-m", "relay.test.campaigns.mqtt_backlog", "--retained", "12000"]
@@ -93,10 +84,8 @@ class Backlog(SynchronousTestCase):
 
 
 class Killed(SynchronousTestCase):
-    """A node that ends at any moment."""
-
     def test_nothing_lost_nothing_twice(self) -> None:
-        """A share of ``python -m relay.test.campaigns.mqtt_crash``."""
+        """A short run of ``python -m relay.test.campaigns.mqtt_crash``."""
         command = [sys.executable, "-m", "relay.test.campaigns.mqtt_crash", "--rounds", "1"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)

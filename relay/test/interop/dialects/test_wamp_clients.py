@@ -33,8 +33,6 @@ PROGRAM_S = 60
 
 
 class WampClients(SynchronousTestCase):
-    """Each with a node of its own."""
-
     def setUp(self) -> None:
         require("npm")
         self.node = NodeProcess({"auth": AUTH})
@@ -42,14 +40,12 @@ class WampClients(SynchronousTestCase):
         self.node.start()
         self.ticket = jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
-    def program(self, *command: str) -> None:
-        """One that says "ok"."""
+    def assert_prints_ok(self, *command: str) -> None:
         done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
 
-    def node_program(self, script: str, packages: dict[str, str], *more: str) -> None:
-        """Likewise, with packages of npm."""
-        self.program(
+    def run_node_script(self, script: str, packages: dict[str, str], *more: str) -> None:
+        self.assert_prints_ok(
             "node",
             "--experimental-websocket",
             str(JS / script),
@@ -61,22 +57,20 @@ class WampClients(SynchronousTestCase):
         )
 
     def test_autobahn_js_in_node(self) -> None:
-        """Events, calls, errors, progress, cancel and tickets."""
-        self.node_program("wamp_node.mjs", npm.AUTOBAHN, str(self.node.stream))
+        self.run_node_script("wamp_node.mjs", npm.AUTOBAHN, str(self.node.stream))
 
     def test_wampy_interoperates(self) -> None:
-        """Events, calls and tickets, in each form."""
-        self.node_program("wamp_wampy.mjs", npm.WAMPY)
+        self.run_node_script("wamp_wampy.mjs", npm.WAMPY)
 
     def test_autobahn_python_interoperates(self) -> None:
-        """As autobahn-js, with bytes and time-outs, in each form over both transports."""
         raw = self.node.tcp.replace("tcp:", "rs:")
         urls = [self.node.websocket, f"{self.node.websocket}#msgpack", f"{self.node.websocket}#json.batched"]
         urls += [f"{self.node.websocket}#cbor.batched", f"{raw}#json", f"{raw}#cbor", f"{raw}#msgpack"]
-        self.program(sys.executable, "-m", "relay.test.interop.peers.wamp_python", self.node.tcp, self.ticket, *urls)
+        self.assert_prints_ok(
+            sys.executable, "-m", "relay.test.interop.peers.wamp_python", self.node.tcp, self.ticket, *urls
+        )
 
     def test_autobahn_js_in_a_browser(self) -> None:
-        """The same in a page."""
         require("chromium")
         packages = npm.packages(npm.AUTOBAHN)
         tab = browsers.Tab()
@@ -97,7 +91,6 @@ class WampClients(SynchronousTestCase):
         self.assertEqual(found, "ok")
 
     def test_documented_example_works(self) -> None:
-        """docs/examples/wamp, with autobahn-js of npm beside the page: an event there and back, and a call."""
         require("chromium")
         folder = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, folder)
@@ -121,7 +114,7 @@ class WampClients(SynchronousTestCase):
 
 
 class Quiet(http.server.SimpleHTTPRequestHandler):
-    """Files, without a line for each."""
+    """Serves files without logging each request."""
 
     def log_message(self, *_: object) -> None:
-        """Nothing."""
+        pass

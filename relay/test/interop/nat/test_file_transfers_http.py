@@ -22,15 +22,13 @@ PATCH = {**TUS, "Content-Type": "application/offset+octet-stream", "Upload-Offse
 
 
 def token_of(user: str) -> str:
-    """One that may send files to users whose name is ``w…``."""
+    """Return a token that may send files to the tests' recipients."""
     return token(user, permissions={"push": ["w1", "w2", "{user}"]})
 
 
 class Http(Transfers):
-    """tus and Range."""
-
-    def ask(self, method: str, path: str, user: str = "", body: bytes = b"", **headers: str) -> Any:
-        """A request; its answer has ``content``."""
+    def request(self, method: str, path: str, user: str = "", body: bytes = b"", **headers: str) -> Any:
+        """Make a request, and return the response with its body in ``content``."""
         connection = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
         self.addCleanup(connection.close)
         bearer = {"Authorization": f"Bearer {token_of(user)}"} if user else {}
@@ -39,14 +37,15 @@ class Http(Transfers):
         answer.content = answer.read()
         return answer
 
-    def create(self, size: int, name: bytes = b"a.txt", to: bytes = b"w2", user: str = "ann") -> Any:
-        """Begin an upload."""
+    def create_upload(self, size: int, name: bytes = b"a.txt", to: bytes = b"w2", user: str = "ann") -> Any:
         metadata = f"filename {base64.b64encode(name).decode()},to {base64.b64encode(to).decode()}"
-        return self.ask("POST", "/files", user, b"", **TUS, **{"Upload-Length": str(size), "Upload-Metadata": metadata})
+        return self.request(
+            "POST", "/files", user, b"", **TUS, **{"Upload-Length": str(size), "Upload-Metadata": metadata}
+        )
 
     @scene
     async def test_tus_js_client(self) -> None:
-        """It breaks off and goes on; a client receives the file."""
+        """The upload is interrupted and resumed, and a client then fetches the file."""
         require("npm")
         modules = await asyncio.to_thread(npm.packages, {"tus-js-client": "4.3.1"})
         script = JS / "tus_upload.mjs"
@@ -57,61 +56,59 @@ class Http(Transfers):
         [stored] = await receiver.waiting()
         self.assertEqual((said["url"], stored.sender), (f"{self.node.page}files/{stored.id}", "ann"))
         await receiver.fetch(stored)
-        self.has("größe.bin")
+        self.assert_received("größe.bin")
 
     def test_uploads_that_are_refused(self) -> None:
-        """Each with the status that tus names."""
         answers = [
-            self.create(5, user=""),
-            self.create(5, to=b"other"),
-            self.create(5, b"\xff"),
-            self.create(2**39),
-            self.ask("POST", "/files", "ann", b"", **TUS),
-            self.ask("POST", "/files", "ann"),
+            self.create_upload(5, user=""),
+            self.create_upload(5, to=b"other"),
+            self.create_upload(5, b"\xff"),
+            self.create_upload(2**39),
+            self.request("POST", "/files", "ann", b"", **TUS),
+            self.request("POST", "/files", "ann"),
         ]
         self.assertEqual([each.status for each in answers], [401, 403, 400, 413, 400, 412])
-        path = "/" + self.create(5).getheader("Location")
+        path = "/" + self.create_upload(5).getheader("Location")
         answers = [
-            self.ask("PATCH", path, "ann", b"12", **PATCH),
-            self.ask("PATCH", path, "ann", b"12", **PATCH),
-            self.ask("PATCH", path, "eve", b"12", **PATCH),
-            self.ask("PATCH", path, "ann", b"12", **TUS),
-            self.ask("GET", path, "w2"),
-            self.ask("HEAD", path, "ann", b"", **TUS),
-            self.ask("PATCH", path, "ann", b"too much", **{**PATCH, "Upload-Offset": "2"}),
-            self.ask("DELETE", path, "eve", b"", **TUS),
-            self.ask("DELETE", path, "ann", b"", **TUS),
-            self.ask("HEAD", path, "ann", b"", **TUS),
+            self.request("PATCH", path, "ann", b"12", **PATCH),
+            self.request("PATCH", path, "ann", b"12", **PATCH),
+            self.request("PATCH", path, "eve", b"12", **PATCH),
+            self.request("PATCH", path, "ann", b"12", **TUS),
+            self.request("GET", path, "w2"),
+            self.request("HEAD", path, "ann", b"", **TUS),
+            self.request("PATCH", path, "ann", b"too much", **{**PATCH, "Upload-Offset": "2"}),
+            self.request("DELETE", path, "eve", b"", **TUS),
+            self.request("DELETE", path, "ann", b"", **TUS),
+            self.request("HEAD", path, "ann", b"", **TUS),
         ]
         self.assertEqual([each.status for each in answers], [204, 409, 404, 415, 404, 200, 400, 404, 204, 404])
         self.assertEqual(answers[5].getheader("Upload-Offset"), "2")
-        self.assertEqual(self.ask("OPTIONS", "/files", Origin="https://other.example").status, 403)
+        self.assertEqual(self.request("OPTIONS", "/files", Origin="https://other.example").status, 403)
 
     def test_an_offset_that_is_told_is_kept(self) -> None:
-        """Also that of a request which has not ended: a node that starts again goes on there."""
-        path = "/" + self.create(5).getheader("Location")
+        """An offset that HEAD reports is durable, even while the PATCH request is still open."""
+        path = "/" + self.create_upload(5).getheader("Location")
         stalled = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
         self.addCleanup(stalled.close)
         more = {"Authorization": f"Bearer {token_of('ann')}", "Content-Length": "5"}
         stalled.request("PATCH", path, b"12", {**PATCH, **more})
-        self.node.wait_until(lambda: self.ask("HEAD", path, "ann", b"", **TUS).getheader("Upload-Offset") == "2")
+        self.node.wait_until(lambda: self.request("HEAD", path, "ann", b"", **TUS).getheader("Upload-Offset") == "2")
         self.assertEqual(json.loads((self.node.folder / f"data{path}.json").read_bytes())["offset"], 2)
 
     @scene
     async def test_downloads_check_access_and_support_ranges(self) -> None:
-        """For sender, receiver and who has the key; ranges as RFC 9110 has them; never as a page."""
         stored = await send(await self.client("ann"), self.file("a b.html"), "w2", store="always")
         assert stored is not None
         path, size = stored.path.partition("?")[0], len(CONTENT)
-        answers = [self.ask("HEAD", path, user) for user in ("ann", "w2", "eve", "")]
+        answers = [self.request("HEAD", path, user) for user in ("ann", "w2", "eve", "")]
         self.assertEqual([each.status for each in answers], [200, 200, 404, 401])
-        self.assertEqual(self.ask("GET", f"{path}?key={'0' * 32}").status, 404)
-        whole = self.ask("GET", stored.path)
+        self.assertEqual(self.request("GET", f"{path}?key={'0' * 32}").status, 404)
+        whole = self.request("GET", stored.path)
         self.assertEqual((sha(whole.content), whole.getheader("ETag")), (sha(CONTENT), f'"{stored.root}"'))
         self.assertEqual(whole.getheader("Content-Disposition"), "attachment; filename*=UTF-8''a%20b.html")
         ranges = {"5-9": (5, 10), "3000000-": (3_000_000, size), "-3": (size - 3, size), "7-99999999": (7, size)}
         for wanted, (first, stop) in ranges.items():
-            answer = self.ask("GET", stored.path, Range=f"bytes={wanted}")
+            answer = self.request("GET", stored.path, Range=f"bytes={wanted}")
             self.assertEqual((answer.status, sha(answer.content)), (206, sha(CONTENT[first:stop])))
             self.assertEqual(answer.getheader("Content-Range"), f"bytes {first}-{stop - 1}/{size}")
         conditions = [
@@ -120,7 +117,7 @@ class Http(Transfers):
             {"Range": "bytes=0-1,5-6"},
             {"If-None-Match": f'"{stored.root}"'},
         ]
-        statuses = [self.ask("HEAD", stored.path, "", b"", **each).status for each in conditions]
+        statuses = [self.request("HEAD", stored.path, "", b"", **each).status for each in conditions]
         self.assertEqual(statuses, [416, 200, 200, 304])
 
 
@@ -134,26 +131,23 @@ window.receiver = await receiveFiles(relay, {
 
 
 class Browser(Transfers):
-    """``relay-files.js`` in Chromium, with Python on the other side."""
-
     async def run_in_page(self, code: str) -> Any:
-        """The result of ``code``, the body of an async function; or the error's words."""
+        """Run ``code`` as the body of an async function, and return its result or error message."""
         script = f"(async () => {{ {code} }})().then(arguments[0], (error) => arguments[0](`${{error}}`))"
         return await asyncio.to_thread(self.tab.driver.execute_async_script, script)
 
-    async def load(self) -> None:
-        """The page, anew."""
+    async def reload_page(self) -> None:
         await asyncio.to_thread(self.tab.driver.get, f"{self.node.page}healthz")
         self.assertIsNone(await self.run_in_page(BEGIN))
 
     @scene
     async def test_both_ways(self) -> None:
-        """To the page with a reload in the middle, back, into the store and out of it; a bad name is refused."""
+        """Sends to the page across a reload, back to Python, and through the file store."""
         require("chromium")
         self.tab = await asyncio.to_thread(browsers.Tab)
         self.addCleanup(self.tab.close)
         self.tab.driver.set_script_timeout(2 * WAIT_S)
-        await self.load()
+        await self.reload_page()
         ann, seen = await self.client("ann"), list[int]()
 
         def stop_early(progress: Any) -> None:
@@ -162,7 +156,7 @@ class Browser(Transfers):
 
         with self.assertRaises(InterruptedError):
             await send(ann, self.file(), "page", direct=False, on_progress=stop_early)
-        await self.load()
+        await self.reload_page()
         await send(ann, self.file(), "page", direct=False, on_progress=lambda progress: seen.append(progress.done))
         self.assertGreaterEqual(seen[0], CHUNK_BYTES)
         asked = {"user": "ann", "name": "a.bin", "size": len(CONTENT), "resumed": True}
@@ -170,7 +164,7 @@ class Browser(Transfers):
 
         await self.receiver("w3")
         self.assertIsNone(await self.run_in_page('await sendFile(relay, got["a.bin"], "w3", { direct: false })'))
-        self.has()
+        self.assert_received()
         kept = """
         await sendFile(relay, got["a.bin"], "page", { store: "always", name: "kept.bin" });
         await receiver.fetch((await receiver.waiting())[0]);
@@ -178,6 +172,6 @@ class Browser(Transfers):
         return receiver.waiting();
         """
         self.assertEqual(await self.run_in_page(kept), [])
-        self.has("kept.bin")
+        self.assert_received("kept.bin")
         bad = 'await sendFile(relay, got["a.bin"], "page", { name: "../a", direct: false })'
         self.assertIn("invalid file name", await self.run_in_page(bad))

@@ -50,20 +50,19 @@ class Plugin:
 """
 
 
-class Answers(BaseHTTPRequestHandler):
-    """Says who it is and what it was asked."""
+class BackendHandler(BaseHTTPRequestHandler):
+    """A backend that echoes the body, or responds with its name and the request's details."""
 
     protocol_version = "HTTP/1.1"
     wbufsize = -1
     server: Any
 
     def do_GET(self) -> None:
-        """And POST."""
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         said = {"name": self.server.name, "path": self.path, "for": self.headers.get_all("X-Forwarded-For")}
         said["forged"] = [name for name, value in self.headers.items() if value == "forged"]
         body = body or json.dumps(said).encode()
-        self.send_response(500 if self.path == "/health" and self.server.ill else 200)
+        self.send_response(500 if self.path == "/health" and self.server.is_unhealthy else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -71,20 +70,25 @@ class Answers(BaseHTTPRequestHandler):
     do_POST = do_GET
 
     def log_message(self, *said: Any) -> None:
-        """Nothing."""
+        pass
 
 
 class ProxyNode(SynchronousTestCase):
-    """A node with a proxy, and backends a, b and, on a Unix socket, u."""
+    """A node with a proxy and three backends: ``a``, ``b``, and ``u`` on a Unix socket."""
 
-    def backend(self, name: str, path: str = "") -> str:
-        """Start one; its address."""
+    def start_backend(self, name: str, path: str = "") -> str:
+        """Start a backend, and return its address."""
         server: Any = (
-            socketserver.ThreadingUnixStreamServer(path, Answers)
+            socketserver.ThreadingUnixStreamServer(path, BackendHandler)
             if path
-            else ThreadingHTTPServer(("127.0.0.1", 0), Answers)
+            else ThreadingHTTPServer(("127.0.0.1", 0), BackendHandler)
         )
-        server.name, server.ill, server.daemon_threads, server.handle_error = name, False, True, lambda *_: None
+        server.name, server.is_unhealthy, server.daemon_threads, server.handle_error = (
+            name,
+            False,
+            True,
+            lambda *_: None,
+        )
         server.socket.listen(128)
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         self.addCleanup(server.server_close)
@@ -93,12 +97,16 @@ class ProxyNode(SynchronousTestCase):
         return f"unix:{path}" if path else f"127.0.0.1:{server.server_port}"
 
     def prepare(self, driver: str) -> NodeProcess:
-        """Not started yet."""
+        """Start the backends, and return an unstarted node."""
         self.servers: dict[str, Any] = {}
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.a, self.b, self.u = self.backend("a"), self.backend("b"), self.backend("u", f"{self.folder}/u")
+        self.a, self.b, self.u = (
+            self.start_backend("a"),
+            self.start_backend("b"),
+            self.start_backend("u", f"{self.folder}/u"),
+        )
         for path in (self.folder, self.folder / "u"):
-            path.chmod(0o777)  # the workers of nginx are nobody's
+            path.chmod(0o777)  # nginx's workers run as the user nobody
         node = self.node = NodeProcess(
             {"handlers": {"plugins": ["shop:Plugin"]}, "timing": {"handshake_timeout_s": 600}}
         )
@@ -118,7 +126,7 @@ class ProxyNode(SynchronousTestCase):
         return node
 
     def table(self, *addresses: str, **options: Any) -> dict[str, Any]:
-        """``addresses`` are for app.example."""
+        """Return a routing table in which ``addresses`` serve app.example."""
         pools = {"unix": self.u, "shop": "procedure:shop.page", "node": f"127.0.0.1:{self.node.web}"}
         return {
             "routes": [
@@ -134,202 +142,194 @@ class ProxyNode(SynchronousTestCase):
             ],
         }
 
-    def do(self, name: str, **request: Any) -> Any:
-        """An operation of the proxy."""
+    def operate_proxy(self, name: str, **request: Any) -> Any:
         return operate(self.node, f"proxy.{name}", request)
 
-    def ask(self, path: str = "/", host: str = "app.example", body: bytes | None = None, **headers: str) -> Any:
-        """The body for 200, else the status; 0 without an answer. ``self.cookie``: what it has set."""
-        link = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
+    def request(self, path: str = "/", host: str = "app.example", body: bytes | None = None, **headers: str) -> Any:
+        """Return the body of a 200 response, or else the status, or 0 if there is no response. Sets ``self.cookie``."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
         try:
-            link.request("POST" if body else "GET", path, body, {"Host": host, **headers})
-            answer = link.getresponse()
+            connection.request("POST" if body else "GET", path, body, {"Host": host, **headers})
+            answer = connection.getresponse()
             data, self.cookie = answer.read(), answer.getheader("Set-Cookie", "").partition(";")[0]
         except ConnectionError:
             return 0
         finally:
-            link.close()
+            connection.close()
         return answer.status if answer.status != 200 else data if body else json.loads(data)
 
-    def answers(self, **headers: str) -> str | int:
-        """Which backend does, or the status. For a while after a reload that may be a worker of nginx from before."""
-        found = self.ask("/", "app.example", None, **headers)
+    def responder(self, **headers: str) -> str | int:
+        """Return the responding backend's name, or the status. After a reload, an old nginx worker may still answer."""
+        found = self.request("/", "app.example", None, **headers)
         return found if isinstance(found, int) else str(found["name"])
 
-    def until(self, *names: str | int) -> None:
-        """Wait until app.example is answered by these backends, or with these statuses."""
-        self.node.wait_until(lambda: {self.answers() for _ in range(6)} == set(names))
+    def wait_for_responders(self, *names: str | int) -> None:
+        """Wait until exactly these backends or statuses answer for app.example."""
+        self.node.wait_until(lambda: {self.responder() for _ in range(6)} == set(names))
 
 
 class DriverTests(ProxyNode):
-    """One node for each driver goes through everything."""
-
     def test_builtin_driver_drops_no_request(self):
-        """No request fails while the table changes, nor one that is under way when the node stops."""
-        self.everything("builtin")
-        self.changes()
-        link = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
-        self.addCleanup(link.close)
-        link.request("POST", "/", b"half", {"Host": "app.example", "Content-Length": "8"})
+        self.check_common_behaviour("builtin")
+        self.check_changes_under_load()
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
+        self.addCleanup(connection.close)
+        connection.request("POST", "/", b"half", {"Host": "app.example", "Content-Length": "8"})
         self.node.wait_until(lambda: self.node.metrics()['relay_proxy_requests_active{pool="app"}'] == 1)
         self.node.signal()
-        self.node.wait_until(lambda: self.ask() == 0)
-        link.send(b"more")
-        self.assertEqual(link.getresponse().read(), b"halfmore")
+        self.node.wait_until(lambda: self.request() == 0)
+        connection.send(b"more")
+        self.assertEqual(connection.getresponse().read(), b"halfmore")
         assert self.node.process is not None
         self.assertEqual(self.node.process.wait(WAIT_S), 0)
 
     def test_haproxy_driver_drops_no_request(self):
-        """Neither here, where HAProxy is the same process all along; for a new kind of pool it reloads."""
+        """HAProxy reloads only for a new kind of pool."""
         require("haproxy")
-        self.everything("haproxy")
-        before = self.programs()
-        self.changes()
-        self.assertEqual(self.programs(), before)
-        self.do("set", table=self.table(self.b, answer_s=7))
-        self.until("b")
-        self.killed_and_stopped()
+        self.check_common_behaviour("haproxy")
+        before = self.descendant_pids()
+        self.check_changes_under_load()
+        self.assertEqual(self.descendant_pids(), before)
+        self.operate_proxy("set", table=self.table(self.b, answer_s=7))
+        self.wait_for_responders("b")
+        self.check_supervision()
 
     def test_nginx_driver_follows_table(self):
-        """nginx goes by the same table."""
         require("nginx")
-        self.everything("nginx")
-        self.killed_and_stopped()
+        self.check_common_behaviour("nginx")
+        self.check_supervision()
 
-    def everything(self, driver: str) -> None:
-        """Routes, large bodies, WebSocket, health, cookies."""
+    def check_common_behaviour(self, driver: str) -> None:
         self.prepare(driver).start()
-        self.until("a")
+        self.wait_for_responders("a")
         self.assertEqual(
-            self.ask("/x?y", "App.Example:80", None, **{"X-Forwarded-For": "10.0.0.1"})["for"], ["127.0.0.1"]
+            self.request("/x?y", "App.Example:80", None, **{"X-Forwarded-For": "10.0.0.1"})["for"], ["127.0.0.1"]
         )
-        self.assertEqual(self.ask("/", "app.example", None, **dict.fromkeys(DROPPED_HEADERS, "forged"))["forged"], [])
-        self.assertEqual([self.ask("/v1.0/u/a%20b?c")[each] for each in ("name", "path")], ["u", "/a%20b?c"])
-        self.assertEqual([self.ask(each)["name"] for each in ("/v1x0/u", "/v1.0/us")], ["a", "a"])
-        self.assertEqual(self.ask("/cart", "shop.example"), {"name": "shop", "path": "/cart"})
-        refused = [self.ask(each) for each in ("/admin", "/%61dmin", "//admin/x", "/x/../admin", "/x/%2e%2e/admin")]
         self.assertEqual(
-            (refused, self.ask("/", "other"), self.ask("/admin", "app.example/x")), ([403] * 3 + [400] * 2, 404, 400)
+            self.request("/", "app.example", None, **dict.fromkeys(DROPPED_HEADERS, "forged"))["forged"], []
         )
-        self.assertEqual([self.ask(each) for each in ("/admin;x", "/;x/admin")], [400, 400])
-        self.assertEqual(self.ask("/x;y")["path"], "/x;y")
+        self.assertEqual([self.request("/v1.0/u/a%20b?c")[each] for each in ("name", "path")], ["u", "/a%20b?c"])
+        self.assertEqual([self.request(each)["name"] for each in ("/v1x0/u", "/v1.0/us")], ["a", "a"])
+        self.assertEqual(self.request("/cart", "shop.example"), {"name": "shop", "path": "/cart"})
+        refused = [self.request(each) for each in ("/admin", "/%61dmin", "//admin/x", "/x/../admin", "/x/%2e%2e/admin")]
+        self.assertEqual(
+            (refused, self.request("/", "other"), self.request("/admin", "app.example/x")),
+            ([403] * 3 + [400] * 2, 404, 400),
+        )
+        self.assertEqual([self.request(each) for each in ("/admin;x", "/;x/admin")], [400, 400])
+        self.assertEqual(self.request("/x;y")["path"], "/x;y")
         body = os.urandom(1000) * (LARGE // 1000)
-        self.assertEqual(hashlib.sha256(self.ask(body=body)).digest(), hashlib.sha256(body).digest())
-        websocket = self.websocket()
-        self.do(
+        self.assertEqual(hashlib.sha256(self.request(body=body)).digest(), hashlib.sha256(body).digest())
+        websocket = self.open_websocket()
+        self.operate_proxy(
             "set", table=self.table(self.a, self.b, health={"path": "/health", "every_s": 0.1, "timeout_s": WAIT_S})
         )
-        self.until("a", "b")
-        self.servers["a"].ill = True
-        self.until("b")
-        self.assertEqual(self.do("show")["backends"][0]["error"], "its check of /health: status 500")
-        self.do("set", table=self.table(self.a, self.b, policy="cookie"))
-        self.node.wait_until(lambda: self.answers() == "a" and bool(self.cookie))
+        self.wait_for_responders("a", "b")
+        self.servers["a"].is_unhealthy = True
+        self.wait_for_responders("b")
+        self.assertEqual(self.operate_proxy("show")["backends"][0]["error"], "its check of /health: status 500")
+        self.operate_proxy("set", table=self.table(self.a, self.b, policy="cookie"))
+        self.node.wait_until(lambda: self.responder() == "a" and bool(self.cookie))
         cookie = self.cookie
-        self.do("drain", pool="app", backend=self.a)
-        self.until("b")
-        self.node.wait_until(lambda: self.answers(Cookie=cookie) == "a" and not self.cookie)
+        self.operate_proxy("drain", pool="app", backend=self.a)
+        self.wait_for_responders("b")
+        self.node.wait_until(lambda: self.responder(Cookie=cookie) == "a" and not self.cookie)
         websocket.sendall(b"\x89\x82\0\0\0\0hi")
         self.assertEqual(websocket.recv(4, socket.MSG_WAITALL), b"\x8a\x02hi")
         websocket.close()
 
-    def websocket(self) -> socket.socket:
-        """One to the node itself."""
-        link = self.enterContext(socket.create_connection(("127.0.0.1", self.port), WAIT_S))
-        link.sendall(
+    def open_websocket(self) -> socket.socket:
+        connection = self.enterContext(socket.create_connection(("127.0.0.1", self.port), WAIT_S))
+        connection.sendall(
             b"GET /ws HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
             b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: relay.v1.json\r\n\r\n"
         )
         head = b""
-        while not head.endswith(b"\r\n\r\n") and (letter := link.recv(1)):
+        while not head.endswith(b"\r\n\r\n") and (letter := connection.recv(1)):
             head += letter
         self.assertIn(b" 101 ", head)
-        return link
+        return connection
 
-    def changes(self) -> None:
-        """Ten, under requests on kept connections."""
+    def check_changes_under_load(self) -> None:
+        """Change the table ten times while requests flow on persistent connections."""
         done = threading.Event()
 
         def load() -> set[int]:
-            link = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
+            connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
             found: set[int] = set()
             while not (done.is_set() and found):
-                link.request("POST", "/", b"x", {"Host": "app.example"})
-                answer = link.getresponse()
+                connection.request("POST", "/", b"x", {"Host": "app.example"})
+                answer = connection.getresponse()
                 found.add(answer.status if answer.read() == b"x" else 0)
-            link.close()
+            connection.close()
             return found
 
-        self.do("set", table=self.table(self.a))
+        self.operate_proxy("set", table=self.table(self.a))
         with ThreadPoolExecutor() as threads:
             loads = [threads.submit(load) for _ in range(2)]
             try:
                 for name in "bababababa":
-                    self.do("set", table=self.table(getattr(self, name)))
-                    self.assertEqual(self.ask()["name"], name)
+                    self.operate_proxy("set", table=self.table(getattr(self, name)))
+                    self.assertEqual(self.request()["name"], name)
             finally:
                 done.set()
             self.assertEqual([each.result() for each in loads], [{200}, {200}])
 
-    def programs(self, pid: int = 0) -> list[int]:
-        """The processes below the node."""
+    def descendant_pids(self, pid: int = 0) -> list[int]:
         pid = pid or self.node.pid
         try:
             children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
         except (FileNotFoundError, ProcessLookupError):  # a worker from before a reload has ended just now
             return []
-        return [each for child in children for each in (child, *self.programs(child))]
+        return [each for child in children for each in (child, *self.descendant_pids(child))]
 
-    def killed_and_stopped(self) -> None:
-        """A program that ends is started again; it ends with the node."""
-        self.do("set", table=self.table(self.b))
-        os.kill(self.programs()[0], signal.SIGTERM)
+    def check_supervision(self) -> None:
+        """Check that the proxy program is restarted when it exits, and stops with the node."""
+        self.operate_proxy("set", table=self.table(self.b))
+        os.kill(self.descendant_pids()[0], signal.SIGTERM)
         self.node.wait_until(lambda: "it has ended" in self.node.log)
-        self.until("b")
-        self.assertEqual((self.node.stop(), self.ask()), (0, 0))
+        self.wait_for_responders("b")
+        self.assertEqual((self.node.stop(), self.request()), (0, 0))
 
 
 class OperatorTests(ProxyNode):
-    """The table by commands and by the file."""
-
-    def refused(self, name: str, **request: Any) -> str:
-        """Why an operation is."""
+    def error_of(self, name: str, **request: Any) -> str:
         with self.assertRaises(urllib.error.HTTPError) as caught:
-            self.do(name, **request)
+            self.operate_proxy(name, **request)
         with caught.exception as answer:
             return f"{answer.code} {json.load(answer)['detail']}"
 
     def test_table_changes_survive_restart_and_reload(self):
-        """Changes outlive a restart, here into two workers, and a reload, until the file's table changes."""
+        """The changes last until the table in the file itself changes."""
         node = self.prepare("builtin").start()
         said = CliRunner().invoke(cli, ["proxy", "add", "--pool", "app", "--backend", self.b, "--url", node.tcp])
         self.assertEqual(said.exit_code, 0, said.output)
-        self.assertEqual(self.do("remove", pool="app", backend=self.a)["version"], 3)
-        self.assertRegex(self.refused("set", table="routes: [{pool: x}]"), "409 routes.0..pool: there is no pool 'x'")
-        self.assertRegex(self.refused("set", table={"pools": [{"nam": "x"}]}), "409 .*nam")
-        self.assertRegex(self.refused("set", table={"acme": {"webroot": "/"}}), "409 .*routes and pools only")
-        self.assertRegex(self.refused("set", table={}, if_version=2), "409 version 3")
-        self.assertRegex(self.refused("drain", pool="ap", backend=self.a), "404 .*app")
-        self.assertEqual(self.do("set", table={}, check=True)["version"], 3)
-        self.assertEqual(self.do("set", table=self.do("get")["table"])["version"], 3)
-        self.until("b")
+        self.assertEqual(self.operate_proxy("remove", pool="app", backend=self.a)["version"], 3)
+        self.assertRegex(self.error_of("set", table="routes: [{pool: x}]"), "409 routes.0..pool: there is no pool 'x'")
+        self.assertRegex(self.error_of("set", table={"pools": [{"nam": "x"}]}), "409 .*nam")
+        self.assertRegex(self.error_of("set", table={"acme": {"webroot": "/"}}), "409 .*routes and pools only")
+        self.assertRegex(self.error_of("set", table={}, if_version=2), "409 version 3")
+        self.assertRegex(self.error_of("drain", pool="ap", backend=self.a), "404 .*app")
+        self.assertEqual(self.operate_proxy("set", table={}, check=True)["version"], 3)
+        self.assertEqual(self.operate_proxy("set", table=self.operate_proxy("get")["table"])["version"], 3)
+        self.wait_for_responders("b")
         self.assertEqual(node.metrics()['relay_proxy_answers_total{pool="app",status="2xx"}'], 6)
         self.assertEqual(node.stop(), 0)
         node.config["workers"] = 2
         node.start()
         operate(node, "node.reload", {})
-        self.assertEqual({self.ask()["name"] for _ in range(12)}, {"b"})
-        self.do("rollback", version=1)
-        self.assertEqual({self.ask()["name"] for _ in range(12)}, {"a"})
+        self.assertEqual({self.request()["name"] for _ in range(12)}, {"b"})
+        self.operate_proxy("rollback", version=1)
+        self.assertEqual({self.request()["name"] for _ in range(12)}, {"a"})
         node.config["proxy"] = self.table(self.u)
         node.write_config()
         operate(node, "node.reload", {})
-        self.until("u")
-        newest = [(each["version"], each["what"]) for each in self.do("versions")["versions"][:2]]
+        self.wait_for_responders("u")
+        newest = [(each["version"], each["what"]) for each in self.operate_proxy("versions")["versions"][:2]]
         self.assertEqual(newest, [(5, "read"), (4, "back to version 1")])
 
     def test_each_name_gets_its_certificate(self):
-        """Each name has its own; the hook is run for one that has none, and what it leaves is used."""
+        """The ACME hook runs for a name that has no certificate, and its result is used."""
         node = self.prepare("builtin")
         named = self.folder / "named"
         named.mkdir()
@@ -356,10 +356,10 @@ class OperatorTests(ProxyNode):
         ):
             with context.wrap_socket(
                 socket.create_connection(("127.0.0.1", self.port), WAIT_S), server_hostname=host
-            ) as link:
-                got = x509.load_der_x509_certificate(link.getpeercert(True) or b"")
+            ) as connection:
+                got = x509.load_der_x509_certificate(connection.getpeercert(True) or b"")
                 names = got.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
                 self.assertEqual(names.get_values_for_type(x509.DNSName)[0], wanted)
-                link.sendall(b"PROPFIND / HTTP/1.1\r\nHost: app.example\r\n\r\n")
-                self.assertIn(b" 501 Unsupported method ('PROPFIND')", link.recv(1000))
+                connection.sendall(b"PROPFIND / HTTP/1.1\r\nHost: app.example\r\n\r\n")
+                self.assertIn(b" 501 Unsupported method ('PROPFIND')", connection.recv(1000))
         self.assertEqual((node.log.count("broken.crt"), (named / "shop.example").exists()), (1, False))

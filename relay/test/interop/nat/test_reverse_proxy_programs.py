@@ -29,10 +29,9 @@ from relay.util.timer_wheel import TimerWheel
 
 
 class IncludedTests(TestCase):
-    """``outside.include``."""
+    """Tests ``outside.include``."""
 
     async def test_rejected_table_keeps_last_good_file(self):
-        """What nginx refuses does not stay in its configuration; a table that it takes is reloaded."""
         from twisted.internet import reactor
 
         require("nginx")
@@ -65,8 +64,8 @@ class IncludedTests(TestCase):
         self.assertIn("add a listener", next(driver.problems(msgspec.convert(guarded, Table))))
 
 
-class Spawning(Clock):
-    """Starts nothing. ``runs``: the last argument of each program, and its protocol."""
+class SpawnRecorder(Clock):
+    """A clock that records each spawned program's last argument and protocol in ``runs``, without starting it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,38 +73,34 @@ class Spawning(Clock):
         self.signals: list[int] = []
 
     def spawnProcess(self, protocol: Any, file: str, arguments: list[str], env: object) -> None:  # noqa: N802 - Twisted's
-        """As ``IReactorProcess``."""
         protocol.transport = StringTransport()
         protocol.transport.signalProcess = self.signals.append
         self.runs.append((arguments[-1], protocol))
 
 
 class OrderTests(SynchronousTestCase):
-    """The limits of ``proxy.acme``."""
-
     def test_hook_runs_are_limited(self):
-        """One at a time, for ``command_s``, each host once in ``again_s``, ``runs_per_hour_max`` of all."""
-        clock = Spawning()
+        """Only one runs at a time, subject to ``command_s``, ``again_s`` and ``runs_per_hour_max``."""
+        clock = SpawnRecorder()
         acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, again_s=2 * HOUR_S, runs_per_hour_max=2)
-        orders = AcmeRunner(clock, "has.example".__eq__, lambda: None)
+        runner = AcmeRunner(clock, "has.example".__eq__, lambda: None)
 
-        def look(after_s: float) -> str:
+        def poll(after_s: float) -> str:
             clock.advance(after_s)
-            orders.run_if_needed(acme, ("localhost", "10.0.0.1", "has.example", "a.example", "b.example", "c.example"))
+            runner.run_if_needed(acme, ("localhost", "10.0.0.1", "has.example", "a.example", "b.example", "c.example"))
             return "".join(host[0] for host, _ in clock.runs)
 
-        self.assertEqual((look(0), look(1)), ("a", "a"))
+        self.assertEqual((poll(0), poll(1)), ("a", "a"))
         clock.runs[0][1].processEnded(Failure(ProcessDone(0)))
-        self.assertEqual((look(0), look(10), len(clock.signals)), ("ab", "ab", 1))
-        self.assertEqual((look(HOUR_S), look(10), look(HOUR_S)), ("abc", "abc", "abca"))
+        self.assertEqual((poll(0), poll(10), len(clock.signals)), ("ab", "ab", 1))
+        self.assertEqual((poll(HOUR_S), poll(10), poll(HOUR_S)), ("abc", "abc", "abca"))
 
     def test_tunnel_hosts_cannot_starve_operator_hosts(self):
-        """Their hosts come last, and however many there are, they leave runs for the operator's."""
-        clock = Spawning()
+        clock = SpawnRecorder()
         acme = Acme(webroot=".", command=("true", "{host}"), command_s=5, runs_per_hour_max=4)
-        orders = AcmeRunner(clock, lambda host: False, lambda: None)
+        runner = AcmeRunner(clock, lambda host: False, lambda: None)
         for own in (["a.example"], ["a.example", "b.example"]):
             for _ in range(5):
-                orders.run_if_needed(acme, own, [*(f"t{number}.example" for number in range(9)), *own])
+                runner.run_if_needed(acme, own, [*(f"t{number}.example" for number in range(9)), *own])
                 clock.advance(10)
         self.assertEqual("".join(host[0] for host, _ in clock.runs), "attb")

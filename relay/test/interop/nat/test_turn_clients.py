@@ -34,17 +34,17 @@ NICE = DATA / "nice_agents.py.txt"
 
 
 class Echo(asyncio.DatagramProtocol):
-    """Keeps what comes; with ``back`` it sends it back, too."""
+    """Queues the datagrams that it receives, and echoes them if ``back`` is set."""
 
     def __init__(self, back: bool) -> None:
         self.back = back
-        self.got: asyncio.Queue[bytes] = asyncio.Queue()
+        self.received: asyncio.Queue[bytes] = asyncio.Queue()
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        self.got.put_nowait(data)
+        self.received.put_nowait(data)
         if self.back:
             self.transport.sendto(data, addr)
 
@@ -72,12 +72,10 @@ class ForeignClients(SynchronousTestCase):
         self.node.start()
 
     def test_aioice_shares_port_with_other_transports(self):
-        """With the credentials of a session, over UDP, TCP and TLS; udp, kcp and quic work on that port meanwhile.
-        A connection with other bytes is closed."""
-        self.closes_for_garbage()
-        asyncio.run(asyncio.wait_for(self.relayed(), WAIT_S))
+        self.check_garbage_closes_connection()
+        asyncio.run(asyncio.wait_for(self.check_relaying(), WAIT_S))
 
-    async def relayed(self) -> None:
+    async def check_relaying(self) -> None:
         options, at = ClientOptions(tls=TlsFiles(ca=self.certificate), connect_timeout_s=WAIT_S), f"{HOST}:{self.udp}"
         urls = [f"udp://{at}", f"kcp://{at}?key=a pass phrase for the test", f"quic://{at}"]
         clients = [await connect(url, user="ann", options=options) for url in urls]
@@ -96,7 +94,7 @@ class ForeignClients(SynchronousTestCase):
             )
             for size in (1, 2, 3, 1200, 9000):
                 relayed.sendto(b"x" * size, peer.get_extra_info("sockname"))
-                self.assertEqual(await heard.got.get(), b"x" * size)
+                self.assertEqual(await heard.received.get(), b"x" * size)
             for client in clients:
                 self.assertTrue((await client.online("ann")).online)
             relayed.close()
@@ -105,8 +103,10 @@ class ForeignClients(SynchronousTestCase):
             await client.close()
 
     def test_coturn_and_libnice_interoperate(self):
-        """``turnutils_uclient`` between its own allocations, by channels and by indications, over UDP, TCP and TLS; two
-        agents of libnice that may only use relayed candidates."""
+        """``turnutils_uclient`` uses channels and indications on each transport.
+
+        libnice uses only relayed candidates.
+        """
         require("turnutils_uclient", "libnice")
         common = ["turnutils_uclient", "-W", SECRET, "-u", "ann", "-y", "-c", "-X", "-n", "5", "-L", HOST]
         ways = [(self.udp, ""), (self.udp, "-s"), (self.tcp, "-t"), (self.tls, "-t -S")]
@@ -125,7 +125,7 @@ class ForeignClients(SynchronousTestCase):
             self.assertEqual((received, int(sent) >= 10), (sent, True), output)
         self.assertEqual(sorted(agents.splitlines()), ["0 got from 1", "1 got from 0"])
 
-    def closes_for_garbage(self) -> None:
+    def check_garbage_closes_connection(self) -> None:
         for data in (b"\x00\x01\x00\x00" + bytes(16), b"GET / HTTP/9\r\n"):
             with socket.create_connection((HOST, self.tcp), WAIT_S) as connection:
                 connection.sendall(data)
@@ -134,10 +134,7 @@ class ForeignClients(SynchronousTestCase):
 
 
 class Descriptors(SynchronousTestCase):
-    """Each allocation takes one."""
-
     def test_allocations_use_at_most_half_the_descriptors(self):
-        """Allocations end at half of what the system allows, and the log says so; clients still come in."""
         port = free_port()
         turn = {"addresses": [HOST], "secret": SECRET, "allocations_per_user_max": 1000}
         node = NodeProcess({"direct": {"turn": turn}})
@@ -167,10 +164,7 @@ class Descriptors(SynchronousTestCase):
 
 
 class Benchmark(SynchronousTestCase):
-    """``relay bench turn`` works; its figures are not judged here."""
-
     def test_benchmark_runs(self):
-        """For relay, and coturn if it is there."""
         command = [str(Path(sys.executable).with_name("relay")), "bench", "turn", "--seconds=1", "--connections=20"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)
         self.assertEqual((done.returncode, done.stderr), (0, ""))

@@ -23,12 +23,12 @@ WAIT_S: Final = 60.0
 
 
 class Away(Exception):
-    """The broker has not confirmed it."""
+    """The broker is unreachable, or did not confirm an operation."""
 
 
 @attrs.frozen
 class Sent:
-    """A message. ``id``: for the brokers that make none themselves."""
+    """A message. ``id`` is for brokers that do not assign one."""
 
     value: bytes
     key: str = ""
@@ -37,35 +37,35 @@ class Sent:
 
 
 class Outside:
-    """``put`` and ``taken`` may be called by one thread each."""
+    """Another program that uses the broker. One thread may call ``put`` while another calls ``taken``."""
 
     def __init__(self, broker: BrokerProcess) -> None:
         self.port = broker.port
         self._taken: defaultdict[str, list[Sent]] = defaultdict(list)
 
     def make(self, *topics: str, read: bool = True) -> None:
-        """Make them; ``read``: ``taken`` will be asked."""
+        """Create topics. Set ``read`` if ``taken`` will be called for them."""
         raise NotImplementedError
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
-        """Until the broker has confirmed all. Raises ``Away``."""
+        """Send messages, and wait until the broker has confirmed them. Raises ``Away``."""
         raise NotImplementedError
 
     def _take(self, topic: str) -> list[Sent]:
         raise NotImplementedError
 
     def taken(self, topic: str) -> list[Sent]:
-        """All that has come to ``topic`` so far."""
+        """Return all messages that ``topic`` has received so far."""
         more = self._take(topic)
         self._taken[topic] += more
         return self._taken[topic]
 
     def close(self) -> None:
-        """The end."""
+        pass
 
 
 class KafkaOutside(Outside):
-    """Topics have three partitions; what a transaction has given up is not taken."""
+    """Creates topics with three partitions, and does not read aborted transactions."""
 
     def __init__(self, broker: BrokerProcess) -> None:
         import confluent_kafka.admin
@@ -116,14 +116,14 @@ class KafkaOutside(Outside):
 
 
 class NatsOutside(Outside):
-    """A connection for each call."""
+    """Opens a connection for each call."""
 
     def run(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         """Call ``work`` with a JetStream context, and return its result. Raises ``Away``."""
         import nats
 
         async def quiet(error: Exception) -> None:
-            """It is raised, too."""
+            """Do not log the error, because it is also raised."""
 
         async def run() -> T:
             url = f"nats://127.0.0.1:{self.port}"
@@ -172,11 +172,10 @@ class NatsOutside(Outside):
 
 
 class RabbitOutside(Outside):
-    """A connection for each call."""
+    """Opens a connection for each call."""
 
     @contextlib.contextmanager
     def channel(self) -> Iterator[Any]:
-        """For the length of a block."""
         import pika
 
         where = pika.ConnectionParameters("127.0.0.1", self.port, socket_timeout=WAIT_S, stack_timeout=2 * WAIT_S)
@@ -202,7 +201,7 @@ class RabbitOutside(Outside):
                 channel.basic_publish("", topic, each.value, properties, mandatory=True)
 
     def _take(self, topic: str) -> list[Sent]:
-        found = self._taken[topic]  # at once: what is acknowledged stays when the connection breaks
+        found = self._taken[topic]  # record each one at once, in case the connection breaks after its ack
         with self.channel() as channel:
             for method, properties, body in channel.consume(topic, inactivity_timeout=0.05):
                 if method is None:
@@ -213,7 +212,7 @@ class RabbitOutside(Outside):
 
 
 class MosquittoOutside(Outside):
-    """Readers stay connected; each ``put`` has a connection. MQTT has no keys."""
+    """Keeps its readers connected, and opens a connection for each ``put``. MQTT messages have no keys."""
 
     def __init__(self, broker: BrokerProcess) -> None:
         super().__init__(broker)
@@ -224,42 +223,42 @@ class MosquittoOutside(Outside):
         from paho.mqtt.enums import CallbackAPIVersion
 
         client = paho.Client(CallbackAPIVersion.VERSION2, name, protocol=paho.MQTTv5)
-        wishes = _properties(1, SessionExpiryInterval=3600 if name else 0)
+        connect_properties = _properties(1, SessionExpiryInterval=3600 if name else 0)
         try:
-            client.connect("127.0.0.1", self.port, clean_start=not name, properties=wishes)
+            client.connect("127.0.0.1", self.port, clean_start=not name, properties=connect_properties)
         except OSError as error:
             raise Away(repr(error)) from error
         return client
 
-    def _until(self, client: Any, so: Callable[[], object]) -> None:
+    def _loop_until(self, client: Any, condition: Callable[[], object]) -> None:
         end = time.monotonic() + WAIT_S
-        while not so():
+        while not condition():
             if client.loop(0.05) or time.monotonic() > end:
                 raise Away("connection lost")
 
     def make(self, *topics: str, read: bool = True) -> None:
-        def came(client: object, data: object, message: Any) -> None:
+        def on_message(client: object, data: object, message: Any) -> None:
             self._taken[message.topic].append(Sent(message.payload, "", dict(message.properties.UserProperty)))
 
         if read:
             answers: list[object] = []
             client = self._client(f"outside-{len(self._readers)}")
             self._readers.append(client)
-            client.on_message = came
+            client.on_message = on_message
             client.on_subscribe = lambda *answer: answers.append(answer)
             client.on_connect = lambda *answer: client.subscribe([(each, 1) for each in topics])
-            self._until(client, lambda: answers)
+            self._loop_until(client, lambda: answers)
             client.reconnect_delay_set(0.1, 0.2)
             client.loop_start()
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         client = self._client("")
         try:
-            self._until(client, client.is_connected)
+            self._loop_until(client, client.is_connected)
             for each in messages:
                 pairs = [*each.headers.items(), *([("relay-id", each.id)] if each.id else ())]
                 properties = _properties(3, UserProperty=pairs) if pairs else None
-                self._until(client, client.publish(topic, each.value, 1, properties=properties).is_published)
+                self._loop_until(client, client.publish(topic, each.value, 1, properties=properties).is_published)
         except RuntimeError as error:
             raise Away(repr(error)) from error
         finally:

@@ -39,61 +39,53 @@ from relay.wire.kcp import smux
 
 
 class Counted(Protocol):
-    """Leaves the entrance when it ends."""
+    """Releases its place in the listener's connection count when it closes."""
 
     def __init__(self, listener_context: ListenerContext, host: str) -> None:
         self.listener_context = listener_context
         self.host = host
 
     def connectionLost(self, reason: Any = None) -> None:
-        """One less."""
         self.listener_context.leave(self.host)
 
 
 class Echo(Counted):
-    """Sends back; reads no more while the peer does not take it."""
+    """Echoes data, and stops reading while the peer does not read."""
 
     def connectionMade(self) -> None:
-        """Pauses are passed on."""
         transport: Any = self.transport
         transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
-        """Back."""
         transport: Any = self.transport
         transport.write(data)
 
     def pauseProducing(self) -> None:
-        """The way back is full."""
         transport: Any = self.transport
         transport.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """It has room."""
         transport: Any = self.transport
         transport.resumeProducing()
 
     def stopProducing(self) -> None:
-        """Over."""
+        pass
 
 
 class Discard(Counted):
-    """Throws away."""
-
     def dataReceived(self, data: bytes) -> None:
-        """Nothing."""
+        pass
 
 
 PROTOCOLS: dict[str, type[Counted]] = {"echo": Echo, "discard": Discard}
 
 
 class PlainFactory(ProtocolDetectorFactory):
-    """The real admission, and then a plain protocol."""
+    """Applies the real admission control, and then builds a plain protocol."""
 
     kind: type[Counted] = Echo
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol | None:
-        """A protocol, if one more may come."""
         host = host_of(addr)
         if not self.admits(host):
             return None
@@ -103,19 +95,17 @@ class PlainFactory(ProtocolDetectorFactory):
 
 
 class LossySocket(DatagramSocket):
-    """Leaves out ``loss`` of 100 datagrams that are sent."""
+    """Drops ``loss`` percent of the outgoing datagrams."""
 
     loss = 0
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:
-        """The others."""
         if self.loss:
             datagrams = [each for each in datagrams if random.randrange(100) >= self.loss]
         super().send(datagrams, place)
 
 
 def listen(reactor: Any, settings: Kcp, serve: str = "echo", loss: int = 0) -> KcpPort:
-    """A port on loopback that serves."""
     listener = Listener(name="kcp", address="udp:127.0.0.1:0", transport="kcp", kcp=settings)
     wheel = TimerWheel(reactor)
     limits = Limits(connections_max=100_000, accepts_per_s_max=100_000)
@@ -140,7 +130,6 @@ def listen(reactor: Any, settings: Kcp, serve: str = "echo", loss: int = 0) -> K
 
 
 def main(arguments: list[str]) -> None:
-    """The process."""
     name = arguments[arguments.index("--reactor") + 1] if "--reactor" in arguments else "uv"
     if name == "uv":
         from relay.reactor import uv
@@ -155,14 +144,13 @@ def main(arguments: list[str]) -> None:
         for each in json.loads(arguments[0])
     ]
 
-    class Until(Protocol):
-        """Standard input."""
+    class StopOnEof(Protocol):
+        """Stops the reactor when standard input closes."""
 
         def connectionLost(self, reason: Any = None) -> None:
-            """The end."""
             reactor.stop()
 
-    StandardIO(Until())
+    StandardIO(StopOnEof())
     print(json.dumps([int(port.getHost().port) for port in ports]), flush=True)
     reactor.run()
 
@@ -171,62 +159,60 @@ def main(arguments: list[str]) -> None:
 
 
 class EchoLine:
-    """A ``relay.client.transports.adapter.TransportAdapter`` that sends ``total`` bytes, on ``streams`` of smux
-    ``version`` if there are any, and compares what comes back. ``done``: whether it was the same. ``half_close``: each
-    stream's direction is ended after its data (smux before 1.5.5x takes that for the end of both)."""
+    """A ``TransportAdapter`` that sends ``total`` bytes, and sets ``done`` to whether the echo matches.
+
+    If ``version`` is set, it uses that version of smux with ``streams`` streams. ``half_close`` ends each stream after
+    its data, which smux before 1.5.5x treats as a full close.
+    """
 
     def __init__(self, total: int, version: int = 0, streams: int = 1, half_close: bool = True) -> None:
         self.half_close = half_close
         self.done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.sent = random.Random(total).randbytes(total)
-        self.got: dict[int, bytearray] = {}
+        self.echoes: dict[int, bytearray] = {}
         self.transport: Any = None
         self.mux = smux.Smux(True, version) if version else None
         self.count = streams if version else 1
 
     def opened(self, transport: Any) -> None:
-        """Send all."""
         self.transport = transport
         if self.mux is None:
-            self.got[0] = bytearray()
+            self.echoes[0] = bytearray()
             transport.write(self.sent)
             return
         for _ in range(self.count):
             sid = self.mux.open()
-            self.got[sid] = bytearray()
+            self.echoes[sid] = bytearray()
             self.mux.send(sid, self.sent)
             if self.half_close:
                 self.mux.finish(sid)
         self.flush()
 
     def flush(self) -> None:
-        """What smux wants to send."""
         assert self.mux is not None
         output, self.mux.output = self.mux.output, []
         if output:
             self.transport.write(b"".join(output))
 
     def received(self, data: bytes) -> None:
-        """Collect."""
         if self.mux is None:
-            self.got[0] += data
+            self.echoes[0] += data
         else:
             for what, sid, piece in self.mux.input(data):
                 if what == smux.DATA:
-                    self.got[sid] += piece
+                    self.echoes[sid] += piece
                     self.mux.consumed(sid, len(piece))
             self.flush()
-        if all(len(each) >= len(self.sent) for each in self.got.values()) and not self.done.done():
-            self.done.set_result(all(each == self.sent for each in self.got.values()))
+        if all(len(each) >= len(self.sent) for each in self.echoes.values()) and not self.done.done():
+            self.done.set_result(all(each == self.sent for each in self.echoes.values()))
 
     def reached(self) -> None:
-        """The server has answered."""
+        pass
 
     def writable(self, yes: bool) -> None:
-        """All is given at once; the session queues."""
+        pass
 
     def lost(self, reason: str) -> None:
-        """Too early."""
         if not self.done.done():
             self.done.set_result(False)
 
@@ -236,17 +222,15 @@ class _Socket(asyncio.DatagramProtocol):
         self.make = make
 
     def connection_made(self, transport: Any) -> None:
-        """Open."""
         transport.get_extra_info("socket").setsockopt(1, 8, DATAGRAM_BUFFER_BYTES)
         self.connection = self.make(transport)
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """One came."""
         self.connection.datagram(data)
 
 
 async def echoed(port: int, settings: KcpSettings, line: EchoLine, loss: int = 0, timeout_s: float = 60.0) -> bool:
-    """Whether a server on loopback sends back what the product's client connection sends."""
+    """Return whether a loopback server echoes what relay's KCP client sends."""
     loop = asyncio.get_running_loop()
     runtime = AsyncioRuntime(loop, ClientOptions(kcp=settings))
 

@@ -10,14 +10,14 @@ import sys
 from typing import Final
 
 VERSIONS: Final = ("mqttv31", "mqttv311", "mqttv5")
-GIVE_UP_S: Final = "20"
+TIMEOUT_S: Final = "20"
 
 
-def heard(port: str, version: str, qos: str) -> list[str]:
-    """What a subscriber prints of two messages."""
+def round_trip(port: str, version: str, qos: str) -> list[str]:
+    """Publish two messages, and return what a subscriber prints."""
     common = ("-h", "127.0.0.1", "-p", port, "-V", version, "-q", qos)
-    # Else it keeps its lines for itself until there are many.
-    command = ["stdbuf", "-oL", "mosquitto_sub", *common, "-t", "home/+/temp", "-C", "2", "-W", GIVE_UP_S, "-v", "-d"]
+    # Without stdbuf, it would buffer its output.
+    command = ["stdbuf", "-oL", "mosquitto_sub", *common, "-t", "home/+/temp", "-C", "2", "-W", TIMEOUT_S, "-v", "-d"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as listening:
         assert listening.stdout is not None
         line = " "
@@ -29,14 +29,13 @@ def heard(port: str, version: str, qos: str) -> list[str]:
 
 
 def main() -> None:
-    """Try all."""
     port = sys.argv[1]
     for version in VERSIONS:
         for qos in "012":
-            found = heard(port, version, qos)
+            found = round_trip(port, version, qos)
             assert found == ["home/hall/temp 21", "home/hall/temp 22"], (version, qos, found)
             print(f"right: {version}, QoS {qos}")
-    command = ["mosquitto_sub", "-h", "127.0.0.1", "-p", port, "-t", "$SYS/broker/uptime", "-C", "1", "-W", GIVE_UP_S]
+    command = ["mosquitto_sub", "-h", "127.0.0.1", "-p", port, "-t", "$SYS/broker/uptime", "-C", "1", "-W", TIMEOUT_S]
     uptime = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert uptime.endswith(" seconds\n"), uptime
     print("ok")

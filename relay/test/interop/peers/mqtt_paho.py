@@ -23,21 +23,21 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from relay.client.aio import connect
 
-GIVE_UP_S: Final = 20
+TIMEOUT_S: Final = 20
 QUIET_S: Final = 0.1
-"""After this long nothing more is expected."""
+"""How long to wait for an unexpected extra message."""
 BURST: Final = 1000
 
-native_url, ticket, *places = sys.argv[1:]
+native_url, ticket, *addresses = sys.argv[1:]
 
 
 class Paho:
-    """A connected client; ``got``: the messages that came."""
+    """A connected client, which queues its messages in ``inbox``."""
 
-    def __init__(self, name: str, where: str, version: int, clean: bool = True, **more: Any) -> None:
-        transport, _, port = where.partition(":")
+    def __init__(self, name: str, address: str, version: int, clean: bool = True, **more: Any) -> None:
+        transport, _, port = address.partition(":")
         self.version = version
-        self.got: queue.Queue[MQTTMessage] = queue.Queue()
+        self.inbox: queue.Queue[MQTTMessage] = queue.Queue()
         self.connected = threading.Event()
         self.subscribed = threading.Event()
         self.codes: list[Any] = []
@@ -59,14 +59,14 @@ class Paho:
         if "will" in more:
             client.will_set(*more["will"])
         client.on_connect = self._connected
-        client.on_message = lambda client, data, message: self.got.put(message)
+        client.on_message = lambda client, data, message: self.inbox.put(message)
         client.on_subscribe = self._subscribed
         new: dict[str, Any] = {}
         if version == MQTTv5:
             new = {"clean_start": clean, "properties": properties(PacketTypes.CONNECT, SessionExpiryInterval=60)}
         client.connect("127.0.0.1", int(port), **new)
         client.loop_start()
-        assert self.connected.wait(GIVE_UP_S), "no CONNACK"
+        assert self.connected.wait(TIMEOUT_S), "no CONNACK"
 
     def _connected(self, client: Client, data: object, flags: Any, code: Any, properties: object) -> None:
         assert not code.is_failure, code
@@ -84,29 +84,27 @@ class Paho:
             self.client.subscribe(filter_, options=SubscribeOptions(qos, **options))
         else:
             self.client.subscribe(filter_, qos)
-        assert self.subscribed.wait(GIVE_UP_S), "no SUBACK"
+        assert self.subscribed.wait(TIMEOUT_S), "no SUBACK"
 
     def publish(self, topic: str, payload: bytes, qos: int = 0, retain: bool = False, **more: Any) -> None:
-        """Wait until it is acknowledged. Any: properties."""
+        """Publish, and wait for the acknowledgement. ``more`` holds MQTT 5 properties."""
         given = properties(PacketTypes.PUBLISH, **more) if more else None
-        self.client.publish(topic, payload, qos, retain, given).wait_for_publish(GIVE_UP_S)
+        self.client.publish(topic, payload, qos, retain, given).wait_for_publish(TIMEOUT_S)
 
-    def take(self, count: int) -> list[MQTTMessage]:
-        """So many messages, and no more."""
-        found = [self.got.get(timeout=GIVE_UP_S) for _ in range(count)]
+    def receive(self, count: int) -> list[MQTTMessage]:
+        """Return ``count`` messages, and check that no more arrive."""
+        found = [self.inbox.get(timeout=TIMEOUT_S) for _ in range(count)]
         try:
-            more = self.got.get(timeout=QUIET_S)
+            more = self.inbox.get(timeout=QUIET_S)
         except queue.Empty:
             return found
         raise AssertionError(f"one too many: {more.topic} {more.payload!r}")
 
     def close(self) -> None:
-        """Leave."""
         self.client.disconnect()
         self.client.loop_stop()
 
-    def lose(self) -> None:
-        """The connection breaks."""
+    def break_connection(self) -> None:
         self.client.loop_stop()
         sock = self.client.socket()
         assert sock is not None
@@ -114,123 +112,122 @@ class Paho:
 
 
 def properties(kind: int, **values: Any) -> Properties:
-    """Of MQTT 5."""
     found = Properties(kind)
     for name, value in values.items():
         setattr(found, name, value)
     return found
 
 
-def each_qos(where: str, version: int) -> None:
+def each_qos(address: str, version: int) -> None:
     """Three messages with each QoS, by wildcard."""
-    one, two = Paho("one", where, version), Paho("two", where, version)
+    one, two = Paho("one", address, version), Paho("two", address, version)
     for qos in (0, 1, 2):
         one.subscribe(f"paho/{qos}/#", qos)
         for number in range(3):
             two.publish(f"paho/{qos}/x", b"%d" % number, qos)
-        found = one.take(3)
+        found = one.receive(3)
         assert [(each.payload, each.qos) for each in found] == [(b"0", qos), (b"1", qos), (b"2", qos)], found
     one.close()
     two.close()
 
 
-def burst(where: str, version: int) -> None:
-    """Many at once, of which none is lost and none comes twice."""
-    one, two = Paho("one", where, version), Paho("two", where, version)
+def burst(address: str, version: int) -> None:
+    """No message of a burst is lost or duplicated."""
+    one, two = Paho("one", address, version), Paho("two", address, version)
     one.subscribe("paho/burst", 2)
     for number in range(BURST):
         two.client.publish("paho/burst", b"%d" % number, 1 + number % 2)
-    found = [int(each.payload) for each in one.take(BURST)]
+    found = [int(each.payload) for each in one.receive(BURST)]
     assert sorted(found) == list(range(BURST))
     assert [each for each in found if each % 2] == list(range(1, BURST, 2))
     one.close()
     two.close()
 
 
-def native(where: str, version: int) -> None:
-    """relay's client in the same channel."""
+def native(address: str, version: int) -> None:
+    """An MQTT client and relay's client share a channel."""
 
     async def run() -> None:
         async with await connect(native_url, user="py") as client, client.subscribe("paho.native.*") as events:
-            mqtt = await asyncio.to_thread(Paho, "one", where, version)
+            mqtt = await asyncio.to_thread(Paho, "one", address, version)
             await asyncio.to_thread(mqtt.subscribe, "paho/native/+", 1)
             await asyncio.to_thread(mqtt.publish, "paho/native/a.b", b'{"t": 21}', 1)
-            event = await asyncio.wait_for(anext(events), GIVE_UP_S)
+            event = await asyncio.wait_for(anext(events), TIMEOUT_S)
             assert (event.name, event.value) == ("paho.native.a%2Eb", {"t": 21}), event
             await client.publish("paho.native.x", {"on": True})
-            _, got = await asyncio.to_thread(mqtt.take, 2)
+            _, got = await asyncio.to_thread(mqtt.receive, 2)
             assert (got.topic, got.payload, got.qos) == ("paho/native/x", b'{"on":true}', 1), got.payload
             await asyncio.to_thread(mqtt.close)
 
     asyncio.run(run())
 
 
-def session(where: str, version: int) -> None:
-    """What comes while a client is away waits for it."""
-    one = Paho("lasting", where, version, clean=True)
+def session(address: str, version: int) -> None:
+    """Messages wait for a client that is offline."""
+    one = Paho("lasting", address, version, clean=True)
     one.close()
-    one = Paho("lasting", where, version, clean=False)
+    one = Paho("lasting", address, version, clean=False)
     one.subscribe("paho/later", 1)
-    one.lose()
-    two = Paho("two", where, version)
+    one.break_connection()
+    two = Paho("two", address, version)
     two.publish("paho/later", b"1", 1)
     two.publish("paho/later", b"2", 2)
-    one = Paho("lasting", where, version, clean=False)
+    one = Paho("lasting", address, version, clean=False)
     assert one.session_present
-    assert [each.payload for each in one.take(2)] == [b"1", b"2"]
+    assert [each.payload for each in one.receive(2)] == [b"1", b"2"]
     one.close()
     two.close()
 
 
-def retained(where: str, version: int) -> None:
-    """The last value comes with the subscription, by wildcard, and is taken away by an empty one."""
-    one, two = Paho("one", where, version), Paho("two", where, version)
+def retained(address: str, version: int) -> None:
+    """A new subscriber gets the retained message, and an empty message clears it."""
+    one, two = Paho("one", address, version), Paho("two", address, version)
     two.publish("paho/last/x", b"1", 1, retain=True)
     two.publish("paho/last/x", b"2", 1, retain=True)
     one.subscribe("paho/last/#", 1)
-    assert [(each.payload, each.retain) for each in one.take(1)] == [(b"2", True)]
+    assert [(each.payload, each.retain) for each in one.receive(1)] == [(b"2", True)]
     two.publish("paho/last/x", b"", 1, retain=True)
-    assert [(each.payload, each.retain) for each in one.take(1)] == [(b"", False)]
+    assert [(each.payload, each.retain) for each in one.receive(1)] == [(b"", False)]
     two.subscribe("paho/last/x", 1)
-    two.take(0)
+    two.receive(0)
     one.close()
     two.close()
 
 
-def shared(where: str, version: int) -> None:
-    """Two workers of one group."""
-    workers = [Paho("one", where, version), Paho("two", where, version)]
-    three = Paho("three", where, version)
+def shared(address: str, version: int) -> None:
+    """Two members of a shared subscription split the messages."""
+    workers = [Paho("one", address, version), Paho("two", address, version)]
+    three = Paho("three", address, version)
     for each in workers:
         each.subscribe("$share/paho/paho/jobs/#", 1)
     for number in range(6):
         three.publish("paho/jobs/x", b"%d" % number, 1)
-    found = sorted(each.payload for worker in workers for each in worker.take(3))
+    found = sorted(each.payload for worker in workers for each in worker.receive(3))
     assert found == [b"%d" % number for number in range(6)], found
     for each in (*workers, three):
         each.close()
 
 
-def will(where: str, version: int) -> None:
-    """Published for who is lost."""
-    two = Paho("two", where, version)
+def will(address: str, version: int) -> None:
+    """The will is published when the connection breaks."""
+    two = Paho("two", address, version)
     two.subscribe("paho/gone", 1)
-    one = Paho("one", where, version, will=("paho/gone", b"bye", 1))
-    one.lose()
-    assert [each.payload for each in two.take(1)] == [b"bye"]
+    one = Paho("one", address, version, will=("paho/gone", b"bye", 1))
+    one.break_connection()
+    assert [each.payload for each in two.receive(1)] == [b"bye"]
     two.close()
 
 
-def login(where: str, version: int) -> None:
-    """With a token as password."""
-    Paho("one", where, version, user="whoever", password=ticket).close()
+def login(address: str, version: int) -> None:
+    """A token works as the password."""
+    Paho("one", address, version, user="whoever", password=ticket).close()
 
 
-def request_and_response(where: str, version: int) -> None:
+def request_and_response(address: str, version: int) -> None:
     """Properties of MQTT 5 arrive as they were sent."""
     if version != MQTTv5:
         return
-    one, two = Paho("one", where, version), Paho("two", where, version)
+    one, two = Paho("one", address, version), Paho("two", address, version)
     one.subscribe("paho/ask")
     two.publish(
         "paho/ask",
@@ -242,7 +239,7 @@ def request_and_response(where: str, version: int) -> None:
         ContentType="text/plain",
         MessageExpiryInterval=30,
     )
-    (got,) = one.take(1)
+    (got,) = one.receive(1)
     found = got.properties
     assert found is not None
     assert (found.ResponseTopic, found.CorrelationData) == ("paho/answer", b"\x00\x01")  # type: ignore[attr-defined]  # dynamic
@@ -265,12 +262,11 @@ BEHAVIOURS: Final[tuple[Callable[[str, int], None], ...]] = (
 
 
 def main() -> None:
-    """All of them."""
-    for where in places:
-        for version in (MQTTv5,) if where.startswith("ws") else (MQTTv311, MQTTv5):
-            for behaviour in BEHAVIOURS[:1] if where.startswith("tls") else BEHAVIOURS:
-                behaviour(where, version)
-                print(f"right: {behaviour.__name__} {version} {where}", flush=True)
+    for address in addresses:
+        for version in (MQTTv5,) if address.startswith("ws") else (MQTTv311, MQTTv5):
+            for behaviour in BEHAVIOURS[:1] if address.startswith("tls") else BEHAVIOURS:
+                behaviour(address, version)
+                print(f"right: {behaviour.__name__} {version} {address}", flush=True)
     print("ok")
 
 

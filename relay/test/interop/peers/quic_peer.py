@@ -41,21 +41,19 @@ CHUNK = bytes(index * 7 >> 3 & 0xFF for index in range(65_536))
 
 
 class Flow(Counted):
-    """Sends as many bytes as it is asked for, once as many have come as it was told."""
+    """Receives the announced number of bytes, and then sends the requested number."""
 
     def __init__(self, listener_context: ListenerContext, host: str) -> None:
         super().__init__(listener_context, host)
         self.head = b""
-        self.back = self.coming = 0
+        self.to_send = self.to_receive = 0
         self.paused = False
 
     def connectionMade(self) -> None:
-        """Be told when the way is full."""
         transport: Any = self.transport
         transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
-        """Count."""
         size = len(data)
         if len(self.head) < 16:
             missing = 16 - len(self.head)
@@ -63,49 +61,46 @@ class Flow(Counted):
             size = max(0, size - missing)
             if len(self.head) < 16:
                 return
-            self.back, self.coming = int.from_bytes(self.head[:8]), int.from_bytes(self.head[8:])
-        self.coming -= size
-        if self.coming <= 0:
+            self.to_send, self.to_receive = int.from_bytes(self.head[:8]), int.from_bytes(self.head[8:])
+        self.to_receive -= size
+        if self.to_receive <= 0:
             self.resumeProducing()
 
     def pauseProducing(self) -> None:
-        """Full."""
         self.paused = True
 
     def resumeProducing(self) -> None:
-        """There is room."""
         self.paused = False
         transport: Any = self.transport
-        while self.back > 0 and self.coming <= 0 and not self.paused:
-            chunk = CHUNK[: self.back]
-            self.back -= len(chunk)
+        while self.to_send > 0 and self.to_receive <= 0 and not self.paused:
+            chunk = CHUNK[: self.to_send]
+            self.to_send -= len(chunk)
             transport.write(chunk)
 
     def stopProducing(self) -> None:
-        """Over."""
+        pass
 
 
 PROTOCOLS: dict[str, type[Counted]] = {"echo": Echo, "flow": Flow}
 
 
 class PlainFactory(ProtocolDetectorFactory):
-    """The real admission, and then a plain protocol."""
+    """Applies the real admission control, and then builds a plain protocol."""
 
-    def __init__(self, listener_context: ListenerContext, made: type[Counted]) -> None:
+    def __init__(self, listener_context: ListenerContext, protocol_class: type[Counted]) -> None:
         super().__init__(listener_context)
-        self.made = made
+        self.protocol_class = protocol_class
 
     def buildProtocol(self, addr: IAddress | None) -> IProtocol | None:
-        """One of them."""
         host = host_of(addr)
         if not self.admits(host):
             return None
         self.listener_context.arrive(host)
-        return self.made(self.listener_context, host)
+        return self.protocol_class(self.listener_context, host)
 
 
 def send_back(connection: Any, message: Message) -> None:
-    """Each message, the way that it came."""
+    """Echo a message on the path that it arrived on."""
     peer = connection.peer
     if is_loose(message, peer.apart):
         peer.loose(encode_stream(message), None)
@@ -114,7 +109,6 @@ def send_back(connection: Any, message: Message) -> None:
 
 
 def listen(reactor: Any, folder: str, serve: str, settings: Quic) -> QuicPort:
-    """A listening port on loopback."""
     paths = f"{folder}/certificate.pem", f"{folder}/key.pem"
     tls = Tls(certificate=paths[0], key=paths[1])
     loaded = certificate_of(tls)
@@ -137,7 +131,6 @@ def listen(reactor: Any, folder: str, serve: str, settings: Quic) -> QuicPort:
 
 
 def main() -> int:
-    """The command."""
     from relay.reactor.uv import install
 
     install()
@@ -153,14 +146,13 @@ def main() -> int:
         for each in wanted
     ]
 
-    class Until(Protocol):
-        """Standard input."""
+    class StopOnEof(Protocol):
+        """Stops the reactor when standard input closes."""
 
         def connectionLost(self, reason: Any = None) -> None:
-            """The end."""
             reactor.stop()
 
-    StandardIO(Until())
+    StandardIO(StopOnEof())
     print(json.dumps(ports), flush=True)
     reactor.run()
     return 0

@@ -14,7 +14,6 @@ from autobahn.twisted.component import Component, run
 from autobahn.wamp.exception import ApplicationError
 
 Json = Any
-"""What procedures of WAMP take and give."""
 
 USERS: Final[dict[str, dict[str, Json]]] = {
     "joe": {"role": "frontend", "ticket": "secret!!!", "extra": {"plan": "free"}},
@@ -22,11 +21,11 @@ USERS: Final[dict[str, dict[str, Json]]] = {
     "eve": {"role": "nosuch", "ticket": "secret!!!"},
 }
 KEY: Final = "03a107bff3ce10be1d70dd18e74bc09967e4d6309ba50d5f1ddc8664125531b8"
-asked: Final[list[str]] = []
+authorizations: Final[list[str]] = []
 
 
 def authenticate(realm: str, authid: str, details: dict[str, Json]) -> Json:
-    """Ticket, wampcra and cryptosign."""
+    """Authenticate by ticket, WAMP-CRA or cryptosign."""
     method = details["authmethod"]
     if method == "cryptosign":
         if details["authextra"]["pubkey"] == KEY:
@@ -40,15 +39,14 @@ def authenticate(realm: str, authid: str, details: dict[str, Json]) -> Json:
 
 
 def authorize(session: dict[str, Json], uri: str, action: str, options: dict[str, Json]) -> Json:
-    """Of people with the role frontend."""
-    asked.append(f"{session['authid']} {action} {uri}")
+    """Authorize an action of a session with the role ``frontend``."""
+    authorizations.append(f"{session['authid']} {action} {uri}")
     if uri.startswith("com.secret"):
         return False
     return {"allow": True, "disclose": action == "call", "cache": uri == "com.cached"}
 
 
 def main() -> None:
-    """The command."""
     url, secret = sys.argv[1:]
     component = Component(
         transports=url, realm="realm1", authentication={"wampcra": {"authid": "backend", "secret": secret}}
@@ -58,8 +56,8 @@ def main() -> None:
     async def joined(session: Any, details: Any) -> None:
         await session.register(authenticate, "com.example.authenticate")
         await session.register(authorize, "com.example.authorize")
-        await session.register(lambda: list(asked), "com.example.asked")
-        print("ready", file=sys.__stdout__, flush=True)  # autobahn takes the other one for its log
+        await session.register(lambda: list(authorizations), "com.example.asked")
+        print("ready", file=sys.__stdout__, flush=True)  # Autobahn redirects sys.stdout to its log
 
     run([component], log_level="error")
 

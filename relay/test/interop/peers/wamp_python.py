@@ -30,55 +30,50 @@ SERIALIZERS = {
     "json.batched": partial(JsonSerializer, batched=True),
     "cbor.batched": partial(CBORSerializer, batched=True),
 }
-GIVE_UP_S = 30
+TIMEOUT_S = 30
 
 
 class Session(ApplicationSession):  # type: ignore[misc]  # autobahn has no types
-    """Tells when it has joined; with a ticket it joins as joe."""
+    """Fires the Deferred ``joined``. It joins as joe if it has a ticket."""
 
     def onConnect(self) -> None:
-        """Say hello."""
         ticket = self.config.extra["ticket"]
         self.join(self.config.realm, ["ticket"] if ticket else ["anonymous"], "joe" if ticket else None)
 
     def onChallenge(self, challenge: Any) -> str:
-        """The ticket."""
         return str(self.config.extra["ticket"])
 
     def onJoin(self, details: Any) -> None:
-        """In."""
         self.config.extra["joined"].callback((self, details))
 
     def onLeave(self, details: Any) -> None:
-        """Out, or never in."""
         joined = self.config.extra["joined"]
         if not joined.called:
             joined.errback(ApplicationError(details.reason, details.message))
         self.disconnect()
 
 
-class Returning(ApplicationSession):  # type: ignore[misc]  # as above
-    """Comes back to its session; ``resumed``: whether it found it, by connection."""
+class ResumingSession(ApplicationSession):  # type: ignore[misc]  # as above
+    """Resumes its session after a reconnect. ``resumed`` records the outcome for each connection."""
 
     def __init__(self, config: Any = None) -> None:
         super().__init__(config)
-        self.known: tuple[int, str] | None = None
+        self.resume_state: tuple[int, str] | None = None
         self.resumed: list[bool] = []
 
     def onConnect(self) -> None:
-        """Say hello, and which session it was."""
-        session, token = self.known or (None, None)
+        session, token = self.resume_state or (None, None)
         self.join("realm1", ["anonymous"], resumable=True, resume_session=session, resume_token=token)
 
     def onWelcome(self, msg: Any) -> None:
-        """Remember what it takes to come back; autobahn does not."""
-        self.known = msg.session, msg.resume_token
+        """Store the resume token, which Autobahn does not do."""
+        self.resume_state = msg.session, msg.resume_token
         self.resumed.append(bool(msg.resumed))
 
 
-async def comes_back(url: str, publisher: Any, topic: str) -> None:
-    """A connection that breaks costs no event, and the handlers go on."""
-    session = Returning()
+async def check_resume(url: str, publisher: Any, topic: str) -> None:
+    """Check that a broken connection loses no events or handlers."""
+    session = ResumingSession()
     await ApplicationRunner(url, "realm1").run(lambda _: session, start_reactor=False, auto_reconnect=True)
     await until_twisted(reactor, lambda: session.resumed)
     got: list[int] = []
@@ -89,27 +84,25 @@ async def comes_back(url: str, publisher: Any, topic: str) -> None:
     session._transport.transport.abortConnection()
     await publisher.publish(topic, 2, options=acknowledged)
     await until_twisted(reactor, lambda: 2 in got)
-    equal(session.resumed, [False, True], "resumed")
+    assert_equal(session.resumed, [False, True], "resumed")
     await publisher.publish(topic, 3, options=acknowledged)
     await until_twisted(reactor, lambda: 3 in got)
     session.leave()
 
 
-class Upside:
-    """A codec of payloads that nobody between the clients can read."""
+class ReversingCodec:
+    """A payload codec that reverses the bytes, so that the router cannot read them."""
 
     def encode(self, is_originating: bool, uri: str, args: Any = None, kwargs: Any = None) -> EncodedPayload:
-        """As autobahn has it."""
         return EncodedPayload(json.dumps([args or [], kwargs or {}]).encode()[::-1], "x_upside", "json")
 
     def decode(self, is_originating: bool, uri: str, payload: EncodedPayload) -> tuple[str, Any, Any]:
-        """Likewise."""
         args, kwargs = json.loads(payload.payload[::-1])
         return uri, args, kwargs
 
 
-async def opened(url: str, serializer: str, ticket: str = "", realm: str = "realm1") -> Any:
-    """A session and its details."""
+async def open_session(url: str, serializer: str, ticket: str = "", realm: str = "realm1") -> Any:
+    """Return a new session and its details."""
     extra: dict[str, Any] = {"joined": Deferred(), "ticket": ticket}
     wanted = [SERIALIZERS[serializer]()] if serializer else None
     runner = ApplicationRunner(url, realm, extra, serializers=wanted)
@@ -117,14 +110,13 @@ async def opened(url: str, serializer: str, ticket: str = "", realm: str = "real
     return await extra["joined"]
 
 
-def equal(found: object, wanted: object, what: str) -> None:
-    """Fails unless it is."""
+def assert_equal(found: object, wanted: object, what: str) -> None:
     if found != wanted:
         raise AssertionError(f"{what}: {found!r}, expected {wanted!r}")
 
 
 async def failure(promise: Any) -> ApplicationError:
-    """The error that it ends with."""
+    """Return the error that ``promise`` must fail with."""
     try:
         found = await promise
     except ApplicationError as error:
@@ -133,27 +125,26 @@ async def failure(promise: Any) -> ApplicationError:
 
 
 async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
-    """Everything, with names of its own."""
     url, _, serializer = url.partition("#")
-    one, _ = await opened(url, serializer)
-    two, details = await opened(url, serializer)
+    one, _ = await open_session(url, serializer)
+    two, details = await open_session(url, serializer)
     native = await connect(reactor, native_url, user="ann")
-    equal(details.realm, "realm1", "realm")
+    assert_equal(details.realm, "realm1", "realm")
     got: list[Any] = []
-    theirs: list[Any] = []
+    native_events: list[Any] = []
     await one.subscribe(lambda *args, **kwargs: got.append((args, kwargs)), f"{prefix}.py")
-    await native.subscribe(f"{prefix}.py", lambda event: theirs.append(event.value))
+    await native.subscribe(f"{prefix}.py", lambda event: native_events.append(event.value))
     acknowledged = PublishOptions(acknowledge=True)
     publication = await two.publish(f"{prefix}.py", "é", b"\0\xff", a=3, options=acknowledged)
-    equal(0 < publication.id <= 2**53, True, "publication")
+    assert_equal(0 < publication.id <= 2**53, True, "publication")
     await two.publish(f"{prefix}.py", b"\0\xff", options=acknowledged)
     await two.publish(f"{prefix}.py", 1, options=PublishOptions(acknowledge=True, exclude=[one._session_id]))
     await native.publish(f"{prefix}.py", {"from": "relay"})
     await native.publish(f"{prefix}.py", b"\1\xfe")
-    await until_twisted(reactor, lambda: len(got) == 4 and len(theirs) == 5)
-    equal(got[0], (("é", b"\0\xff"), {"a": 3}), "event")
-    equal(got[1:], [((b"\0\xff",), {}), (({"from": "relay"},), {}), ((b"\1\xfe",), {})], "events")
-    equal(theirs[1:], [b"\0\xff", 1, {"from": "relay"}, b"\1\xfe"], "events at relay's client")
+    await until_twisted(reactor, lambda: len(got) == 4 and len(native_events) == 5)
+    assert_equal(got[0], (("é", b"\0\xff"), {"a": 3}), "event")
+    assert_equal(got[1:], [((b"\0\xff",), {}), (({"from": "relay"},), {}), ((b"\1\xfe",), {})], "events")
+    assert_equal(native_events[1:], [b"\0\xff", 1, {"from": "relay"}, b"\1\xfe"], "events at relay's client")
 
     def fail() -> None:
         raise ApplicationError(f"{prefix}.no", "no", 1, k=2)
@@ -174,48 +165,53 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     await one.register(count, f"{prefix}.count", options=RegisterOptions(details_arg="details"))
     await one.register(slow, f"{prefix}.slow")
     await native.register(f"{prefix}.native", lambda call: call.value * 2)
-    equal(await two.call(f"{prefix}.add", 2, 3), 5, "call")
-    equal(await two.call(f"{prefix}.native", 4), 8, "call of relay's client")
-    equal((await native.pull(f"{prefix}.add", {"args": [1, 2]}, codec="wamp")).value, 3, "call by relay's client")
+    assert_equal(await two.call(f"{prefix}.add", 2, 3), 5, "call")
+    assert_equal(await two.call(f"{prefix}.native", 4), 8, "call of relay's client")
+    assert_equal(
+        (await native.pull(f"{prefix}.add", {"args": [1, 2]}, codec="wamp")).value, 3, "call by relay's client"
+    )
     error = await failure(two.call(f"{prefix}.fail"))
-    equal((error.error, error.args, error.kwargs), (f"{prefix}.no", ("no", 1), {"k": 2}), "error")
-    equal((await failure(two.call(f"{prefix}.none"))).error, ApplicationError.NO_SUCH_PROCEDURE, "nobody")
+    assert_equal((error.error, error.args, error.kwargs), (f"{prefix}.no", ("no", 1), {"k": 2}), "error")
+    assert_equal((await failure(two.call(f"{prefix}.none"))).error, ApplicationError.NO_SUCH_PROCEDURE, "nobody")
     steps: list[int] = []
-    equal(await two.call(f"{prefix}.count", options=CallOptions(on_progress=steps.append)), 3, "last result")
-    equal(steps, [1, 2], "progress")
+    assert_equal(await two.call(f"{prefix}.count", options=CallOptions(on_progress=steps.append)), 3, "last result")
+    assert_equal(steps, [1, 2], "progress")
     error = await failure(two.call(f"{prefix}.slow", options=CallOptions(timeout=50)))
-    equal(error.error, "wamp.error.timeout", "timeout")
+    assert_equal(error.error, "wamp.error.timeout", "timeout")
     await until_twisted(reactor, lambda: not waits)
     call = two.call(f"{prefix}.slow")
     await until_twisted(reactor, lambda: waits)
     call.cancel()
     await until_twisted(reactor, lambda: not waits)
-    equal(await two.call(f"{prefix}.add", 1, 1), 2, "after a cancel")
+    assert_equal(await two.call(f"{prefix}.add", 1, 1), 2, "after a cancel")
 
-    one.set_payload_codec(Upside())
-    two.set_payload_codec(Upside())
+    one.set_payload_codec(ReversingCodec())
+    two.set_payload_codec(ReversingCodec())
     await two.publish(f"{prefix}.py", "sealed", b=4, options=acknowledged)
     await until_twisted(reactor, lambda: len(got) == 5)
-    equal(got[4], (("sealed",), {"b": 4}), "sealed event")
-    equal(await two.call(f"{prefix}.add", 2, 4), 6, "sealed call")
+    assert_equal(got[4], (("sealed",), {"b": 4}), "sealed event")
+    assert_equal(await two.call(f"{prefix}.add", 2, 4), 6, "sealed call")
     error = await failure(two.call(f"{prefix}.fail"))
-    equal((error.error, error.args, error.kwargs), (f"{prefix}.no", ("no", 1), {"k": 2}), "sealed error")
+    assert_equal((error.error, error.args, error.kwargs), (f"{prefix}.no", ("no", 1), {"k": 2}), "sealed error")
 
     if url.startswith("ws:") and not serializer:
-        await comes_back(url, (await opened(url, ""))[0], f"{prefix}.back")
+        await check_resume(url, (await open_session(url, ""))[0], f"{prefix}.back")
 
-    known, details = await opened(url, serializer, ticket)
-    equal((details.authid, details.authmethod), ("joe", "ticket"), "ticket")
+    known, details = await open_session(url, serializer, ticket)
+    assert_equal((details.authid, details.authmethod), ("joe", "ticket"), "ticket")
     known.leave()
-    equal((await failure(opened(url, serializer, "no"))).error, "wamp.error.authentication_failed", "wrong ticket")
-    equal((await failure(opened(url, serializer, realm="nosuch"))).error, "wamp.error.no_such_realm", "wrong realm")
+    assert_equal(
+        (await failure(open_session(url, serializer, "no"))).error, "wamp.error.authentication_failed", "wrong ticket"
+    )
+    assert_equal(
+        (await failure(open_session(url, serializer, realm="nosuch"))).error, "wamp.error.no_such_realm", "wrong realm"
+    )
     one.leave()
     two.leave()
     await native.close()
 
 
 async def main() -> None:
-    """Run it."""
     native_url, ticket, *urls = sys.argv[1:]
     try:
         for number, url in enumerate(urls):
@@ -226,6 +222,6 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    reactor.callLater(GIVE_UP_S, reactor.stop)
+    reactor.callLater(TIMEOUT_S, reactor.stop)
     Deferred.fromCoroutine(main()).addBoth(lambda _: reactor.stop())
     reactor.run()

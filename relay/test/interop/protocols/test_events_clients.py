@@ -31,17 +31,14 @@ CONFIG = {
 
 @functools.cache
 def node() -> NodeProcess:
-    """One for all of them."""
+    """Return the node that the tests share."""
     found = NodeProcess(CONFIG)
     atexit.register(found.close)
     return found.start()
 
 
 class Clients(SynchronousTestCase):
-    """Programs that know nothing of relay."""
-
     def test_curl_streams_and_polls(self) -> None:
-        """curl receives a stream of events, as in the quick start, and can also poll."""
         curl = require("curl")
         page = node().page
         command = [curl, "-sN", "--max-time", "20", f"{page}events?channel=lobby"]
@@ -58,7 +55,7 @@ class Clients(SynchronousTestCase):
         self.assertEqual([each["body"] for each in json.loads(done.stdout)["events"]], [1])
 
     def test_event_source(self) -> None:
-        """What a browser does: it comes back by itself, and misses nothing."""
+        """EventSource reconnects by itself, and misses nothing."""
         require("npm")
         program = str(JS / "events_node.mjs")
         token = jwt.encode({"sub": "joe"}, SECRET, "HS256")

@@ -17,15 +17,12 @@ from relay.wire.websocket import TEXT, client_frame
 
 SECRET = "s" * 32
 CLIENT = "127.0.0.9"
-"""Where the tests' clients come from: an address of this machine that no proxy has."""
+"""The clients' source address, which differs from that of the proxies."""
 
 
 class ProxyTests(SynchronousTestCase):
-    """Through each: a page opens its WebSocket, the client keeps its address, and nobody is taken to be local."""
-
     def setUp(self) -> None:
-        """A node that lets anonymous sessions in as far as it can."""
-        self.behind = free_port()
+        self.proxy_protocol_port = free_port()
         auth = {
             "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET}],
             "order": ["jwt", "anonymous"],
@@ -34,25 +31,24 @@ class ProxyTests(SynchronousTestCase):
         self.node = NodeProcess({"auth": auth})
         self.addCleanup(self.node.close)
         self.node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
-        programs = f"tcp:{self.behind}:interface=127.0.0.1"
+        programs = f"tcp:{self.proxy_protocol_port}:interface=127.0.0.1"
         self.node.config["listeners"].append({"name": "programs", "address": programs, "proxy_protocol": True})
         self.node.start()
 
-    def proxy(self, program: str, example: str, ports: dict[str, str], command: str, port: int) -> None:
-        """A proxy that listens."""
+    def start_proxy(self, program: str, example: str, ports: dict[str, str], command: str, port: int) -> None:
         proxy = FrontProxy(program, example, ports, command)
         self.addCleanup(proxy.close)
         proxy.start(port)
 
     def send(self, port: int, data: bytes) -> socket.socket:
-        """A connection of a client, with its first bytes."""
+        """Connect from ``CLIENT``, send ``data``, and return the socket."""
         client = socket.create_connection(("127.0.0.1", port), 10, (CLIENT, 0))
         self.addCleanup(client.close)
         client.sendall(data)
         return client
 
     def welcome(self, port: int, hello: str, **headers: str) -> bytes:
-        """What a WebSocket of the site's page hears to its hello, up to its end or the first message."""
+        """Open a WebSocket, send ``hello``, and return everything up to the welcome or goodbye."""
         site = f"chat.example.org:{port}"
         fields = {"Host": site, "Origin": f"http://{site}", **headers}
         client = self.send(port, request_head(subprotocol=kinds.SUBPROTOCOL_JSON, headers=fields))
@@ -68,12 +64,11 @@ class ProxyTests(SynchronousTestCase):
         return received
 
     def status(self, port: int, path: str) -> bytes:
-        """The status of a page of the site."""
         head = f"GET {path} HTTP/1.1\r\nHost: chat.example.org:{port}\r\nConnection: close\r\n\r\n"
         return self.send(port, head.encode()).recv(4096).split()[1]
 
     def check(self, port: int) -> None:
-        """What has to hold behind every proxy."""
+        """Check that WebSockets work, that the client's address is preserved, and that no client counts as local."""
         stranger = self.welcome(port, '{"user":"admin"}')
         self.assertIn(b'"goodbye"', stranger)
         self.assertIn(b"only clients on its own machine", stranger)
@@ -87,34 +82,31 @@ class ProxyTests(SynchronousTestCase):
         self.assertTrue(self.node.metrics())
 
     def test_nginx_configuration_works(self):
-        """nginx, which has to be told everything."""
         port = free_port()
         ports = {"listen 80;": f"listen 127.0.0.1:{port};", "127.0.0.1:8080": f"127.0.0.1:{self.node.web}"}
-        self.proxy("nginx", "nginx.conf", ports, "-c {file}", port)
+        self.start_proxy("nginx", "nginx.conf", ports, "-c {file}", port)
         self.check(port)
         # Without client_max_body_size, nginx would answer 413 instead of passing the request on.
         head = b"POST /api/v1/batch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1500000\r\n\r\n"
         self.assertIn(b" 401 ", self.send(port, head + b" " * 1000).recv(4096)[:20])
 
     def test_haproxy_configuration_works(self):
-        """HAProxy; also for relay's own protocol, with the PROXY protocol."""
         port, programs = free_port(), free_port()
         ports = {
             "bind :80 ": f"bind 127.0.0.1:{port} ",
             "127.0.0.1:8080": f"127.0.0.1:{self.node.web}",
             "bind :8000": f"bind 127.0.0.1:{programs}",
-            "127.0.0.1:8001": f"127.0.0.1:{self.behind}",
+            "127.0.0.1:8001": f"127.0.0.1:{self.proxy_protocol_port}",
         }
-        self.proxy("haproxy", "haproxy.cfg", ports, "-db -f {file}", port)
+        self.start_proxy("haproxy", "haproxy.cfg", ports, "-db -f {file}", port)
         self.check(port)
         stranger = self.send(programs, b'{"kind":"hello","body":{"user":"admin"}}\n')
         self.assertIn(b'"goodbye"', stranger.recv(4096))
 
     def test_caddy_configuration_works(self):
-        """Caddy."""
         port = free_port()
         # The site as plain HTTP, and no interface for changing the configuration.
         site = f"{{\n\tadmin off\n}}\nhttp://chat.example.org:{port} {{"
         ports = {"chat.example.org {": site, "127.0.0.1:8080": f"127.0.0.1:{self.node.web}"}
-        self.proxy("caddy", "Caddyfile", ports, "run --adapter caddyfile --config {file}", port)
+        self.start_proxy("caddy", "Caddyfile", ports, "run --adapter caddyfile --config {file}", port)
         self.check(port)

@@ -26,18 +26,14 @@ BYTES = 300_000
 
 
 class PeerTests(SynchronousTestCase):
-    """The same bytes come back."""
-
-    def check(self, rows):
-        """Run them; all have to be equal."""
+    def assert_echoes_match(self, rows):
         wrong = [row for row, equal in run.outcomes(rows, BYTES) if not equal]
         self.assertEqual(wrong, [])
 
     def test_kcp_go_interoperates(self):
-        """kcp-go and smux as clients and as servers: ciphers, error correction, loss, streams."""
         compiler = require("go")
         best = "aes-256-gcm" if run.go_version(compiler) >= run.GO_GCM else "aes"
-        self.check(
+        self.assert_echoes_match(
             [
                 Row("kcp-go", True, "null", loss=3),
                 Row("kcp-go", True, best, "2/1", smux=2, loss=3),
@@ -49,9 +45,8 @@ class PeerTests(SynchronousTestCase):
         )
 
     def test_kcptun_interoperates_both_ways(self):
-        """kcptun's client to relay's server and relay's client to kcptun's server."""
         require("kcptun")
-        self.check(
+        self.assert_echoes_match(
             [
                 Row("kcptun", True, "aes", "10/3", 2, 3),
                 Row("kcptun", True, "salsa20", "10/3", 1),
@@ -62,10 +57,8 @@ class PeerTests(SynchronousTestCase):
 
 
 class NodeTests(SynchronousTestCase):
-    """``kcp://`` from both shells of the client to a node."""
-
-    def node(self):
-        """A node with a KCP listener beside its others, and the URL of that."""
+    def start_node(self):
+        """Start a node with a KCP listener, and return it with that listener's URL."""
         port = free_port()
         node = NodeProcess()
         self.addCleanup(node.close)
@@ -74,8 +67,8 @@ class NodeTests(SynchronousTestCase):
         return node.start(), f"kcp://127.0.0.1:{port}"
 
     def test_asyncio_and_twisted_clients_publish(self):
-        """A publication over asyncio and over Twisted; a client with another key gets no answer at all."""
-        node, url = self.node()
+        """A client with the wrong key gets no response at all."""
+        node, url = self.start_node()
 
         async def publish(key: str, **options):
             settings = ClientOptions(kcp=KcpSettings(key=key, profile="game"), **options)
@@ -87,13 +80,12 @@ class NodeTests(SynchronousTestCase):
         self.assertEqual(asyncio.run(publish("secret")), "room.1")
         with self.assertRaises(RelayError):
             asyncio.run(publish("other", connect_timeout_s=1.0))
-        self.assertEqual(self.twisted(url), "room.1\n")
+        self.assertEqual(self.run_twisted_client(url), "room.1\n")
         self.assertNotIn("Traceback", node.log)
 
     def test_pub_command_works_over_kcp(self):
-        """``relay pub``: the cipher and profile by the URL, the key by the environment; with another key and --prefer
-        the next way is gone."""
-        node, url = self.node()
+        """The key comes from the environment. If it is wrong, ``--prefer`` falls back to the next URL."""
+        node, url = self.start_node()
         words = ["pub", "room.1", "hi", "--json", "--url", f"{url}?cipher=aes-256-gcm&profile=game"]
         for key, more in (("secret", []), ("other", ["--url", node.tcp, "--prefer"])):
             ran = subprocess.run(
@@ -124,8 +116,7 @@ class NodeTests(SynchronousTestCase):
         self.assertIn("sypher", wrong.stderr)
         self.assertNotIn("hidden", wrong.stderr)
 
-    def twisted(self, url):
-        """What a program prints that does the same with the Twisted shell."""
+    def run_twisted_client(self, url):
         program = f"""
 from twisted.internet import task
 from twisted.internet.defer import Deferred

@@ -10,10 +10,7 @@ from relay.test.support.requirements import require
 
 
 class PeerTests(SynchronousTestCase):
-    """What a client of other people's hears from relay's server."""
-
     def test_quic_go_interoperates(self):
-        """Streams, datagrams, Retry, 0-RTT, and a whole node."""
         require("go")
         found = list(quic_go.outcomes(300_000))
         self.assertEqual([(row.what, said) for row, said, right in found if not right], [])
@@ -21,10 +18,10 @@ class PeerTests(SynchronousTestCase):
 
 
 class SpoofedTests(SynchronousTestCase):
-    """A share of ``python -m relay.test.campaigns.quic_spoofed``."""
+    """A short run of ``python -m relay.test.campaigns.quic_spoofed``."""
 
     def test_spoofed_datagrams_create_no_session(self):
-        """Made-up addresses get no session, little state, and no more than three times what came from them."""
+        """They also create little state, and are amplified at most threefold."""
         for retry in ("load", "always"):
             figures = campaign(5000, retry)
             self.assertTrue(figures["ok"], figures)

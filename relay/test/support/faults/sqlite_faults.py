@@ -13,12 +13,11 @@ from relay.test.support.models.store_contract import Contract
 
 
 class Faulty(sqlite3.Connection):
-    """A connection of which ``fault`` sees every statement first, and may raise."""
+    """A connection that first passes each statement to ``fault``, which may raise."""
 
     fault: Callable[[str], None] | None = None
 
     def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
-        """As sqlite3's."""
         fault = Faulty.fault
         if fault is not None:
             fault(sql)
@@ -26,32 +25,29 @@ class Faulty(sqlite3.Connection):
 
 
 def error_with(code: int, message: str) -> sqlite3.OperationalError:
-    """An error as sqlite3 raises it."""
     error = sqlite3.OperationalError(message)
     error.sqlite_errorcode = code
     return error
 
 
 def io_error(sql: str) -> None:
-    """A commit whose sync fails."""
+    """Fail a commit as a failed sync does."""
     if sql == "COMMIT":
         raise error_with(sqlite3.SQLITE_IOERR_FSYNC, "disk I/O error")
 
 
 class FileCase(Contract, InFile):
-    """Stores in files, opened again and again."""
-
     def restarted(self, store: SqliteStore, **settings: Any) -> SqliteStore:
-        """The same file in another store."""
+        """Stop ``store``, and open its file in a new one."""
         store.stop()
         return self.opened(**settings)
 
     def write(self, data: bytes) -> None:
-        """Make this the file."""
+        """Replace the contents of the store's file."""
         Path(self.path).write_bytes(data)
 
-    def faulty(self) -> None:
-        """From now on connections have faults."""
+    def enable_faults(self) -> None:
+        """Make all later connections instances of ``Faulty``."""
         real = sqlite3.connect
         self.patch(sqlite3, "connect", lambda *args, **named: real(*args, factory=Faulty, **named))
         self.addCleanup(setattr, Faulty, "fault", None)

@@ -26,21 +26,21 @@ HERE = IPv4Address("TCP", "127.0.0.1", 40_000)
 
 
 def member_of(core: Core, config: Config, reactor: Any) -> service.DueService:
-    """On that core."""
+    """Return a ``DueService`` that runs on ``core``."""
     parts = SimpleNamespace(hub=core.hub, access=core.node, flusher=core.flusher, gate=core.gate, node_id="relay")
     node = type("Node", (), {"config": config, "reactor": reactor, "__getitem__": lambda *_: parts})
     return service.DueService(node())
 
 
 class LinkedCase(FramedCase):
-    """With the instance ``other``. ``theirs``: its link to relay. ``ours``: those that relay has opened."""
+    """Links a node to the due instance ``other``. ``theirs`` is its link to relay, and ``ours`` are relay's to it."""
 
     protocol = "due"
     role: Literal["gate", "node"]
     links: DueLinkFactory
 
     def join(self, limits: Limits | None = None, **section: Any) -> None:
-        """A new node."""
+        """Start a new node with these ``due_cluster`` settings."""
         self.use(config=Config(limits=limits or Limits()))
         self.ours: list[WireTransport] = []
         self.reachable = True
@@ -61,21 +61,20 @@ class LinkedCase(FramedCase):
         self.join()
 
     def connect(self, factory: Any) -> Deferred[Any]:
-        """relay opens a link."""
+        """Act as the endpoint through which relay opens its links."""
         if not self.reachable:
             return fail(Refused())
         self.ours.append(self.attached(factory))
         return succeed(self.ours[-1].protocol)
 
     def attached(self, factory: Any) -> WireTransport:
-        """A connection of it."""
         transport = WireTransport(HERE)
         transport.protocol = factory.buildProtocol(HERE)
         transport.protocol.makeConnection(transport)
         return transport
 
     def linked(self) -> WireTransport:
-        """A further link of ``other``, behind its handshake."""
+        """Open another link from ``other``, and complete its handshake."""
         transport = self.attached(self.links)
         kind = link.NODE if self.role == "gate" else link.GATE
         transport.feed(link.write(Request(link.HANDSHAKE, 1, kind, text="other")))
@@ -83,7 +82,7 @@ class LinkedCase(FramedCase):
         return transport
 
     def heard(self) -> list[Request]:
-        """What relay has asked since the last time; a handshake is answered."""
+        """Return the requests that relay has sent since the last call, answering any handshake."""
         found: list[Request] = []
         while self.ours and (data := self.ours[-1].take()):
             for request in map(link.read, link.LinkFrameDecoder(1000).receive(data)):
@@ -95,7 +94,7 @@ class LinkedCase(FramedCase):
         return found
 
     def ask(self, route: int, *parts: Any, **more: Any) -> str:
-        """Code and result, in hexadecimal."""
+        """Send a request, and return the reply's code and result in hexadecimal."""
         self.theirs.feed(link.write(Request(route, 9, *parts, **more)))
         answer = self.theirs.take()
         self.assertEqual(link.HEAD.unpack_from(answer), (len(answer) - 4, 0, route, 9))

@@ -21,37 +21,32 @@ CONTENT = random.Random(1).randbytes(3 * CHUNK_BYTES + 12_345)
 
 
 def sha(data: bytes) -> bytes:
-    """Its SHA-256."""
     return hashlib.sha256(data).digest()
 
 
 def temporary(case: SynchronousTestCase) -> Path:
-    """A folder until the end of the test."""
+    """Return a directory that is deleted when the test ends."""
     folder = Path(tempfile.mkdtemp(prefix="relay-files-"))
     case.addCleanup(shutil.rmtree, folder)
     return folder
 
 
 class Transfers(Scene):
-    """Has a folder to send from, and one to receive into."""
+    """Sends files from the directory ``out``, and receives them into ``inbox``."""
 
     def setUp(self) -> None:
-        """The folders."""
         self.out, self.inbox = temporary(self), temporary(self)
 
     def file(self, name: str = "a.bin", content: bytes = CONTENT) -> Path:
-        """One to send."""
+        """Create a file to send."""
         (self.out / name).write_bytes(content)
         return self.out / name
 
-    def has(self, name: str = "a.bin", content: bytes = CONTENT) -> None:
-        """It has arrived."""
+    def assert_received(self, name: str = "a.bin", content: bytes = CONTENT) -> None:
         self.assertEqual(sha((self.inbox / name).read_bytes()), sha(content))
 
-    def names(self) -> list[str]:
-        """What the receiver's folder has."""
+    def inbox_names(self) -> list[str]:
         return sorted(os.listdir(self.inbox))
 
     async def receiver(self, user: str, accept: Callable[[Incoming], bool] = lambda _: True, **more: Any) -> Receiver:
-        """One that takes files."""
         return await self.stack.enter_async_context(Receiver(await self.client(user), self.inbox, accept, **more))

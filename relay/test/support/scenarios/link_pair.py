@@ -15,7 +15,7 @@ FRAME_BYTES_MAX = 4 << 20
 
 
 class Pair:
-    """A link from node ``a`` to node ``b`` in memory: what passed on it, and what came of it."""
+    """A link between two nodes. It records the bytes in ``passed``, and the delivered frames in ``got``."""
 
     def __init__(
         self, secrets: tuple[bytes, bytes] = (b"s", b"s"), nodes: tuple[int, int] = (1, 2), shakes: bool = True
@@ -44,7 +44,7 @@ class Pair:
         self.why.append(str(why) if why is not None else "")
 
     def pump(self) -> None:
-        """Bytes pass both ways until there are none."""
+        """Deliver pending bytes in both directions until none are left."""
         while any(wire.value() for wire in self.wires):
             for end, other in enumerate((self.incoming, self.outgoing)):
                 data = self.written(end)
@@ -53,13 +53,13 @@ class Pair:
                     other.dataReceived(data)
 
     def written(self, end: int = 0) -> bytes:
-        """What an end has written and is not on its way yet; 0: the dialler's."""
+        """Remove and return the pending output of the dialler (0) or the acceptor (1)."""
         data: bytes = self.wires[end].value()
         self.wires[end].clear()
         return data
 
     def records(self, *frames: bytes) -> list[bytes]:
-        """What the dialler writes for each of ``frames``."""
+        """Send ``frames``, and return the bytes that the dialler writes for each."""
         records = []
         for frame in frames:
             assert self.outgoing.send(BULK, frame)
@@ -67,7 +67,7 @@ class Pair:
         return records
 
     def lost(self) -> list[str]:
-        """Both connections are gone: why, the acceptor's reason first."""
+        """Drop the connection, and return the reasons that the acceptor and the dialler report."""
         for link in (self.incoming, self.outgoing):
             link.connectionLost(Failure(ConnectionDone()))
         return self.why

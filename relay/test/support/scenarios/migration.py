@@ -57,7 +57,7 @@ class MigrationCase(SynchronousTestCase):
         async def move(traffic: Traffic) -> str:
             for port in ports:
                 await until(lambda: balancer.links, "Ann to reconnect")
-                await until(partial(_has_published_more_than, traffic, traffic.published + 10))
+                await until(partial(has_published_more_than, traffic, traffic.published + 10))
                 balancer.target = "127.0.0.1", port
                 for link in list(balancer.links):
                     link.reset()
@@ -102,5 +102,5 @@ class MigrationCase(SynchronousTestCase):
         self.assertEqual((ann.welcome.session, bob.welcome.session), sessions)
 
 
-def _has_published_more_than(traffic: Traffic, number: int) -> bool:
+def has_published_more_than(traffic: Traffic, number: int) -> bool:
     return traffic.published > number

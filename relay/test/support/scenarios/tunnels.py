@@ -11,5 +11,5 @@ DATA = random.Random(0).randbytes(3_000_000)
 
 
 async def listed(admin: Client, name: str) -> list[dict[str, Any]]:
-    """What operators see of a name."""
+    """Return the admin API's entries for the tunnel ``name``."""
     return [each for each in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if each["tunnel"] == name]

@@ -17,7 +17,7 @@ PROGRAM = "from relay.cli.main import main; main()"
 
 
 class Command(ProcessProtocol):
-    """One run of a command."""
+    """A running command. ``ended`` fires with its exit status, or with the negated signal number."""
 
     program = PROGRAM
 
@@ -26,43 +26,39 @@ class Command(ProcessProtocol):
         self.err = b""
         self.ended: Deferred[int] = Deferred()
         self._stdin = stdin
-        self._wanted: list[tuple[bytes, Deferred[None]]] = []
+        self._waiters: list[tuple[bytes, Deferred[None]]] = []
         arguments = [sys.executable, "-c", self.program, *words]
         self.process: Any = IReactorProcess(reactor).spawnProcess(self, sys.executable, arguments, inherited())
 
-    def said(self, text: bytes) -> Deferred[None]:
-        """Fires when the command has written ``text`` to either output."""
+    def wait_for_output(self, text: bytes) -> Deferred[None]:
+        """Return a Deferred that fires once the command has written ``text`` to either output."""
         deferred: Deferred[None] = Deferred()
-        self._wanted.append((text, deferred))
-        self._look()
+        self._waiters.append((text, deferred))
+        self._notify_waiters()
         return deferred
 
-    def _look(self) -> None:
-        for wanted in self._wanted[:]:
+    def _notify_waiters(self) -> None:
+        for wanted in self._waiters[:]:
             if wanted[0] in self.out or wanted[0] in self.err:
-                self._wanted.remove(wanted)
+                self._waiters.remove(wanted)
                 wanted[1].callback(None)
 
     # --- ProcessProtocol ------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """It runs."""
         self.transport.write(self._stdin)  # type: ignore[union-attr]  # it is there now
         self.transport.closeStdin()  # type: ignore[union-attr]  # as above
 
     def outReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
-        """Its standard output."""
         self.out += data
-        self._look()
+        self._notify_waiters()
 
     def errReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
-        """Its standard error."""
         self.err += data
-        self._look()
+        self._notify_waiters()
 
     def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
-        """It is over."""
         value: Any = reason.value
-        for _, deferred in self._wanted:
+        for _, deferred in self._waiters:
             deferred.errback(AssertionError(f"ended with {value.exitCode}: {self.out!r} {self.err!r}"))
         self.ended.callback(value.exitCode if value.signal is None else -value.signal)
