@@ -114,8 +114,8 @@ class Round:
             self._over = True
             await asyncio.wait_for(asyncio.gather(*publishing), WAIT_S)
         finally:
-            for each in publishing:
-                each.cancel()
+            for task in publishing:
+                task.cancel()
         return back
 
     async def _load(self, since: float) -> float:
@@ -145,21 +145,23 @@ class Round:
 
     async def stored(self) -> Counter[str]:
         """Count each value in the history, and wait until all subscribers have caught up with it."""
-        found: Counter[str] = Counter()
+        counts: Counter[str] = Counter()
         after = 0
         while True:
             page = await self.clients[0].history(self.channel, after=after, limit=1000)
-            found.update(event.value for event in page.events)
+            counts.update(event.value for event in page.events)
             after = page.events[-1].offset or after if page.events else after
             if not page.next:
                 await self._heard(after)
-                return found
+                return counts
 
     async def _heard(self, newest: int) -> None:
         """Wait until every subscriber has the newest event. After an outage, its node may fetch it from the history."""
         end = time.monotonic() + WAIT_S
-        while any(each.offset < newest for each in self.watchers):
-            assert time.monotonic() < end, f"subscribers are at {[each.offset for each in self.watchers]} of {newest}"
+        while any(watcher.offset < newest for watcher in self.watchers):
+            assert time.monotonic() < end, (
+                f"subscribers are at {[watcher.offset for watcher in self.watchers]} of {newest}"
+            )
             await asyncio.sleep(0.01)
 
 
@@ -199,13 +201,13 @@ async def campaign(
         one = Round(number, clients)
         seconds = await one.run(partial(FAULTS[name], redis, chance.random() * HOLD_S * pace))
         back[name].append(seconds * 1000)
-        found = await one.stored()
+        history = await one.stored()
         row = rows[name]
         row["rounds"] += 1
         row["acknowledged"] += len(one.acknowledged)
         row["delivered"] += sum(watcher.events for watcher in one.watchers)
-        row["lost"] += sum(not found[text] for _, text in one.acknowledged)
-        row["doubled"] += sum(count > 1 for count in found.values())
+        row["lost"] += sum(not history[text] for _, text in one.acknowledged)
+        row["doubled"] += sum(count > 1 for count in history.values())
         row["out of order"] += sum(watcher.wrong for watcher in one.watchers)
         now = [client.welcome.session for client in clients]
         lost[name] += sum(before != after for before, after in zip(sessions, now, strict=True))
@@ -250,26 +252,26 @@ def broker_campaign(kind: str, rounds: int, how: Sequence[str], seed: int, pace:
 
     async def run() -> list[str]:
         clients = [await connect(node.tcp) for node in nodes]
-        found = await ways(clients, outside)
+        all_ways = await ways(clients, outside)
         for number in range(rounds):
             name = how[number % len(how)]
             sessions = {client.welcome.session for client in clients}
             fault = partial(FAULTS[name], server, chance.random() * HOLD_S * pace)
-            outcomes = await one_round(found, fault)
+            outcomes = await one_round(all_ways, fault)
             lost = len(sessions - {client.welcome.session for client in clients})
-            for way, (figures, seconds) in zip(found, outcomes, strict=True):
+            for way, (figures, seconds) in zip(all_ways, outcomes, strict=True):
                 rows.setdefault((way.name, name), Counter()).update({**figures, "sessions lost": lost})
                 back.setdefault((way.name, name), []).append(seconds * 1000)
             found_wrong = [
-                f"{way.name}: {row[each]} {each}"
-                for way, (row, _) in zip(found, outcomes, strict=True)
-                for each in WRONG
-                if row[each]
+                f"{way.name}: {row[column]} {column}"
+                for way, (row, _) in zip(all_ways, outcomes, strict=True)
+                for column in WRONG
+                if row[column]
             ]
             log.info("%s: round %d of %d, %s. %s", kind, number + 1, rounds, name, "; ".join(found_wrong))
         for client in clients:
             await client.close()
-        return [each.name for each in found]
+        return [way.name for way in all_ways]
 
     with scene(kind) as (server, outside, nodes):
         try:
@@ -281,7 +283,7 @@ def broker_campaign(kind: str, rounds: int, how: Sequence[str], seed: int, pace:
             "engine": kind,
             "way": way,
             "fault": name,
-            **{each: rows[way, name][each] for each in (*COUNTED, *WRONG)},
+            **{column: rows[way, name][column] for column in (*COUNTED, *WRONG)},
             "back ms": _spread(back[way, name]),
             "allowed": allowed(kind, way, name),
         }
@@ -323,8 +325,8 @@ def main(arguments: Sequence[str]) -> int:
         "--jobs", type=int, default=os.cpu_count() or 1, help="engines to run at a time; default: one for each core"
     )
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args(arguments)
-    how = given.how.split(",")
+    options = parser.parse_args(arguments)
+    how = options.how.split(",")
     if unknown := set(how) - set(FAULTS):
         parser.error(f"--how: {', '.join(sorted(unknown))} is none of {', '.join(FAULTS)}")
     log.addHandler(logging.StreamHandler())
@@ -332,16 +334,16 @@ def main(arguments: Sequence[str]) -> int:
 
     def run(name: str) -> list[dict[str, Any]] | None:
         try:
-            return ENGINES[name](given.rounds, how, given.seed)
+            return ENGINES[name](options.rounds, how, options.seed)
         except Exception:
             log.exception("%s did not get through its rounds", name)
             return None
 
-    with ThreadPoolExecutor(given.jobs) as pool:
-        results = list(pool.map(run, given.engine or ENGINES))
-    rows = [row for each in results for row in each or ()]
+    with ThreadPoolExecutor(options.jobs) as pool:
+        results = list(pool.map(run, options.engine or ENGINES))
+    rows = [row for result in results for row in result or ()]
     ok = is_ok(rows) and None not in results
-    if given.json:
+    if options.json:
         print(json.dumps(rows))
     elif rows:
         lines = [[*rows[0]], *([str(value) for value in row.values()] for row in rows)]

@@ -36,8 +36,8 @@ BRIDGED: Final = ("in", "queue out", "out")
 
 def routes_up(node: NodeProcess) -> set[str]:
     """Return the names of the sources and sinks that are connected."""
-    found = node.metrics().items()
-    return {name.split('"')[3] for name, value in found if name.startswith("relay_bridge_up{") and value}
+    samples = node.metrics().items()
+    return {name.split('"')[3] for name, value in samples if name.startswith("relay_bridge_up{") and value}
 
 
 class Way:
@@ -74,7 +74,8 @@ class Way:
 
     async def passes(self) -> float:
         """Wait until a message that is acknowledged after this call arrives, and return the time of its arrival."""
-        end, since = time.monotonic() + WAIT_S, len(self.acknowledged) + BATCH
+        end = time.monotonic() + WAIT_S
+        since = len(self.acknowledged) + BATCH
         while True:
             if not set(self.acknowledged[since:]).isdisjoint(await self._came()):
                 return time.monotonic()
@@ -83,19 +84,20 @@ class Way:
 
     async def judge(self, wait_s: float) -> Counter[str]:
         """Count the lost, duplicated and reordered messages among those acknowledged since the previous call."""
-        wanted, self._judged = set(self.acknowledged[self._judged :]), len(self.acknowledged)
+        expected = set(self.acknowledged[self._judged :])
+        self._judged = len(self.acknowledged)
         end = time.monotonic() + wait_s
-        while not wanted <= set(came := await self._came()) and time.monotonic() < end:  # noqa: ASYNC110
+        while not expected <= set(came := await self._came()) and time.monotonic() < end:  # noqa: ASYNC110
             await asyncio.sleep(0.1)  # polled, because there is no notification of arrivals
-        found = Counter(each for each in came if each in wanted)
+        arrivals = Counter(text for text in came if text in expected)
         return Counter(
             {
                 "rounds": 1,
-                "acknowledged": len(wanted),
-                "delivered": found.total(),
-                "lost": len(wanted) - len(found),
-                "doubled": sum(each > 1 for each in found.values()),
-                "out of order": sum(int(first) > int(second) for first, second in pairwise(found)),
+                "acknowledged": len(expected),
+                "delivered": arrivals.total(),
+                "lost": len(expected) - len(arrivals),
+                "doubled": sum(count > 1 for count in arrivals.values()),
+                "out of order": sum(int(first) > int(second) for first, second in pairwise(arrivals)),
             }
         )
 
@@ -110,46 +112,46 @@ async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:
     async def have(texts: list[str]) -> list[str]:
         return texts
 
-    found = []
+    all_ways = []
     if outside is not None:
         arrived: dict[str, list[str]] = {}
 
         async def read(topic: str) -> list[str]:
             with contextlib.suppress(Away):  # what was read before is still valid
-                arrived[topic] = [each.value.decode() for each in await asyncio.to_thread(outside.taken, topic)]
+                arrived[topic] = [message.value.decode() for message in await asyncio.to_thread(outside.taken, topic)]
             return arrived.get(topic, [])
 
         def write(texts: list[str]) -> Awaitable[None]:
-            return asyncio.to_thread(outside.put, "in", [Sent(each.encode(), "k", id=each) for each in texts])
+            return asyncio.to_thread(outside.put, "in", [Sent(text.encode(), "k", id=text) for text in texts])
 
         taken: list[str] = []
         await here.consume("in", lambda delivery: taken.append(delivery.value), credits=100)
-        found = [
+        all_ways = [
             Way("in", write, partial(have, taken)),
             Way("queue out", partial(each_of, partial(here.enqueue, "jobs")), partial(read, "jobs")),
             Way("out", partial(each_of, partial(here.publish, "out")), partial(read, "out")),
         ]
     if len(clients) > 1:
-        heard: list[str] = []
-        await clients[1].subscribe("bus", lambda event: heard.append(event.value))
-        found.append(Way("bus", partial(each_of, partial(here.publish, "bus")), partial(have, heard)))
-    return found
+        received: list[str] = []
+        await clients[1].subscribe("bus", lambda event: received.append(event.value))
+        all_ways.append(Way("bus", partial(each_of, partial(here.publish, "bus")), partial(have, received)))
+    return all_ways
 
 
 async def one_round(all_ways: Sequence[Way], fault: Callable[[], Awaitable[None]]) -> list[tuple[Counter[str], float]]:
     """Run one round. Return each route's counts, and the seconds from the repair until a message got through."""
     over = asyncio.Event()
-    loads = [asyncio.ensure_future(each.load(over)) for each in all_ways]
+    loads = [asyncio.ensure_future(way.load(over)) for way in all_ways]
     try:
-        await asyncio.gather(*(each.passes() for each in all_ways))
+        await asyncio.gather(*(way.passes() for way in all_ways))
         await fault()
         mended = time.monotonic()
-        back = await asyncio.gather(*(each.passes() for each in all_ways))
+        back = await asyncio.gather(*(way.passes() for way in all_ways))
     finally:
         over.set()
         await asyncio.gather(*loads)
-    figures = await asyncio.gather(*(each.judge(WAIT_S) for each in all_ways))
-    return [(each, at - mended) for each, at in zip(figures, back, strict=True)]
+    figures = await asyncio.gather(*(way.judge(WAIT_S) for way in all_ways))
+    return [(row, at - mended) for row, at in zip(figures, back, strict=True)]
 
 
 def bridge(section: dict[str, Any]) -> dict[str, Any]:
@@ -182,10 +184,10 @@ def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | N
             config["bridges"] = [bridge(section)]
         shared = {} if kind == "mqtt" else {"bus": section | {"silent_s": SILENT_S}}
         nodes = [NodeProcess(config | shared), *([NodeProcess(shared)] if shared else ())]
-        for each in nodes:
-            stack.callback(each.close)
-            each.start()
-        for each in nodes:
-            each.wait_until(lambda each=each: linked(each) == len(nodes) - 1)
+        for node in nodes:
+            stack.callback(node.close)
+            node.start()
+        for node in nodes:
+            node.wait_until(lambda node=node: linked(node) == len(nodes) - 1)
         nodes[0].wait_until(lambda: outside is None or len(routes_up(nodes[0])) == len(BRIDGED))
         yield server, outside, nodes

@@ -333,7 +333,7 @@ def main() -> int:
                 print(run.node.log[-4000:], file=sys.stderr)
         finally:
             run.node.close()
-    figures["ok"] = all(each["ok"] for each in figures.values())
+    figures["ok"] = all(result["ok"] for result in figures.values())
     return report(figures, options.json)
 
 

@@ -51,7 +51,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "auth": {
         "order": ["jwt", "anonymous"],
         "allow_anonymous": True,
-        "anonymous": {"permissions": {**{each: ["**"] for each in ACTIONS}, "call": ["**", "$admin.**"]}},
+        "anonymous": {"permissions": {**{action: ["**"] for action in ACTIONS}, "call": ["**", "$admin.**"]}},
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
     },
 }
@@ -76,9 +76,9 @@ def token(token_id: str) -> str:
 def relay(*arguments: object) -> dict[str, Any]:
     """Run a command with ``--json``, and return its result."""
     command = [sys.executable, "-P", "-c", "from relay.cli.main import main; main()", *map(str, arguments), "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, env=inherited(), check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[-1])
+    result = subprocess.run(command, capture_output=True, text=True, env=inherited(), check=False)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout.splitlines()[-1])
 
 
 def start(*nodes: NodeProcess) -> None:
@@ -114,8 +114,8 @@ def wait_until_ready(*nodes: NodeProcess) -> None:
 
 def peak_megabytes(*nodes: NodeProcess) -> int:
     """Return the highest resident memory that any of the nodes has had."""
-    statuses = (Path(f"/proc/{each.pid}/status").read_text() for each in nodes)
-    return max(int(re.search(r"VmHWM:\s*(\d+)", each)[1]) for each in statuses) // 1024
+    statuses = (Path(f"/proc/{node.pid}/status").read_text() for node in nodes)
+    return max(int(re.search(r"VmHWM:\s*(\d+)", status)[1]) for status in statuses) // 1024
 
 
 async def write(client: Client, name: str, ledger: Ledger, load: Load, ending: asyncio.Event) -> None:
@@ -153,7 +153,8 @@ async def back_up(cluster: ClusterProcesses, target: Path, load: Load) -> tuple[
             for at, name in enumerate(ledger):
                 writers.create_task(write(clients[at % len(clients)], name, ledger, load, ending))
             await until(lambda: sum(map(len, ledger.values())) >= load.messages, timeout_s=WAIT_S)
-            before, began = {name: dict(rows) for name, rows in ledger.items()}, time.monotonic()
+            before = {name: dict(rows) for name, rows in ledger.items()}
+            began = time.monotonic()
             await asyncio.to_thread(relay, "cluster", "backup", target, "--url", cluster.url(len(cluster.nodes)))
             took_s = time.monotonic() - began
             ending.set()
@@ -168,11 +169,11 @@ async def back_up(cluster: ClusterProcesses, target: Path, load: Load) -> tuple[
 async def read(client: Client, name: str) -> tuple[str, dict[int, str]]:
     """Return the epoch and the messages of a channel or queue."""
     if name in CHANNELS:
-        found = await client.history(name, limit=1 << 30)
-        return found.epoch, {each.offset: each.value for each in found.events}
+        history = await client.history(name, limit=1 << 30)
+        return history.epoch, {event.offset: event.value for event in history.events}
     rows: dict[int, str] = {}
     while page := (await client.queue(name, "peek", after=max(rows, default=0), limit=100))["messages"]:
-        rows |= {each["offset"]: base64.b64decode(each["data"]).decode() for each in page}
+        rows |= {message["offset"]: base64.b64decode(message["data"]).decode() for message in page}
     return "", rows
 
 
@@ -196,7 +197,7 @@ async def check(node: NodeProcess, ledger: Ledger, old_epochs: set[str], device:
                 wrong.append(f"{name}: the epoch is unchanged")
         if (await client.call("$raft.get", {"key": "colour"})).value["value"] != "blue":
             wrong.append("the key has changed")
-        if [each.value for each in await client.last_values("door")] != ["open"]:
+        if [event.value for event in await client.last_values("door")] != ["open"]:
             wrong.append("the last value is lost")
     async with await connect(node.tcp, token=token("valid")):
         with contextlib.suppress(Unauthenticated):
@@ -210,14 +211,15 @@ async def check(node: NodeProcess, ledger: Ledger, old_epochs: set[str], device:
 
 def restore(cluster: ClusterProcesses, backup: Path) -> dict[str, Any]:
     """Restore the backup, with a crash of the importing node, and return figures."""
-    importer, began = cluster.nodes[1], time.monotonic()
+    importer = cluster.nodes[1]
+    began = time.monotonic()
     relay("cluster", "restore", backup, importer.config["data"])
     start(*cluster.nodes.values())
     killed_at = None
     while killed_at is None and (why := unready(importer)):
         assert time.monotonic() - began < WAIT_S, (why, importer.log)
-        if found := re.search(r"imported ([1-9][0-9]?)%", why):
-            killed_at = int(found[1])
+        if match := re.search(r"imported ([1-9][0-9]?)%", why):
+            killed_at = int(match[1])
             kill(importer)
             importer.start()
         time.sleep(0.05)
@@ -238,10 +240,11 @@ def recover(cluster: ClusterProcesses, ledger: Ledger) -> NodeProcess:
     asyncio.run(publish_more())
     for node in cluster.nodes.values():
         kill(node)
-    data, section = survivor.config["data"], survivor.config["cluster"]
+    data = survivor.config["data"]
+    section = survivor.config["cluster"]
     Path(data, "revoked.jsonl").unlink()  # the revocation must come from the replicated data
     relay("cluster", "recover", data)
-    section["peers"] = [each for each in section["peers"] if each["node"] == number]
+    section["peers"] = [peer for peer in section["peers"] if peer["node"] == number]
     wait_until_ready(survivor.start())
     return survivor
 
@@ -267,7 +270,7 @@ def campaign(load: Load, before: int = 3, after: int = 5) -> dict[str, Any]:
         epochs |= asyncio.run(epochs_of(new.nodes[1]))
         survivor = recover(new, ledger)
         recovered = figures["wrong after the recovery"] = asyncio.run(check(survivor, ledger, epochs, "second"))
-        figures["tracebacks"] = sum(each.log.count("Traceback") for each in new.nodes.values())
+        figures["tracebacks"] = sum(node.log.count("Traceback") for node in new.nodes.values())
     return {**figures, "ok": not (restored or recovered or figures["tracebacks"])}
 
 

@@ -187,18 +187,20 @@ class Campaign:
             self.channels.append(ChannelRecord())
         self._start()
         await self._check(whole=False)
-        channel, record = self._channel(), self.channels[-1]
-        port, window = self.node.stream, self.options.window
+        channel = self._channel()
+        record = self.channels[-1]
+        port = self.node.stream
+        window = self.options.window
         prefix = f"r{number}"
         sources: list[Source] = [
-            Publisher(port, f"p{each}", prefix, window // PUBLISHERS, channel, record) for each in range(PUBLISHERS)
+            Publisher(port, f"p{index}", prefix, window // PUBLISHERS, channel, record) for index in range(PUBLISHERS)
         ]
-        sources += [Putter(port, f"q{each}", prefix, 100, QUEUE, self.queue) for each in range(PUTTERS)]
+        sources += [Putter(port, f"q{index}", prefix, 100, QUEUE, self.queue) for index in range(PUTTERS)]
         watchers: list[Bare] = [Subscriber(port, "s", channel, record)]
-        watchers += [Consumer(port, f"c{each}", QUEUE, 100, self.queue) for each in range(CONSUMERS)]
-        tasks = [asyncio.create_task(each.run()) for each in (*watchers, *sources)]
-        await asyncio.gather(*(each.open.wait() for each in (*watchers, *sources)))
-        self.in_flight = max(self.in_flight, sum(len(each.in_flight) for each in sources))
+        watchers += [Consumer(port, f"c{index}", QUEUE, 100, self.queue) for index in range(CONSUMERS)]
+        tasks = [asyncio.create_task(client.run()) for client in (*watchers, *sources)]
+        await asyncio.gather(*(client.open.wait() for client in (*watchers, *sources)))
+        self.in_flight = max(self.in_flight, sum(len(source.in_flight) for source in sources))
         await self._die(sources)
         await asyncio.gather(*tasks)
         self.counts["rounds"] += 1
@@ -316,8 +318,9 @@ class Campaign:
         self.node.stop()
 
     async def _drain(self) -> None:
-        consumer, reader = Consumer(self.node.stream, "drain", QUEUE, 1000, self.queue), Reader(self.node.stream)
-        tasks = [asyncio.create_task(each.run()) for each in (consumer, reader)]
+        consumer = Consumer(self.node.stream, "drain", QUEUE, 1000, self.queue)
+        reader = Reader(self.node.stream)
+        tasks = [asyncio.create_task(client.run()) for client in (consumer, reader)]
         deadline = time.monotonic() + DRAIN_S
         waiting = -1
         while waiting and time.monotonic() < deadline:
@@ -331,11 +334,15 @@ class Campaign:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _found(self) -> list[str]:
-        return [*self.problems, *(each for channel in self.channels for each in channel.problems), *self.queue.problems]
+        return [
+            *self.problems,
+            *(problem for channel in self.channels for problem in channel.problems),
+            *self.queue.problems,
+        ]
 
     def _figures(self, seconds: float) -> dict[str, Any]:
         channels = [*self.channels, *self._archive]
-        problems = [*self.problems, *(each for one in channels for each in one.problems), *self.queue.problems]
+        problems = [*self.problems, *(problem for one in channels for problem in one.problems), *self.queue.problems]
         outcomes = [channel.outcomes for channel in channels]
         queue = self.queue
         return {
@@ -344,9 +351,9 @@ class Campaign:
             **{name: count for name, count in self.counts.items() if count},
             "seconds": round(seconds, 1),
             "in_flight_max": self.in_flight,
-            "publications_acknowledged": sum(each.acknowledged for each in outcomes),
-            "publications_refused": sum(each.refused for each in outcomes),
-            "publications_unknown": sum(each.unknown for each in outcomes),
+            "publications_acknowledged": sum(record.acknowledged for record in outcomes),
+            "publications_refused": sum(record.refused for record in outcomes),
+            "publications_unknown": sum(record.unknown for record in outcomes),
             "unknown_and_stored": sum(channel.survived for channel in channels),
             "puts_acknowledged": queue.outcomes.acknowledged,
             "puts_unknown": queue.outcomes.unknown,

@@ -250,7 +250,7 @@ class Reader(Bare):
         while True:
             options = HistoryOptions(after=rows[-1][0] if rows else after, limit=PAGE)
             final, page = await self.answer(write(kinds.HISTORY, options, name=channel))
-            rows += [(each.get(kinds.OFFSET), each.body) for each in page]
+            rows += [(message.get(kinds.OFFSET), message.body) for message in page]
             end = read(final, HistoryEnd)
             if not end.next:
                 return rows, end.epoch
@@ -258,5 +258,5 @@ class Reader(Bare):
     async def queue(self, queue: str) -> dict[str, Any]:
         """Return the node's response to an ``info`` request for ``queue``."""
         final, _ = await self.answer(write(kinds.QUEUE_KIND, {"op": "info"}, name=queue))
-        found: dict[str, Any] = msgspec.json.decode(final.body)
-        return found
+        info: dict[str, Any] = msgspec.json.decode(final.body)
+        return info

@@ -72,9 +72,9 @@ class ChannelRecord:
     def tell(self, offset: int, body: bytes, epoch: str) -> None:
         """Record that the node reported ``body`` at ``offset``, and check that against earlier reports."""
         self.epochs.add(epoch)
-        known = self.told.setdefault(offset, body)
-        if known != body:
-            self._problem(f"offset {offset} was given to {known!r} and to {body!r}")
+        earlier = self.told.setdefault(offset, body)
+        if earlier != body:
+            self._problem(f"offset {offset} was given to {earlier!r} and to {body!r}")
 
     def read(self, history: Iterable[tuple[int, bytes]], epoch: str, first: int = 1) -> None:
         """Check a history that was read after a restart, from offset ``first`` to its end."""
@@ -104,8 +104,8 @@ class ChannelRecord:
         for body, offset in self.acknowledged.items():
             if place.get(body) != offset:
                 self._problem(f"{body!r} was acknowledged at {offset} and is at {place.get(body)}")
-        known = {body for bodies in self.sent.values() for body in bodies}
-        for body in place.keys() - known:
+        sent_bodies = {body for bodies in self.sent.values() for body in bodies}
+        for body in place.keys() - sent_bodies:
             self._problem(f"{body!r} was never sent")
         for publisher, bodies in self.sent.items():
             offsets = [place[body] for body in bodies if body in place]
@@ -164,9 +164,9 @@ class QueueRecord:
             self._problem(f"{len(lost)} acknowledged messages were never delivered, {lost[0]!r} for one")
 
     def _tell(self, number: int, body: bytes) -> None:
-        known = self.numbers.setdefault(number, body)
-        if known != body:
-            self._problem(f"number {number} was given to {known!r} and to {body!r}")
+        earlier = self.numbers.setdefault(number, body)
+        if earlier != body:
+            self._problem(f"number {number} was given to {earlier!r} and to {body!r}")
 
     def _problem(self, text: str) -> None:
         if len(self.problems) < PROBLEMS_MAX:

@@ -103,16 +103,16 @@ class Wamp:
         form = rng.randint(1, 3)
         self.login = wamp_garbage.login(form)
         self.frame = wamp_garbage.frame
-        its = wamp_garbage.FORMS[form]
+        encoding = wamp_garbage.FORMS[form]
 
         def parse(data: bytes) -> None:
-            message = its.read(data)
+            message = encoding.read(data)
             if isinstance(message, messages.Hello | messages.Goodbye | messages.Abort | messages.Authenticate):
                 raise MqttProtocolError(PROTOCOL, "it ends the session")
             if hasattr(message, "args"):
-                its.body(message.args, message.kwargs)
+                encoding.body(message.args, message.kwargs)
 
-        self.units = _injured(lambda: its.write(rng.choice(wamp_garbage.SEEDS)), parse, rng)
+        self.units = _injured(lambda: encoding.write(rng.choice(wamp_garbage.SEEDS)), parse, rng)
 
 
 class Mqtt:
@@ -126,10 +126,10 @@ class Mqtt:
         def parse(data: bytes) -> None:
             frames = PacketFramer()
             frames.feed(data)
-            found = frames.next(10_000)
-            if found is None or found[2] != len(data):
+            frame = frames.next(10_000)
+            if frame is None or frame[2] != len(data):
                 raise MqttProtocolError(PROTOCOL, "more, or less, than a packet")
-            packets.read(found[0], Reader(frames.data, found[1], found[2]), level)
+            packets.read(frame[0], Reader(frames.data, frame[1], frame[2]), level)
 
         self.units = _injured(lambda: rng.choice(seeds), parse, rng)
 
@@ -174,9 +174,9 @@ class Campaign:
         self._rng = random.Random(seed)
         self.sent = self.connections = self.refused = 0
 
-    async def run(self, wanted: int) -> None:
-        """Send until the node has read ``wanted`` packets in total."""
-        self._wanted = wanted
+    async def run(self, goal: int) -> None:
+        """Send until the node has read ``goal`` packets in total."""
+        self._wanted = goal
         await asyncio.gather(*(self._worker() for _ in range(WORKERS)))
 
     async def _worker(self) -> None:
@@ -237,7 +237,7 @@ class Good:
         self.heard += event.value == self.heard + 1
 
 
-async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) -> dict[str, Any]:
+async def campaign(node: NodeProcess, names: list[str], goal: int, seed: int) -> dict[str, Any]:
     """Run the campaign for each protocol in turn, and return the results."""
     good = Good(node)
     beside = asyncio.ensure_future(good.run())
@@ -246,9 +246,9 @@ async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) 
     for name in names:
         begun = time.monotonic()
         one = Campaign(node, name, seed)
-        await one.run(wanted // 10)
+        await one.run(goal // 10)
         before = node.rss()
-        await one.run(wanted)
+        await one.run(goal)
         grown = node.rss() - before
         most = max(most, grown)
         figures[name] = (

@@ -154,16 +154,18 @@ class Walk:
         elif rng.random() < 0.15:
             self.change(client)
         else:
-            messages = [each for _ in range(rng.randint(1, 3)) for each in self.streak(client)]
-            client.feed(b"".join(self.written(client, each) for each in messages), rng.choice((0, 0, 0, 0, 97, 700)))
+            messages = [message for _ in range(rng.randint(1, 3)) for message in self.streak(client)]
+            client.feed(
+                b"".join(self.written(client, message) for message in messages), rng.choice((0, 0, 0, 0, 97, 700))
+            )
         self.twins.agree()
 
     def written(self, client: Client, message: Message) -> bytes:
         """Encode ``message`` as a frame, and occasionally corrupt it."""
         rng = self.rng
         if client.form == "json":
-            told = message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL, kinds.REPLY)
-            return client.written(msgspec.structs.replace(message, codec=kinds.RAW) if told else message)
+            is_request = message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL, kinds.REPLY)
+            return client.written(msgspec.structs.replace(message, codec=kinds.RAW) if is_request else message)
         if rng.random() >= MUTATED:
             return client.written(message)
         outside = rng.random() < 0.05
@@ -184,8 +186,8 @@ class Walk:
         rng = self.rng
         what = rng.random()
         if what < 0.25:
-            asked = [each for each in client.take() if each.kind == kinds.PULL and rng.random() < 0.9]
-            return [self.varied(Message(kinds.REPLY, seq=each.seq)) for each in asked or [Message(0, seq=1)]]
+            calls = [message for message in client.take() if message.kind == kinds.PULL and rng.random() < 0.9]
+            return [self.varied(Message(kinds.REPLY, seq=call.seq)) for call in calls or [Message(0, seq=1)]]
         if what < 0.32:
             received = max(0, client.received + rng.choices((0, -1, -5, 1), (20, 5, 5, 1))[0])
             return [Message(rng.choice((kinds.PING, kinds.PONG)), fields={kinds.RECEIVED: received})]
@@ -256,10 +258,11 @@ class Walk:
         config = msgspec.structs.replace(configuration(rng), channels=self.twins.config.channels[rng.randrange(2) :])
 
         def handlers_go_on(side: Side) -> None:
-            waiting, side.waiting = side.waiting, []
-            for each in waiting:
-                if not each.called:
-                    each.callback(None)
+            waiting = side.waiting
+            side.waiting = []
+            for deferred in waiting:
+                if not deferred.called:
+                    deferred.callback(None)
 
         def producer(side: Side, paused: bool) -> None:
             outbox = side.transports[client.number].producer
@@ -291,8 +294,8 @@ class ClusterWalk(Walk):
         super().prepare()
         self.nodes = {side: Linked(side, side is self.twins.sides[0]) for side in self.twins.sides}
         self.guests = {
-            side: [each.eve, each.cluster.guest(2, "bob"), each.cluster.guest(3, "eve")]
-            for side, each in self.nodes.items()
+            side: [harness.eve, harness.cluster.guest(2, "bob"), harness.cluster.guest(3, "eve")]
+            for side, harness in self.nodes.items()
         }
         self.asked: list[list[int]] = [[], [], []]
         """The seq of each call that a guest has not answered yet."""
@@ -307,15 +310,15 @@ class ClusterWalk(Walk):
             self.corrupted_record()
         else:
             node = self.rng.choice((2, 3))
-            for each in self.nodes.values():
-                each.cluster.part(node)
+            for harness in self.nodes.values():
+                harness.cluster.part(node)
             self.twins.both(lambda side: self.nodes[side].cluster.join(node))
         self.twins.agree()
-        received = [[each.take() for each in guests] for guests in self.guests.values()]
+        received = [[guest.take() for guest in guests] for guests in self.guests.values()]
         assert received[0] == received[-1], "the other nodes' clients received different messages"
-        for asked, messages in zip(self.asked, received[0], strict=True):
-            asked += [each.seq for each in messages if each.kind == kinds.PULL]
-        states = [each.state() for each in self.nodes.values()]
+        for call_seqs, messages in zip(self.asked, received[0], strict=True):
+            call_seqs += [message.seq for message in messages if message.kind == kinds.PULL]
+        states = [harness.state() for harness in self.nodes.values()]
         assert states[0] == states[-1], f"the links differ: {states[0]!r:.2000} and {states[-1]!r:.2000}"
 
     def guest_sends(self) -> None:
@@ -327,9 +330,9 @@ class ClusterWalk(Walk):
         messages += [self.interest()] if rng.random() < 0.3 else self.requests()
         for side, guests in self.guests.items():
             with side.running():
-                for each in messages:
-                    fields = None if each.fields is None else dict(each.fields)
-                    guests[number].connection.receive(msgspec.structs.replace(each, fields=fields))
+                for message in messages:
+                    fields = None if message.fields is None else dict(message.fields)
+                    guests[number].connection.receive(msgspec.structs.replace(message, fields=fields))
 
     def corrupted_record(self) -> None:
         """Deliver a record with one changed byte, between two valid ones."""
@@ -346,8 +349,8 @@ class ClusterWalk(Walk):
         message = Message(kind, name, b"1", fields=fields, sender=sender_of("default", "eve", "s2-1", ""))
         packed = b"" if target is None else codec.encode(target)
         numbers = rng.sample(range(1 << 20, 1 << 30), 3)
-        records = [codec.message_record(b"default", message, packed, each, op) for each in numbers]
-        at = rng.choice([each for each in range(len(records[1])) if each != 4])  # byte 4 is the op
+        records = [codec.message_record(b"default", message, packed, number, op) for number in numbers]
+        at = rng.choice([index for index in range(len(records[1])) if index != 4])  # byte 4 is the op
         records[1] = records[1][:at] + bytes((records[1][at] ^ rng.randrange(1, 256),)) + records[1][at + 1 :]
         failures = []
         for side, linked in self.nodes.items():
@@ -367,9 +370,17 @@ def mutate(seed: int, reads: int = 10_000) -> int:
     walk = Walk(seed, alone=True)
     for _ in range(20):
         walk.step()
-    rng, side, seen = walk.rng, walk.twins.sides[0], 0
-    clients = [each for each in walk.clients if each.form != "json"]
-    good = [each for client in clients for _ in range(20) for each in walk.streak(client)[:3] if len(each.body) < 400]
+    rng = walk.rng
+    side = walk.twins.sides[0]
+    seen = 0
+    clients = [client for client in walk.clients if client.form != "json"]
+    good = [
+        message
+        for client in clients
+        for _ in range(20)
+        for message in walk.streak(client)[:3]
+        if len(message.body) < 400
+    ]
     for number in range(reads if clients else 0):
         client = clients[number % len(clients)]
         connection = side.transports[client.number].protocol.connection
@@ -381,7 +392,7 @@ def mutate(seed: int, reads: int = 10_000) -> int:
             anew.feed(anew.written(*(walk.interest() for _ in range(6))))
             continue
         answers = [Message(kinds.REPLY, seq=seq) for seq in itertools.islice(connection.session.pending, 4)]
-        frames = [_changed(client, each, rng) for each in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
+        frames = [_changed(client, frame, rng) for frame in (*answers, *rng.choices(good, k=rng.choice((1, 2, 12))))]
         while frames and not connection.peer.ended:
             at = extension.run(side.core.gate.lane, connection, b"".join(frames), 100_000, client.masks)
             taken = 1 + bisect.bisect_right(list(itertools.accumulate(map(len, frames))), at)
@@ -390,8 +401,8 @@ def mutate(seed: int, reads: int = 10_000) -> int:
         if number % 50 == 0:
             side.core.store()
             side.core.pass_time(0.05)
-            for each in side.core.hub.sessions.values():
-                each.acknowledge(each.sent)
+            for session in side.core.hub.sessions.values():
+                session.acknowledge(session.sent)
     return seen
 
 
@@ -425,26 +436,27 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--part", choices=PARTS, help="run only this part")
     parser.add_argument("--mutated", type=int, default=0, help="so many frames with changed bytes, to one node")
-    asked = parser.parse_args()
+    options = parser.parse_args()
     if extension.prepare is None:
         raise SystemExit("there is no compiled code: relay was installed without a C compiler, or RELAY_PURE is set")
     failures: list[LogEvent] = []
     observer = lambda event: failures.append(event) if event["log_level"] == LogLevel.critical else None  # noqa: E731
     globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)  # type: ignore[list-item]  # any callable
-    frames, seed = 0, asked.seed
-    while frames < asked.mutated if asked.mutated else seed < asked.seed + asked.walks:
+    frames = 0
+    seed = options.seed
+    while frames < options.mutated if options.mutated else seed < options.seed + options.walks:
         try:
-            if asked.mutated:
+            if options.mutated:
                 frames += mutate(seed)
             else:
-                for part in [asked.part] if asked.part else PARTS:
+                for part in [options.part] if options.part else PARTS:
                     PARTS[part](seed)
             assert not failures, formatEvent(failures[0]) + failures[0]["log_failure"].getTraceback()
         except AssertionError as error:
             raise SystemExit(f"FAILED with --seed {seed}: {error}") from error
         seed += 1
-    counted = f"{frames} frames with " if asked.mutated else ""
-    print(f"passed: {counted}{seed - asked.seed} seeds, {time.process_time():.0f} s of processor time")
+    counted = f"{frames} frames with " if options.mutated else ""
+    print(f"passed: {counted}{seed - options.seed} seeds, {time.process_time():.0f} s of processor time")
 
 
 if __name__ == "__main__":

@@ -40,14 +40,14 @@ FILTERS = ("room", "a/#", "#", "+", "quiet", "safe", "$share/g/a/b")
 
 def adapter_state(side: Side) -> list[Any]:
     """Return the part of each MQTT connection's state that the C code changes."""
-    found = []
+    packets = []
     for connection in side.core.gate.connections:
         mqtt = connection.peer.machine
         if isinstance(mqtt, MqttProtocol) and mqtt.level:
             state = mqtt._session_state
             window = {name: getattr(state.window, name) for name in slots_of(type(state.window)) if name != "_waiting"}
-            found.append((window, state.asked, mqtt._inbound._asked, state.subscriptions.ready, mqtt.framer.pieces))
-    return found
+            packets.append((window, state.asked, mqtt._inbound._asked, state.subscriptions.ready, mqtt.framer.pieces))
+    return packets
 
 
 class Device(Client):
@@ -76,7 +76,8 @@ class Device(Client):
         self.read()
 
     def read(self) -> list[Any]:
-        packets, self.packets = self.packets, []
+        packets = self.packets
+        self.packets = []
         return packets
 
     def hear(self, data: bytes) -> None:
@@ -96,10 +97,11 @@ def run_randomly(twins: Twins, ann: Client, random: Random) -> None:
         {"level": V5, "properties": {codec.RECEIVE_MAX: 3}},
         {"level": V5, "properties": {codec.PACKET_MAX: 210}},
     ]
-    devices = [Device(twins, **each) for each in kinds_of_client]
+    devices = [Device(twins, **kind) for kind in kinds_of_client]
     ann.send(Message(kinds.SUBSCRIBE, random.choice(("room", "a.*")), b"{}", kinds.JSON, 0, 1))
     for _ in range(120):
-        device, choice = random.choice(devices), random.random()
+        device = random.choice(devices)
+        choice = random.random()
         level = device.level
         if choice < 0.15:
             options = random.randrange(3) | (random.choice((0, 0, 4, 8)) if level == V5 else 0)
@@ -108,7 +110,7 @@ def run_randomly(twins: Twins, ann: Client, random: Random) -> None:
         elif choice < 0.2:
             device.write(unsubscribe(1, random.choice(FILTERS), level=level))
         elif choice < 0.4:
-            device.write(*(ack(PUBACK, each.id) for each in device.read() if getattr(each, "qos", 0) == 1))
+            device.write(*(ack(PUBACK, packet.id) for packet in device.read() if getattr(packet, "qos", 0) == 1))
         elif choice < 0.45:
             action = random.choice(("pauseProducing", "resumeProducing", "resumeProducing"))
             for side in twins.sides:

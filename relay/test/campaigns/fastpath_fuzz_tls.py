@@ -40,15 +40,18 @@ def _contexts() -> TlsContexts:
 
 def agree(seed: int) -> None:
     """Run one connection."""
-    random, clock = Random(seed), Clock()
-    application, transport = AccumulatingProtocol(), WireTransport(CLIENT)
+    random = Random(seed)
+    clock = Clock()
+    application = AccumulatingProtocol()
+    transport = WireTransport(CLIENT)
     transport.protocol = tls_records.TlsProtocol(TLSMemoryBIOFactory(_contexts(), False, Factory(), clock), application)
     transport.protocol.makeConnection(transport)
     client = TlsClient(transport, version=random.choice((SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION)))
     client.pump()
     sent = written = records = b""
     for _ in range(60):
-        choice, payload = random.random(), random.randbytes(random.choice(SIZES))
+        choice = random.random()
+        payload = random.randbytes(random.choice(SIZES))
         if choice < 0.3:
             client.tls.sendall(payload)
             sent += payload

@@ -81,7 +81,7 @@ class Campaign:
         self.options = options
         self.dice = random.Random(options.seed)
         self.skipped: dict[str, str] = {}
-        self.times_s: dict[str, dict[str, list[float]]] = defaultdict(lambda: {each: [] for each in TIMES})
+        self.times_s: dict[str, dict[str, list[float]]] = defaultdict(lambda: {name: [] for name in TIMES})
         self.of_messages: Counter[str] = Counter()
         self.of_mqtt: Counter[str] = Counter()
         self.rounds: Counter[str] = Counter()
@@ -93,13 +93,15 @@ class Campaign:
     async def run(self) -> dict[str, Any]:
         """Run the rounds, and return the results."""
         begun = time.monotonic()
-        options, plan = self.options, self.plan()
+        options = self.options
+        plan = self.plan()
         cluster = self.create_cluster()
-        urls = {node: each.url for node, each in cluster.nodes.items()}
+        urls = {node: server.url for node, server in cluster.nodes.items()}
         traffic = Traffic(urls, options.workers, options.seed)
         messages = Messages(cluster, traffic.urls, options.rate, options.batched_rate, options.seed)
         devices = MqttDevices(cluster, options.rate)
-        self.of_messages, self.of_mqtt = messages.ledger.counts, devices.ledger.counts
+        self.of_messages = messages.ledger.counts
+        self.of_mqtt = devices.ledger.counts
         looking = asyncio.create_task(self._look(cluster, traffic))
         try:
             cluster.start()
@@ -111,16 +113,17 @@ class Campaign:
                 if late or (self.problems and not options.keep_going):
                     break
         except (TimeoutError, RelayError, asyncio.CancelledError) as error:  # a signal also ends with a report
-            done, frames = self.rounds.total(), traceback.extract_tb(error.__traceback__)
-            where = " > ".join(each.name for each in frames if "faults" in each.filename)
-            self.problems.append(f"after {done} rounds, in {where}: {error!r}")
+            completed = self.rounds.total()
+            frames = traceback.extract_tb(error.__traceback__)
+            where = " > ".join(frame.name for frame in frames if "faults" in frame.filename)
+            self.problems.append(f"after {completed} rounds, in {where}: {error!r}")
         finally:
             closed = await asyncio.gather(
                 cancel([looking]), traffic.close(), messages.close(), devices.close(), return_exceptions=True
             )
-            self.problems += [f"a client failed: {each!r}" for each in closed if each is not None]
+            self.problems += [f"a client failed: {resource!r}" for resource in closed if resource is not None]
             if self.problems:
-                keep_logs("faults", {each.node: each.log for each in (*cluster.nodes.values(), *cluster.retired)})
+                keep_logs("faults", {server.node: server.log for server in (*cluster.nodes.values(), *cluster.retired)})
             await self._end(cluster)
         return self._figures(time.monotonic() - begun)
 
@@ -143,7 +146,8 @@ class Campaign:
         self.skipped = {need: reason for need, reason in why.items() if reason}
         names = self.options.how.split(",") if self.options.how else list(FAULTS)
         possible = [FAULTS[name] for name in names if FAULTS[name].needs not in self.skipped]
-        rounds, kill = self.options.rounds or len(possible), FAULTS["kill-leader"]
+        rounds = self.options.rounds or len(possible)
+        kill = FAULTS["kill-leader"]
         chosen: list[Fault] = []
         while possible and len(chosen) < rounds:
             chosen += self.dice.sample(possible, len(possible))
@@ -183,32 +187,34 @@ class Campaign:
             mended = time.monotonic()
             _, of_messages, of_mqtt = await asyncio.gather(traffic.quiesce(), messages.end(), devices.end())
         finally:
-            self.problems += [f"round {number}, {fault.name}: {each}" for each in scene.problems]
+            self.problems += [f"round {number}, {fault.name}: {problem}" for problem in scene.problems]
             for cleanup in scene.cleanups:
                 await cleanup()
         problems = of_messages + of_mqtt + await self._compare(cluster, traffic, starts, gone)
-        logged = {each for node in cluster.nodes.values() for each in node.mistakes()}
+        logged = {problem for node in cluster.nodes.values() for problem in node.mistakes()}
         problems += sorted(logged - self._logged)
         self._logged |= logged
         counts = self.counts[fault.name]
         counts.update(traffic.record.counts())
         counts["injected"] += scene.injected
         self.rounds[fault.name] += 1
-        took_s, published_s, times_s = scene.recovered_s(), scene.published_s(), self.times_s[fault.name]
+        took_s = scene.recovered_s()
+        published_s = scene.published_s()
+        times_s = self.times_s[fault.name]
         times_s["publish_"] += [] if published_s is None else [published_s]
-        times_s["back_"] += [each for follower in messages.followers for each in follower.back_s]
+        times_s["back_"] += [seconds for follower in messages.followers for seconds in follower.back_s]
         if took_s is not None:
             times_s[""].append(took_s)
         else:
             problems.append("no write was acknowledged after the fault")
         if problems:
-            self.problems += [f"round {number}, {fault.name}: {each}" for each in problems]
+            self.problems += [f"round {number}, {fault.name}: {problem}" for problem in problems]
         if self.options.verbose:
-            shown = "-" if took_s is None else f"{took_s * 1000:.0f} ms"
+            duration = "-" if took_s is None else f"{took_s * 1000:.0f} ms"
             nodes = f"leader {scene.leader.node}, follower {scene.follower.node}"
             lasted = f"{mended - begun:.1f} s, and {time.monotonic() - mended:.1f} s to drain and compare"
             total = f"{self.acknowledged} acknowledged so far"
-            print(f"round {number}: {fault.name}, {nodes}: {shown}; {lasted}; {total}", flush=True)
+            print(f"round {number}: {fault.name}, {nodes}: {duration}; {lasted}; {total}", flush=True)
         for watcher in traffic.watchers.values():
             watcher.events.clear()
         await traffic.forget(leader if leader in cluster.nodes else max(cluster.nodes))
@@ -220,31 +226,31 @@ class Campaign:
     async def _compare(
         self, cluster: FaultCluster, traffic: Traffic, starts: dict[int, int], gone: dict[int, int]
     ) -> list[str]:
-        found: list[str] = []
+        problems: list[str] = []
         revision = max([await traffic.final_reads(node) for node in cluster.nodes])
         histories = {}
         for node, watcher in traffic.watchers.items():
             if not await watcher.reached(revision):
-                found.append(f"node {node} does not tell what was changed up to revision {revision}")
+                problems.append(f"node {node} does not tell what was changed up to revision {revision}")
             elif watcher.gone == gone.get(node) and node in starts:
-                told = watcher.events[starts[node] :]
-                histories[node] = [each for each in told if each[1].startswith(traffic.prefix)]
+                events = watcher.events[starts[node] :]
+                histories[node] = [event for event in events if event[1].startswith(traffic.prefix)]
             else:
                 self.counts["all"]["histories with a gap"] += 1
         if not histories:
-            return [*found, "no node told a whole history"]
+            return [*problems, "no node told a whole history"]
         reference, *others = histories.values()
-        if any(each != reference for each in others):
-            found.append(f"nodes tell different histories: {sorted(histories)}")
+        if any(other != reference for other in others):
+            problems.append(f"nodes tell different histories: {sorted(histories)}")
         lost = traffic.record.lost(reference)
         self.counts["all"]["lost"] += len(lost)
-        found += lost[:5] + traffic.record.problems(reference)
+        problems += lost[:5] + traffic.record.problems(reference)
         pairs = [await traffic.pairs(node) for node in cluster.nodes]
-        if any(each != pairs[0] for each in pairs):
-            found.append("nodes have different pairs")
-        found += await self._same_state(cluster)
+        if any(pair != pairs[0] for pair in pairs):
+            problems.append("nodes have different pairs")
+        problems += await self._same_state(cluster)
         twice = {term: nodes for term, nodes in self.leaders.items() if len(nodes) > 1}
-        return found + [f"term {term} had the leaders {nodes}" for term, nodes in twice.items()]
+        return problems + [f"term {term} had the leaders {nodes}" for term, nodes in twice.items()]
 
     async def _same_state(self, cluster: FaultCluster) -> list[str]:
         """Wait until all nodes report the same state. Return a problem if they still differ after ``LEVEL_S``."""
@@ -274,14 +280,14 @@ class Campaign:
         for node in cluster.nodes.values():
             node.kill()
         if not self.problems:
-            directories = {node: each.data / "cluster" / "log" for node, each in cluster.nodes.items()}
+            directories = {node: server.data / "cluster" / "log" for node, server in cluster.nodes.items()}
             self.problems += log_differences(directories)
         cluster.close()
 
     def _figures(self, seconds: float) -> dict[str, Any]:
         totals: Counter[str] = Counter()
-        for each in self.counts.values():
-            totals.update(each)
+        for count in self.counts.values():
+            totals.update(count)
         return {
             "seed": self.options.seed,
             "rounds": self.rounds.total(),
@@ -316,11 +322,11 @@ def show(figures: dict[str, Any]) -> None:
     """Print the results as a table."""
     heads = "".join(f"{f'{name} p50, p99 ms':>22}" for name in TIMES.values())
     print(f"{'fault':20} {'rounds':>6}{heads} {'writes':>8} {'unknown':>8} {'injected':>8}")
-    for name, each in figures["faults"].items():
-        pairs = [(each[f"{of}p50_ms"], each[f"{of}p99_ms"]) for of in TIMES]
+    for name, fault in figures["faults"].items():
+        pairs = [(fault[f"{of}p50_ms"], fault[f"{of}p99_ms"]) for of in TIMES]
         times = "".join(" " * 22 if p50 is None else f"{p50:15.0f}{p99:7.0f}" for p50, p99 in pairs)
-        counts = f"{each['acknowledged']:8} {each['unknown']:8} {each['injected'] or '':>8}"
-        print(f"{name:20} {each['rounds']:6}{times} {counts}")
+        counts = f"{fault['acknowledged']:8} {fault['unknown']:8} {fault['injected'] or '':>8}"
+        print(f"{name:20} {fault['rounds']:6}{times} {counts}")
     for key, value in figures.items():
         if key not in ("faults", "skipped", "problems"):
             print(f"{key:20} {value}")
@@ -334,31 +340,43 @@ def show(figures: dict[str, Any]) -> None:
 
 
 def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--rounds", type=int, default=20, help="0: one for each fault")
-    made.add_argument("--how", default="", help="names of faults, with commas; default: all")
-    made.add_argument("--leader-kills", type=int, default=0, help="add kill-leader rounds until there are this many")
-    made.add_argument(
+    argument_parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    argument_parser.add_argument("--rounds", type=int, default=20, help="0: one for each fault")
+    argument_parser.add_argument("--how", default="", help="names of faults, with commas; default: all")
+    argument_parser.add_argument(
+        "--leader-kills", type=int, default=0, help="add kill-leader rounds until there are this many"
+    )
+    argument_parser.add_argument(
         "--acknowledged", type=int, default=0, help="keep killing leaders until this many messages are acknowledged"
     )
-    made.add_argument("--no-namespaces", action="store_true", help="on loopback, without faults of the network")
-    made.add_argument("--list", action="store_true", help="the names of the faults")
-    add_load_options(made)
-    return made
+    argument_parser.add_argument(
+        "--no-namespaces", action="store_true", help="on loopback, without faults of the network"
+    )
+    argument_parser.add_argument("--list", action="store_true", help="the names of the faults")
+    add_load_options(argument_parser)
+    return argument_parser
 
 
-def add_load_options(made: argparse.ArgumentParser) -> None:
+def add_load_options(argument_parser: argparse.ArgumentParser) -> None:
     """Add the options that every ``Campaign`` needs."""
-    made.add_argument("--seed", type=int, default=1)
-    made.add_argument("--seconds", type=float, default=0.0, help="begin no round after so many")
-    made.add_argument("--hold", type=float, default=1.0, help="seconds that faults last at most behind the next write")
-    made.add_argument("--workers", type=int, default=2, help="clients of each node that write and read all the time")
-    made.add_argument("--rate", type=float, default=600.0, help="single publications and puts a second, in all")
-    made.add_argument("--batched-rate", type=float, default=0.0, help="further publications a second, in batches")
-    made.add_argument("--profile", choices=("lan", "wan"), default="lan", help="the nodes' timing")
-    made.add_argument("--keep-going", action="store_true", help="continue after a round that has problems")
-    made.add_argument("--json", action="store_true")
-    made.add_argument("--verbose", action="store_true", help="a line for each round")
+    argument_parser.add_argument("--seed", type=int, default=1)
+    argument_parser.add_argument("--seconds", type=float, default=0.0, help="begin no round after so many")
+    argument_parser.add_argument(
+        "--hold", type=float, default=1.0, help="seconds that faults last at most behind the next write"
+    )
+    argument_parser.add_argument(
+        "--workers", type=int, default=2, help="clients of each node that write and read all the time"
+    )
+    argument_parser.add_argument(
+        "--rate", type=float, default=600.0, help="single publications and puts a second, in all"
+    )
+    argument_parser.add_argument(
+        "--batched-rate", type=float, default=0.0, help="further publications a second, in batches"
+    )
+    argument_parser.add_argument("--profile", choices=("lan", "wan"), default="lan", help="the nodes' timing")
+    argument_parser.add_argument("--keep-going", action="store_true", help="continue after a round that has problems")
+    argument_parser.add_argument("--json", action="store_true")
+    argument_parser.add_argument("--verbose", action="store_true", help="a line for each round")
 
 
 async def _run(campaign: Campaign) -> dict[str, Any]:

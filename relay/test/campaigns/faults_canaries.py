@@ -34,7 +34,8 @@ def differences(where: str, stored: Contents, found: Contents) -> list[str]:
     problems = []
     for name, expected in stored.items():
         if (actual := found.get(name, [])) != expected:
-            missing, wrong = sorted(set(expected) - set(actual)), sorted(set(actual) - set(expected))
+            missing = sorted(set(expected) - set(actual))
+            wrong = sorted(set(actual) - set(expected))
             problems.append(
                 f"{name} on {where} has {len(actual)} of {len(expected)} messages; missing: {missing[:2]}, "
                 f"unexpected: {wrong[:2]}"
@@ -59,42 +60,46 @@ class Canaries:
         """Store more data through ``node``."""
         async with await connect(node.url, options=CLIENT) as client:
             # Queues come first, so that a node that has the publications has applied the queue messages too.
-            await asyncio.gather(*(self._fill(client.enqueue, *each) for each in self._queues.items()))
-            await asyncio.gather(*(self._fill(client.publish, *each) for each in self._channels.items()))
-            key, value = f"{self.tag}/{len(self._keys)}", f"through node {node.node}"
+            await asyncio.gather(*(self._fill(client.enqueue, *item) for item in self._queues.items()))
+            await asyncio.gather(*(self._fill(client.publish, *item) for item in self._channels.items()))
+            key = f"{self.tag}/{len(self._keys)}"
+            value = f"through node {node.node}"
             await patiently(partial(call_raft, client, "put", key=key, value=value))
             self._keys[key] = value
 
     async def check(self, node: FaultNode) -> list[str]:
         """Read the histories and keys from ``node``, and return the problems."""
-        found: Contents = {}
+        contents: Contents = {}
         async with await connect(node.url, options=CLIENT) as client:
             for name, stored in self._channels.items():
                 page = await read_history(client, name, after=stored[0][0] - 1, reaching=stored[-1][0])
-                found[name] = [(each.offset or 0, each.body) for each in page.events]
+                contents[name] = [(event.offset or 0, event.body) for event in page.events]
             lost = [key for key, value in self._keys.items() if await _value(client, key) != value]
-        problems = differences(f"node {node.node}", self._channels, found)
+        problems = differences(f"node {node.node}", self._channels, contents)
         return problems + [f"node {node.node} has lost the key {key}" for key in lost]
 
     async def consume(self, node: FaultNode) -> list[str]:
         """Empty the queues, and return the problems. The messages come from the file of each queue's leader."""
-        found: dict[str, dict[int, bytes]] = {name: {} for name in QUEUES}
+        delivered: dict[str, dict[int, bytes]] = {name: {} for name in QUEUES}
 
         async def work(name: str, delivery: Any) -> None:
             if delivery.offset >= self._queues[name][0][0]:  # earlier ones are left over from a lost acknowledgement
-                found[name][delivery.offset] = delivery.body
+                delivered[name][delivery.offset] = delivery.body
 
         async with await connect(node.url, options=CLIENT) as client:
             for name in QUEUES:
                 await patiently(partial(client.consume, name, partial(work, name), credits=MESSAGES))
             await holds_within(
-                WAIT_S, lambda: all(len(found[name]) >= len(stored) for name, stored in self._queues.items())
+                WAIT_S, lambda: all(len(delivered[name]) >= len(stored) for name, stored in self._queues.items())
             )
-        return differences(f"node {node.node}", self._queues, {name: sorted(found[name].items()) for name in QUEUES})
+        return differences(
+            f"node {node.node}", self._queues, {name: sorted(delivered[name].items()) for name in QUEUES}
+        )
 
     async def _fill(self, send: Any, name: str, stored: list[tuple[int, bytes]]) -> None:
         for number in range(len(stored), len(stored) + MESSAGES):
-            body, ttl = self.body(name, number), {"ttl_ms": TTL_MS} if number % 2 else {}
+            body = self.body(name, number)
+            ttl = {"ttl_ms": TTL_MS} if number % 2 else {}
             result = await patiently(partial(send, name, body, idempotency_key=f"{self.tag}-{number}", **ttl))
             stored.append((result.offset, body))
 

@@ -78,7 +78,7 @@ class Traffic:
         while self._busy:
             self._still.clear()
             await self._still.wait()
-        for task in [each for tasks in self._tasks.values() for each in tasks]:
+        for task in [task for tasks in self._tasks.values() for task in tasks]:
             if task.done():
                 task.result()  # a client only ends early because of a bug in the campaign, so raise it
 
@@ -111,13 +111,15 @@ class Traffic:
 
     async def pairs(self, node: int) -> list[tuple[str, str, int]]:
         """Read the round's keys linearizably from ``node``, and return each with its value and revision."""
-        client, found, start = self._clients[node][0], [], ""
+        client = self._clients[node][0]
+        pairs = []
+        start = ""
         while True:
             answer = await patiently(partial(call_raft, client, "range", prefix=self.prefix, start=start))
-            found += [(each["key"], each["value"], each["revision"]) for each in answer["pairs"]]
+            pairs += [(pair["key"], pair["value"], pair["revision"]) for pair in answer["pairs"]]
             start = answer["next"]
             if not start:
-                return found
+                return pairs
 
     async def forget(self, node: int) -> None:
         """Delete the round's keys."""
@@ -151,9 +153,9 @@ class Traffic:
             try:
                 match self._random.randrange(4):
                     case 0:
-                        found = await self._do(client, key, "read", None)
-                        if found is not None:
-                            seen[key] = found
+                        current = await self._do(client, key, "read", None)
+                        if current is not None:
+                            seen[key] = current
                     case 1 if key in seen:
                         await self._do(client, key, "cas", (seen[key], self._value()))
                     case _:
@@ -177,9 +179,9 @@ class Traffic:
         call = record.begin(key, action, argument, time.monotonic())
         try:
             if action == "read":
-                found = str((await call_raft(client, "get", key=key))["value"]).rstrip(PADDING)
-                record.end(call, "done", time.monotonic(), found)
-                return found
+                stored = str((await call_raft(client, "get", key=key))["value"]).rstrip(PADDING)
+                record.end(call, "done", time.monotonic(), stored)
+                return stored
             answer = await call_raft(client, "put", key=key, value=(call.value + padding), **_condition(call))
             record.end(call, "done", time.monotonic(), revision=answer["revision"])
             self._revision = max(self._revision, answer["revision"])
@@ -222,9 +224,9 @@ class Watcher:
     async def run(self) -> None:
         """Watch until cancelled."""
         while True:
-            asked = {"prefix": "", "revision": self.revision}
+            request = {"prefix": "", "revision": self.revision}
             try:
-                async with self._client.pull_stream("$raft.watch", asked, timeout_s=WATCH_S) as answers:
+                async with self._client.pull_stream("$raft.watch", request, timeout_s=WATCH_S) as answers:
                     async for answer in answers:
                         if answer.body:
                             self._take(answer.value)

@@ -60,12 +60,15 @@ _QUEUE: Final = {"lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_m
 _ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "consume")}
 RULES: Final = {
     "channels": [
-        *({"pattern": f"{each}.*", "history": {"kind": "durable", **_KEPT}} for each in ("kept", "still", "devices")),
+        *(
+            {"pattern": f"{prefix}.*", "history": {"kind": "durable", **_KEPT}}
+            for prefix in ("kept", "still", "devices")
+        ),
         {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},
         {"pattern": "recent.*", "history": {"kind": "memory", **_KEPT}},
     ],
     "history": {"recovery_messages_max": KEPT_MAX},
-    "queues": [{"pattern": f"{each}.*", **_QUEUE} for each in ("jobs", "parked")],
+    "queues": [{"pattern": f"{prefix}.*", **_QUEUE} for prefix in ("jobs", "parked")],
     "auth": {
         "order": ["jwt", "anonymous"],
         "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
@@ -162,8 +165,8 @@ class FaultNode(ServerProcess):
         A rebuild repairs a replica that has diverged, which would otherwise hide the bug from all other checks.
         """
         log = self.log
-        found = [line for line in log.splitlines() if "Unhandled" in line][:1] + rebuilds(log)[self._excused :][:1]
-        return [f"node {self.node} logged: {line[-600:]}" for line in found]
+        lines = [line for line in log.splitlines() if "Unhandled" in line][:1] + rebuilds(log)[self._excused :][:1]
+        return [f"node {self.node} logged: {line[-600:]}" for line in lines]
 
     def excuse_rebuilds(self) -> None:
         """Attribute the rebuilds so far to injected damage."""
@@ -191,8 +194,8 @@ class FaultNode(ServerProcess):
         cluster = self.cluster
         interface = "0.0.0.0" if cluster.network is not None else "127.0.0.1"
         peers = [
-            {"node": each.node, "address": each.address, "voter": each.node in cluster.voters}
-            for each in cluster.nodes.values()
+            {"node": peer.node, "address": peer.address, "voter": peer.node in cluster.voters}
+            for peer in cluster.nodes.values()
         ]
         base = {
             "data": str(self.data),
@@ -263,18 +266,18 @@ class FaultCluster:
         """Add a node, without starting it."""
         if self.network is not None:
             self.network.add(node)
-        self.nodes[node] = made = FaultNode(self, node)
-        return made
+        self.nodes[node] = server = FaultNode(self, node)
+        return server
 
     def others(self, node: int) -> list[FaultNode]:
         """Return all nodes except ``node``."""
-        return [each for each in self.nodes.values() if each.node != node]
+        return [server for server in self.nodes.values() if server.node != node]
 
     def start(self) -> None:
         """Start every node that is not running."""
-        for each in self.nodes.values():
-            if not each.running:
-                each.start()
+        for server in self.nodes.values():
+            if not server.running:
+                server.start()
 
     async def status(self, node: int) -> Answer | None:
         """Return the node's view of the first Raft group, or None if it does not respond."""
@@ -283,8 +286,8 @@ class FaultCluster:
     async def followed(self) -> bool:
         """Return whether every node reports that all Raft groups have adopted ``voters``."""
         for node in self.nodes:
-            shown = await self._ask(node, "$admin.cluster.show")
-            if shown is None or any(set(map(int, each["voters"])) != self.voters for each in shown["groups"]):
+            view = await self._ask(node, "$admin.cluster.show")
+            if view is None or any(set(map(int, group["voters"])) != self.voters for group in view["groups"]):
                 return False
         return True
 
@@ -292,21 +295,23 @@ class FaultCluster:
         """Wait until every node is ready and ``cluster.status`` finds no problem. Raises ``TimeoutError``."""
         until_s = time.monotonic() + WAIT_S
         while True:
-            answers = {node: await each.get("/readyz") for node, each in self.nodes.items()}
-            found = [f"node {node} is not ready: {text}" for node, (status, text) in answers.items() if status != 200]
-            if not found:
+            answers = {node: await server.get("/readyz") for node, server in self.nodes.items()}
+            problems = [
+                f"node {node} is not ready: {text}" for node, (status, text) in answers.items() if status != 200
+            ]
+            if not problems:
                 status = await self._ask(min(self.nodes), "$admin.cluster.status")
                 if status is not None and status.get("well"):
                     return
-                found = ["no status"] if status is None else status["troubles"]
+                problems = ["no status"] if status is None else status["troubles"]
             if time.monotonic() > until_s:
-                raise TimeoutError(f"the cluster is not healthy: {found}")
+                raise TimeoutError(f"the cluster is not healthy: {problems}")
             await asyncio.sleep(2 * LOOK_S)
 
     async def transfer(self, group: int, node: int) -> bool:
         """Try once to make ``node`` the leader of ``group``, and return whether it is."""
-        shown = await self._ask(node, "$admin.cluster.show") or {"groups": []}
-        leader = next((int(each.get("leader") or 0) for each in shown["groups"] if each["group"] == group), 0)
+        view = await self._ask(node, "$admin.cluster.show") or {"groups": []}
+        leader = next((int(entry.get("leader") or 0) for entry in view["groups"] if entry["group"] == group), 0)
         if leader == node or leader not in self.nodes:
             return leader == node
         return await self._ask(leader, "$admin.cluster.transfer", group=group, node=node) is not None
@@ -327,23 +332,27 @@ class FaultCluster:
     async def leader(self, *among: int) -> int:
         """Wait until the nodes ``among`` (default: all) agree on a leader, and return it. Raises ``TimeoutError``."""
         until = time.monotonic() + WAIT_S
-        wanted = among or tuple(self.nodes)
+        candidates = among or tuple(self.nodes)
         while True:
-            found = [await self.status(node) for node in wanted]
-            leaders = {(each["leader"], each["term"]) for each in found if each is not None}
-            if None not in found and len(leaders) == 1 and leaders <= {(n, t) for n in wanted for _, t in leaders}:
+            statuses = [await self.status(node) for node in candidates]
+            leaders = {(status["leader"], status["term"]) for status in statuses if status is not None}
+            if (
+                None not in statuses
+                and len(leaders) == 1
+                and leaders <= {(n, t) for n in candidates for _, t in leaders}
+            ):
                 return int(leaders.pop()[0])
             if time.monotonic() > until:
-                raise TimeoutError(f"no leader: {found}")
+                raise TimeoutError(f"no leader: {statuses}")
             await asyncio.sleep(LOOK_S)
 
     def close(self) -> None:
         """Kill all nodes, and remove their mounts, network and files."""
-        for each in (*self.nodes.values(), *self.retired):
-            each.signal(signal.SIGCONT)
-            each.kill()
-            if os.path.ismount(each.data):
-                subprocess.run(["umount", "--lazy", str(each.data)], check=False)
+        for server in (*self.nodes.values(), *self.retired):
+            server.signal(signal.SIGCONT)
+            server.kill()
+            if os.path.ismount(server.data):
+                subprocess.run(["umount", "--lazy", str(server.data)], check=False)
         if self.network is not None:
             self.network.close()
         shutil.rmtree(self.folder, ignore_errors=True)

@@ -27,7 +27,8 @@ async def wrong_clock(scene: Scene, offsets_s: Sequence[float]) -> None:
     The node leads every group and accepts messages meanwhile. Nothing may expire, whether it was stored before or
     through that node, and the node must report its clock.
     """
-    node, canaries = scene.leader, Canaries()
+    node = scene.leader
+    canaries = Canaries()
     await canaries.store(scene.follower)
     clock = SteppedClock(node.folder)
     clock.set(offsets_s[0])
@@ -82,7 +83,8 @@ def flip_bit(file: Path, body: bytes) -> int:
 
 def revert_pages(file: Path, old: Path, body: bytes) -> int:
     """Replace each page of a database that contains ``body`` with that page of ``old``, and return their number."""
-    data, before = bytearray(file.read_bytes()), old.read_bytes()
+    data = bytearray(file.read_bytes())
+    before = old.read_bytes()
     size = int.from_bytes(data[16:18])
     pages = [at for at in range(0, len(data), size) if body in data[at : at + size]]
     for at in pages:
@@ -93,7 +95,8 @@ def revert_pages(file: Path, old: Path, body: bytes) -> int:
 
 async def _stop_with_canaries(scene: Scene) -> tuple[FaultNode, Canaries]:
     """Store canaries, and stop the follower once they are in its files."""
-    node, canaries = scene.follower, Canaries()
+    node = scene.follower
+    canaries = Canaries()
     await canaries.store(node)
     scene.problems += await canaries.check(node)
     scene.strike(lambda: None)
@@ -140,5 +143,5 @@ def _files(node: FaultNode) -> list[Path]:
 
 
 def _file_with(node: FaultNode, body: bytes) -> Path:
-    (file,) = (each for each in _files(node) if body in each.read_bytes())
+    (file,) = (file for file in _files(node) if body in file.read_bytes())
     return file

@@ -124,7 +124,9 @@ async def _cut(scene: Scene, role: str, ways: str) -> None:
 
 async def _one_link(scene: Scene) -> None:
     """Cut the link between the leader and one follower. The third node still reaches both."""
-    network, leader, follower = scene.network, scene.leader.node, scene.follower.node
+    network = scene.network
+    leader = scene.leader.node
+    follower = scene.follower.node
 
     def cut() -> None:
         network.cut(leader, follower)
@@ -160,7 +162,7 @@ async def _narrow(scene: Scene, role: str) -> None:
 async def _flood(scene: Scene) -> None:
     """Publish to the leader as fast as it reads, with subscribers on the other nodes."""
     nodes = (scene.leader, *scene.cluster.others(scene.leader.node))
-    clients = [await connect(each.url, options=CLIENT) for each in nodes]
+    clients = [await connect(server.url, options=CLIENT) for server in nodes]
 
     async def flood() -> None:
         while True:
@@ -252,7 +254,7 @@ async def _full(scene: Scene, role: str) -> None:
 async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:
     """Write large values until ``node`` stalls, stops responding or exits. Return False if it never does."""
     done = total = 0
-    others = [each.node for each in scene.cluster.others(node.node)]
+    others = [other.node for other in scene.cluster.others(node.node)]
 
     async def one(number: int) -> None:
         nonlocal done, total
@@ -260,7 +262,10 @@ async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:
         if await scene.traffic.bulk(others[number % len(others)], number, BULK_BYTES):
             done += 1
 
-    number, tasks, last, moved_s = 0, set[asyncio.Task[None]](), (-1, -1), asyncio.get_running_loop().time()
+    number = 0
+    tasks = set[asyncio.Task[None]]()
+    last = (-1, -1)
+    moved_s = asyncio.get_running_loop().time()
     while total < BULK_TOTAL_BYTES and node.running:
         # Stay close to the watchers. If changes left the history before they saw them, nothing could be compared.
         while len(tasks) < BULK_WINDOW and scene.traffic.untold() < BULK_AHEAD:
@@ -328,7 +333,8 @@ async def _erased(scene: Scene, role: str) -> None:
 
 async def _stale(scene: Scene) -> None:
     """Restore an old copy of a voter's data. Like an erased voter, it lacks acknowledged entries and must not rejoin."""
-    node, old = scene.follower, scene.follower.folder / "old"
+    node = scene.follower
+    old = scene.follower.folder / "old"
     node.kill()
     await asyncio.to_thread(shutil.copytree, node.data, old)
     node.start()
@@ -367,7 +373,7 @@ async def _wrong_file(scene: Scene) -> None:
         ({"name": "other"}, "belongs to cluster"),
         ({"node": other, "peers": [*peers, {"node": other, "address": "tcp:127.0.0.1:1"}]}, "belongs to node"),
         ({"peers": [*peers, {"node": other, "address": "tcp:127.0.0.1:1"}]}, "the log decides"),
-        ({"peers": [each for each in peers if each["node"] != node.node]}, "peers"),
+        ({"peers": [peer for peer in peers if peer["node"] != node.node]}, "peers"),
         ({"listen": "tcp:nowhere"}, "listen"),
     ]
     for change, words in wrong:

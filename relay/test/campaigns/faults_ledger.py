@@ -80,15 +80,15 @@ class Ledger:
         self._acknowledged[f"{channel}@{at[0]}"].append((at[1], number))
         self._occupy(f"{channel}@{at[0]}", at[1], number)
 
-    def followed_in_memory(self, who: str, channel: str, got: Sequence[tuple[Position, int] | None]) -> None:
+    def followed_in_memory(self, who: str, channel: str, received: Sequence[tuple[Position, int] | None]) -> None:
         """Check what a subscriber received from an in-memory history. None marks a notice that it missed something."""
         last: dict[str, int] = {}
         warned: set[str] = set()  # the epochs in which the next offset may be any later one
-        for each in got:
-            if each is None:
+        for event in received:
+            if event is None:
                 warned = set(last)
                 continue
-            (epoch, offset), number = each
+            (epoch, offset), number = event
             if number != FENCE:
                 self._occupy(f"{channel}@{epoch}", offset, number)
                 self._store(f"{channel}@{epoch}", offset, number)
@@ -103,7 +103,7 @@ class Ledger:
     def history_in_memory(self, channel: str, epoch: str, stored: Sequence[Stored]) -> None:
         """Compare the current epoch of an in-memory history with what was acknowledged, and drop the earlier ones."""
         self.history(f"{channel}@{epoch}", stored)
-        for name in [each for each in self._acknowledged if each.startswith(f"{channel}@")]:
+        for name in [entry for entry in self._acknowledged if entry.startswith(f"{channel}@")]:
             self.counts["memory_resets"] += 1
             del self._acknowledged[name]
 
@@ -143,14 +143,16 @@ class Ledger:
             if (offset, number) not in there:
                 self._wrong("lost", f"{number} was acknowledged at {offset} of {channel}, and is not there")
 
-    def followed(self, who: str, channel: str, got: Sequence[Stored], stored: Sequence[Stored], first: int) -> None:
-        """Check that a subscriber ``got`` everything that is ``stored`` from offset ``first`` on."""
-        begin = min(first, got[0][0]) if got else first
-        wanted = [each for each in stored if each[0] >= begin]
-        got = [each for each in got if stored[0][0] <= each[0] <= stored[-1][0]]
-        if got != wanted:
-            at = next((at for at, pair in enumerate(zip(got, wanted, strict=False)) if pair[0] != pair[1]), -1)
-            self._wrong("gaps", f"{who} got {got[at:][:3]} of {channel} for {wanted[at:][:3]}")
+    def followed(
+        self, who: str, channel: str, received: Sequence[Stored], stored: Sequence[Stored], first: int
+    ) -> None:
+        """Check that a subscriber ``received`` everything that is ``stored`` from offset ``first`` on."""
+        begin = min(first, received[0][0]) if received else first
+        expected = [event for event in stored if event[0] >= begin]
+        received = [event for event in received if stored[0][0] <= event[0] <= stored[-1][0]]
+        if received != expected:
+            at = next((at for at, pair in enumerate(zip(received, expected, strict=False)) if pair[0] != pair[1]), -1)
+            self._wrong("gaps", f"{who} got {received[at:][:3]} of {channel} for {expected[at:][:3]}")
 
     def end_round(self) -> list[str]:
         """Run the final checks of a round whose consumers have disconnected, and return its problems."""
@@ -166,7 +168,8 @@ class Ledger:
         self._settled |= self._settling
         self._settling.clear()
         self._found.clear()
-        problems, self.problems = self.problems, []
+        problems = self.problems
+        self.problems = []
         return problems
 
     def _occupy(self, name: str, offset: int, number: int) -> None:

@@ -24,8 +24,8 @@ class LogContent:
     def __init__(self, directory: Path) -> None:
         self.entries: dict[int, tuple[int, int]] = {}
         self.committed = 0
-        found = scan(OsFileSystem(), str(directory), self._visit, repair=False)
-        for segment in found.segments + found.spares:
+        scanned = scan(OsFileSystem(), str(directory), self._visit, repair=False)
+        for segment in scanned.segments + scanned.spares:
             segment.file.close()
 
     def _visit(self, _: Segment, record: Record) -> None:
@@ -50,17 +50,18 @@ class LogContent:
 def log_differences(directories: Mapping[int, Path]) -> list[str]:
     """Describe where the nodes' logs contradict each other."""
     logs = {node: LogContent(directory) for node, directory in directories.items()}
-    found = []
+    problems = []
     for (one, first), (other, second) in combinations(logs.items(), 2):
         committed = min(first.committed, second.committed)
         both = sorted(index for index in first.entries.keys() & second.entries.keys() if index <= committed)
         different = [index for index in both if first.entries[index] != second.entries[index]]
         if different:
-            found.append(f"the logs of nodes {one} and {other} differ at {different[:5]}, all committed")
+            problems.append(f"the logs of nodes {one} and {other} differ at {different[:5]}, all committed")
         # Entries with the same index and term must be equal, committed or not, or the term had two leaders.
         for index in first.entries.keys() & second.entries.keys():
-            (term, content), (other_term, other_content) = first.entries[index], second.entries[index]
+            term, content = first.entries[index]
+            other_term, other_content = second.entries[index]
             if term == other_term and content != other_content:
-                found.append(f"term {term} had two leaders: the logs of {one} and {other} differ at {index}")
+                problems.append(f"term {term} had two leaders: the logs of {one} and {other} differ at {index}")
                 break
-    return found
+    return problems

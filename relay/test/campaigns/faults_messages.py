@@ -77,7 +77,7 @@ class Follower:
         self.first: dict[str, int] = {}
         """The offset in each durable channel from which it must receive everything."""
         self.connections = 0
-        self.got_in_memory: dict[str, list[tuple[Position, int] | None]] = {each: [] for each in MEMORY_CHANNELS}
+        self.got_in_memory: dict[str, list[tuple[Position, int] | None]] = {channel: [] for channel in MEMORY_CHANNELS}
         self.got: dict[str, list[Stored]] = {channel: [] for channel in CHANNELS}
         self.back_s: list[float] = []
         self.new_sessions = 0
@@ -116,10 +116,12 @@ class Follower:
 
     def has_in_memory(self, channel: str, at: Position) -> bool:
         """Return whether it has received the publication at this position of an in-memory history."""
-        return any(each is not None and each[0] == at for each in reversed(self.got_in_memory[channel]))
+        return any(event is not None and event[0] == at for event in reversed(self.got_in_memory[channel]))
 
     def _event(self, event: Event) -> None:
-        channel, at, number = event.name, _position(event), event.value
+        channel = event.name
+        at = _position(event)
+        number = event.value
         self.got[channel].append((at[1], number))
         self._ledger.order.seen(channel, number, at)
 
@@ -141,7 +143,8 @@ class Follower:
         self.connections += changed.state == "ready"
         if changed.state == "ready" and not changed.resumed and self._client is not None:
             self.new_sessions += 1
-            self._missing, self._since_s = set(CHANNELS), time.monotonic()
+            self._missing = set(CHANNELS)
+            self._since_s = time.monotonic()
 
     def _recovered(self, channel: str, whole: bool) -> None:
         if channel in MEMORY_CHANNELS:
@@ -190,11 +193,15 @@ class Messages:
         """Connect the subscribers, and then start sending."""
         await self._connect()
         self.followers = [Follower(f"the subscriber that began on node {node}", self.ledger) for node in self._urls]
-        routes = [[url, *(each for each in self._urls.values() if each != url)] for url in self._urls.values()]
+        routes = [
+            [url, *(other_url for other_url in self._urls.values() if other_url != url)] for url in self._urls.values()
+        ]
         await asyncio.gather(*(follower.open(urls) for follower, urls in zip(self.followers, routes, strict=True)))
         await self._start_following(self.followers)
         self._times = {channel: [] for channel in CHANNELS}
-        self._sending = [asyncio.create_task(each) for each in (self._send(), self._send_batches(), self._read())]
+        self._sending = [
+            asyncio.create_task(coroutine) for coroutine in (self._send(), self._send_batches(), self._read())
+        ]
 
     async def add_migrant(self, url: str) -> Follower:
         """Add a client that subscribes, consumes and publishes in one session, for the rest of the round."""
@@ -208,7 +215,7 @@ class Messages:
         """Return the time by which every channel had acknowledged a publication sent after ``since_s``, or None."""
         firsts = []
         for times in self._times.values():
-            later = islice(times, bisect.bisect_left(times, since_s, key=lambda each: each[1]), None)
+            later = islice(times, bisect.bisect_left(times, since_s, key=lambda pair: pair[1]), None)
             firsts.append(next((end for sent, end in later if sent >= since_s), 0.0))
         return max(firsts) if all(firsts) else None
 
@@ -217,25 +224,30 @@ class Messages:
         await cancel(self._sending)
         await self._connect()  # first, because closing a replaced node's clients ends their pending requests
         await asyncio.gather(*(task for tasks in self._in_flight.values() for task in tasks))
-        ledger, ends = self.ledger, await self._fence()
-        await holds_within(WAIT_S, lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
+        ledger = self.ledger
+        ends = await self._fence()
+        await holds_within(
+            WAIT_S, lambda: not ledger.undelivered and all(follower.has(ends) for follower in self.followers)
+        )
         await asyncio.gather(
-            *(self._compare(*each) for each in ends.items()), *map(self._compare_in_memory, MEMORY_CHANNELS)
+            *(self._compare(*item) for item in ends.items()), *map(self._compare_in_memory, MEMORY_CHANNELS)
         )
         self._migrants.clear()
         self._in_flight.clear()
-        await asyncio.gather(*(each.close() for each in self.followers))
+        await asyncio.gather(*(follower.close() for follower in self.followers))
         return ledger.end_round()
 
     async def close(self) -> None:
         """Stop sending, and disconnect all clients."""
         await cancel(self._sending)
         clients = (*self._clients.values(), *self._putters.values(), *self._readers.values())
-        await asyncio.gather(*(each.close() for each in self.followers), *(each.close() for each in clients))
+        await asyncio.gather(
+            *(follower.close() for follower in self.followers), *(client.close() for client in clients)
+        )
 
     async def _start_following(self, followers: list[Follower]) -> None:
         first = await self._fence()
-        await holds_within(WAIT_S, lambda: all(each.has(first) for each in followers))
+        await holds_within(WAIT_S, lambda: all(follower.has(first) for follower in followers))
         for follower in followers:
             follower.first = first
 
@@ -243,35 +255,36 @@ class Messages:
         """Compare a durable history up to ``end`` between the nodes, and with what the clients have seen."""
         read = partial(read_history, channel=channel, after=self._compared[channel], before=end + 1, reaching=end)
         pages = await asyncio.gather(*map(read, self._clients.values()))
-        stored, *others = ([(each.offset or 0, each.value) for each in page.events] for page in pages)
-        if any(each != stored for each in others) or not stored:
+        stored, *others = ([(event.offset or 0, event.value) for event in page.events] for page in pages)
+        if any(other != stored for other in others) or not stored:
             self.ledger.problems.append(f"nodes have different histories of {channel}")
             return
         self._compared[channel] = end
-        self.ledger.history(channel, [each for each in stored if each[1] != FENCE])
+        self.ledger.history(channel, [event for event in stored if event[1] != FENCE])
         for follower in self.followers:
             self.ledger.followed(follower.name, channel, follower.got[channel], stored, follower.first[channel])
 
     async def _compare_in_memory(self, channel: str) -> None:
         """Check that an in-memory history still reaches all subscribers, and has what its epoch acknowledged."""
-        client, until_s = self._dice.choice(list(self._clients.values())), time.monotonic() + WAIT_S
+        client = self._dice.choice(list(self._clients.values()))
+        until_s = time.monotonic() + WAIT_S
         while True:
             end = _position(await patiently(partial(client.publish, channel, FENCE)))
             await holds_within(FENCE_S, partial(self._all_have, channel, end))
             epoch, offset = self._compared_in_memory[channel]
             page = await read_history(client, channel, after=offset if epoch == end[0] else 0)
-            deaf = [each.name for each in self.followers if not each.has_in_memory(channel, end)]
+            deaf = [follower.name for follower in self.followers if not follower.has_in_memory(channel, end)]
             if (page.epoch == end[0] and not deaf) or time.monotonic() > until_s:
                 break
         self._compared_in_memory[channel] = page.epoch, page.last
-        stored = [(each.offset or 0, each.value) for each in page.events if each.value != FENCE]
+        stored = [(event.offset or 0, event.value) for event in page.events if event.value != FENCE]
         self.ledger.history_in_memory(channel, page.epoch, stored)
         self.ledger.problems += [f"{name} no longer receives {channel}" for name in deaf]
         for follower in self.followers:
             self.ledger.followed_in_memory(follower.name, channel, follower.got_in_memory[channel])
 
     def _all_have(self, channel: str, at: Position) -> bool:
-        return all(each.has_in_memory(channel, at) for each in self.followers)
+        return all(follower.has_in_memory(channel, at) for follower in self.followers)
 
     async def _connect(self) -> None:
         """Connect clients to new nodes, and close those of nodes that were removed."""
@@ -287,8 +300,8 @@ class Messages:
     async def _fence(self) -> dict[str, int]:
         """Publish a fence to each durable channel, and return the offsets."""
         client = next(iter(self._clients.values()))
-        found = await asyncio.gather(*(patiently(partial(client.publish, channel, FENCE)) for channel in CHANNELS))
-        return {channel: _position(each)[1] for channel, each in zip(CHANNELS, found, strict=True)}
+        receipts = await asyncio.gather(*(patiently(partial(client.publish, channel, FENCE)) for channel in CHANNELS))
+        return {channel: _position(receipt)[1] for channel, receipt in zip(CHANNELS, receipts, strict=True)}
 
     async def _send(self) -> None:
         due_s = time.monotonic()
@@ -310,9 +323,10 @@ class Messages:
     async def _send_batches(self) -> None:
         due_s = time.monotonic()
         while self._batched_rate:
-            idle = [each for each in self._clients.values() if len(self._in_flight[each]) < UNDER_WAY_MAX]
+            idle = [client for client in self._clients.values() if len(self._in_flight[client]) < UNDER_WAY_MAX]
             if idle:
-                client, channel = self._dice.choice(idle), self._dice.choice(CHANNELS)
+                client = self._dice.choice(idle)
+                channel = self._dice.choice(CHANNELS)
                 for _ in range(BATCH):
                     self._spawn(client, self._one(client, channel))
             due_s = max(due_s + BATCH / self._batched_rate, time.monotonic() + PACE_S)
@@ -344,8 +358,10 @@ class Messages:
 
     async def _one(self, client: Client, name: str) -> None:
         """Send one message to a channel or queue, and record the result."""
-        ledger, sent_s = self.ledger, time.monotonic()
-        number, bound = ledger.number(), ledger.order.bound(name)
+        ledger = self.ledger
+        sent_s = time.monotonic()
+        number = ledger.number()
+        bound = ledger.order.bound(name)
         try:
             if name in QUEUES:
                 key: Extras = {} if number % ORDERED_EVERY else {"ordering_key": "ordered"}

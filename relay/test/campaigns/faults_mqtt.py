@@ -40,26 +40,30 @@ class MqttLedger:
         self._stored: Counter[int] = Counter()
         self._delivered: dict[str, Counter[int]] = {}
 
-    def check(self, acknowledged: Sequence[int], history: Sequence[int], got: Mapping[str, Sequence[int]]) -> list[str]:
+    def check(
+        self, acknowledged: Sequence[int], history: Sequence[int], received: Mapping[str, Sequence[int]]
+    ) -> list[str]:
         """Return the problems of a round, given what was acknowledged, stored and delivered during it."""
         self.counts["acknowledged"] += len(acknowledged)
         new = [number for number in dict.fromkeys(history) if number not in self._stored]
         self._stored.update(history)
-        found = self._report("lost", "acknowledged and not stored", set(acknowledged) - self._stored.keys())
-        found += self._report("doubled", "stored twice with QoS 2", _repeated(history, self._stored))
-        for name, numbers in got.items():
+        problems = self._report("lost", "acknowledged and not stored", set(acknowledged) - self._stored.keys())
+        problems += self._report("doubled", "stored twice with QoS 2", _repeated(history, self._stored))
+        for name, numbers in received.items():
             delivered = self._delivered.setdefault(name, Counter())
             first = [number for number in dict.fromkeys(numbers) if number not in delivered]
             delivered.update(numbers)
-            found += self._report("lost", f"not delivered to {name}", set(new) - delivered.keys())
-            found += self._report("doubled", f"delivered twice to {name} with QoS 2", _repeated(numbers, delivered))
-            found += self._report("unstored", f"delivered to {name} and not stored", set(first) - self._stored.keys())
+            problems += self._report("lost", f"not delivered to {name}", set(new) - delivered.keys())
+            problems += self._report("doubled", f"delivered twice to {name} with QoS 2", _repeated(numbers, delivered))
+            problems += self._report(
+                "unstored", f"delivered to {name} and not stored", set(first) - self._stored.keys()
+            )
             rank = {number: at for at, number in enumerate(new)}
             for qos in (1, 2):  # MQTT orders only messages of the same QoS
                 ranks = [rank[number] for number in first if number in rank and qos_of(number) == qos]
                 late = [new[later] for earlier, later in itertools.pairwise(ranks) if later < earlier]
-                found += self._report("out_of_order", f"delivered out of order to {name}", late)
-        return found
+                problems += self._report("out_of_order", f"delivered out of order to {name}", late)
+        return problems
 
     def _report(self, kind: str, text: str, numbers: Iterable[int]) -> list[str]:
         numbers = sorted(numbers)
@@ -79,8 +83,8 @@ class MqttDevices:
         self._cluster = cluster
         self._rate = rate * SHARE
         self._next_node: dict[str, int] = {}  # by device, an index into the cluster's nodes
-        self._publishers = [self._device(f"publisher-{each}") for each in range(3)]
-        self._subscribers = [self._device(f"subscriber-{at}", each) for at, each in enumerate(FILTERS)]
+        self._publishers = [self._device(f"publisher-{index}") for index in range(3)]
+        self._subscribers = [self._device(f"subscriber-{at}", topic_filter) for at, topic_filter in enumerate(FILTERS)]
         self._offline = self._device("offline-subscriber", TOPIC)
         self._connections: dict[Device, asyncio.Task[None]] = {}
         self._sending: list[asyncio.Task[None]] = []
@@ -94,33 +98,40 @@ class MqttDevices:
             for at, device in enumerate(devices):
                 self._next_node[device.name] = at
                 self._connections[device] = asyncio.create_task(device.run())
-        if not await holds_within(WAIT_S, lambda: all(each.ready for each in self._connections)):
-            raise TimeoutError(f"cannot connect: {[each.name for each in self._connections if not each.ready]}")
+        if not await holds_within(WAIT_S, lambda: all(connection.ready for connection in self._connections)):
+            raise TimeoutError(
+                f"cannot connect: {[connection.name for connection in self._connections if not connection.ready]}"
+            )
         await cancel([self._connections[self._offline]])
-        self._sending = [asyncio.create_task(self._send(each)) for each in self._publishers]
+        self._sending = [asyncio.create_task(self._send(publisher)) for publisher in self._publishers]
 
     async def end(self) -> list[str]:
         """Stop publishing, wait for the deliveries, and return the round's problems."""
         await cancel(self._sending)
         self._connections[self._offline] = asyncio.create_task(self._offline.run())
-        await holds_within(WAIT_S, lambda: not any(each.out for each in self._publishers))
-        found = [f"{each.name} gets no acknowledgement" for each in self._publishers if each.out]
+        await holds_within(WAIT_S, lambda: not any(publisher.out for publisher in self._publishers))
+        problems = [f"{publisher.name} gets no acknowledgement" for publisher in self._publishers if publisher.out]
         async with await connect(next(iter(self._cluster.nodes.values())).url, options=CLIENT) as client:
             page = await read_history(client, CHANNEL, after=self._compared)
         self._compared = page.last
-        history = [int(each.body) for each in page.events]
+        history = [int(event.body) for event in page.events]
         subscribers = [*self._subscribers, self._offline]
-        wanted = set(history)
+        expected = set(history)
         await holds_within(
-            WAIT_S, lambda: all(each.sessions_lost or wanted <= dict(each.got).keys() for each in subscribers)
+            WAIT_S,
+            lambda: all(
+                subscriber.sessions_lost or expected <= dict(subscriber.got).keys() for subscriber in subscribers
+            ),
         )
-        acknowledged = [number for each in self._publishers for number in each.acknowledged]
-        got = {each.name: [number for number, _ in each.got] for each in subscribers}
-        found += self.ledger.check(acknowledged, history, got)
+        acknowledged = [number for publisher in self._publishers for number in publisher.acknowledged]
+        received = {subscriber.name: [number for number, _ in subscriber.got] for subscriber in subscribers}
+        problems += self.ledger.check(acknowledged, history, received)
         for device in self._connections:
-            found += [f"{device.name} has lost its MQTT session"] * device.sessions_lost
-            device.got, device.acknowledged, device.sessions_lost = [], [], 0
-        return found
+            problems += [f"{device.name} has lost its MQTT session"] * device.sessions_lost
+            device.got = []
+            device.acknowledged = []
+            device.sessions_lost = 0
+        return problems
 
     async def close(self) -> None:
         """Disconnect all clients."""
@@ -130,7 +141,8 @@ class MqttDevices:
         return Device(name, partial(self._dial, name), filter_)
 
     async def _dial(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        nodes, at = list(self._cluster.nodes.values()), self._next_node[name]
+        nodes = list(self._cluster.nodes.values())
+        at = self._next_node[name]
         self._next_node[name] += 1
         return await asyncio.open_unix_connection(nodes[at % len(nodes)].folder / "mqtt")
 

@@ -33,9 +33,9 @@ _count = itertools.count()
 
 def run(*argv: str) -> None:
     """Run a command. Raises ``OSError`` with its error output if it fails."""
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise OSError(f"{' '.join(argv)}: {done.stderr.strip()}")
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise OSError(f"{' '.join(argv)}: {result.stderr.strip()}")
 
 
 def can_create_network() -> bool:
@@ -67,7 +67,9 @@ class Network:
     def add(self, node: int) -> None:
         """Create the namespace of ``node``, and attach it to the bridge."""
         assert 0 < node <= NODES_MAX
-        space, switch, port = f"{self._name}-n{node}", self._switch, f"n{node}"
+        space = f"{self._name}-n{node}"
+        switch = self._switch
+        port = f"n{node}"
         run("ip", "netns", "add", space)
         self._spaces[node] = space
         run("ip", "-n", switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", space)

@@ -72,13 +72,13 @@ class Record:
 
     def counts(self) -> Counter[str]:
         """Count the successful reads, and the writes by outcome."""
-        found: Counter[str] = Counter()
+        counts: Counter[str] = Counter()
         for call in self.calls:
             if call.action == "read":
-                found["reads"] += call.end == "done"
+                counts["reads"] += call.end == "done"
             else:
-                found["acknowledged" if call.end == "done" else call.end] += 1
-        return found
+                counts["acknowledged" if call.end == "done" else call.end] += 1
+        return counts
 
     def recovered_s(self, since_s: float) -> float | None:
         """Return the time of the first acknowledgement of a write sent after ``since_s``, or None."""
@@ -103,34 +103,34 @@ class Record:
     def problems(self, history: Iterable[Event]) -> list[str]:
         """Describe the violations other than lost writes."""
         history = list(history)
-        found: list[str] = []
+        problems: list[str] = []
         times = Counter((key, value) for _, key, value in history)
         writes = {(call.key, call.value): call for call in self.calls if call.action != "read"}
         for (key, value), count in times.items():
             call = writes.get((key, value))
             if count > 1:
-                found.append(f"{key} = {value} was written {count} times")
+                problems.append(f"{key} = {value} was written {count} times")
             if call is None:
-                found.append(f"{key} = {value} was written by nobody")
+                problems.append(f"{key} = {value} was written by nobody")
             elif call.end in ("not_done", "refused"):
-                found.append(f"{key} = {value} was written, though its client heard {call.end}")
+                problems.append(f"{key} = {value} was written, though its client heard {call.end}")
         revisions = [revision for revision, _, _ in history]
         if revisions != sorted(set(revisions)):
-            found.append("the history's revisions do not ascend")
+            problems.append("the history's revisions do not ascend")
         if not linearizable_by_key(self.operations(), _key, "", _register):
-            found.append("the operations of a key are not linearizable")
-        return found[:SHOWN_MAX]
+            problems.append("the operations of a key are not linearizable")
+        return problems[:SHOWN_MAX]
 
     def operations(self) -> list[Operation]:
         """Convert the calls for the linearizability checker. Each argument is paired with its key."""
-        found = []
+        problems = []
         for call in self.calls:
             if call.end == "not_done" or (call.action == "read" and call.end == "unknown"):
                 continue
             result = call.result if call.action == "read" else call.end == "done"
             argument = (call.key, call.argument)
-            found.append(Operation(call.action, argument, result, call.called, call.returned))
-        return found
+            problems.append(Operation(call.action, argument, result, call.called, call.returned))
+        return problems
 
 
 def _key(operation: Operation) -> str:

@@ -136,13 +136,13 @@ class Scene:
 
     def recovered_s(self) -> float | None:
         """Return the seconds from the fault until a write sent after it was acknowledged, or None if none was."""
-        found = self.traffic.record.recovered_s(self.struck_s)
-        return None if found is None else found - self.began_s
+        recovered_s = self.traffic.record.recovered_s(self.struck_s)
+        return None if recovered_s is None else recovered_s - self.began_s
 
     def published_s(self) -> float | None:
         """Return the seconds from the fault until the slowest Raft group acknowledged a new publication, or None."""
-        found = self.messages.recovered_s(self.struck_s)
-        return None if found is None else found - self.began_s
+        recovered_s = self.messages.recovered_s(self.struck_s)
+        return None if recovered_s is None else recovered_s - self.began_s
 
     async def wait(self, condition: Callable[[], bool], problem: str, *, look_s: float = LOOK_S) -> bool:
         """Poll ``condition`` every ``look_s`` seconds. On a timeout, record ``problem`` and return False."""
@@ -165,7 +165,9 @@ class Scene:
 
     def check_sessions(self) -> None:
         """Report each subscriber that has needed a new session in this round."""
-        self.problems += [f"{each.name} has lost its session" for each in self.messages.followers if each.new_sessions]
+        self.problems += [
+            f"{follower.name} has lost its session" for follower in self.messages.followers if follower.new_sessions
+        ]
 
     async def restart(self, node: FaultNode, environment: dict[str, str]) -> None:
         """Stop a node, and start it with these additional environment variables."""
@@ -195,8 +197,8 @@ class Scene:
     async def verify(self, canaries: Canaries, node: FaultNode) -> None:
         """Check the canaries' histories and keys on every node, and their queues with ``node`` as the leader."""
         await self.cluster.healthy()
-        for each in self.cluster.nodes.values():
-            self.problems += await canaries.check(each)
+        for server in self.cluster.nodes.values():
+            self.problems += await canaries.check(server)
         await self.lead(node)
         self.problems += await canaries.consume(node)
 
@@ -205,17 +207,18 @@ class Scene:
         at = len(node.log)
         node.start()
         status = await node.ended()
-        said = node.log[at:]
+        new_log = node.log[at:]
         if not status:
             self.problems.append(f"node {node.node} did not end by itself, though {words[0]!r}")
             node.kill()
-        elif status < 0 or not any(each in said for each in words):
-            self.problems.append(f"node {node.node} ended with status {status} and said {said[-300:]!r}")
+        elif status < 0 or not any(word in new_log for word in words):
+            self.problems.append(f"node {node.node} ended with status {status} and said {new_log[-300:]!r}")
 
     async def replace(self, node: FaultNode) -> None:
         """Replace a node that must not rejoin: add a learner with a new ID, promote it, and remove the old node."""
-        cluster, traffic = self.cluster, self.traffic
-        others = [each.node for each in cluster.others(node.node)]
+        cluster = self.cluster
+        traffic = self.traffic
+        others = [other.node for other in cluster.others(node.node)]
         cluster.nodes.pop(node.node)
         cluster.retired.append(node)
         await traffic.leave(node.node)

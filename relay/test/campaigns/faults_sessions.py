@@ -90,7 +90,7 @@ async def migrations(scene: Scene, *, kill: bool) -> None:
     for _ in range(MIGRATIONS):
         leader = scene.dice.choice(nodes)
         transfers = [] if kill else [scene.cluster.transfer(group, leader.node) for group in GROUPS]
-        target = scene.dice.choice([each for each in nodes if each is not switch.node])
+        target = scene.dice.choice([node for node in nodes if node is not switch.node])
         await asyncio.gather(_migrate(scene, migrant, switch, target), *transfers)
     await scene.hold()
     if migrant.new_sessions:
@@ -125,38 +125,39 @@ class Token:
 
     async def accepted_by(self, nodes: Iterable[FaultNode]) -> set[int]:
         """Return the nodes that accept a new login."""
-        found = set()
+        serving = set()
         for node in nodes:
             with suppress(Unauthenticated):
                 await (await patiently(partial(connect, node.url, token=self._text, options=ONCE))).close()
-                found.add(node.node)
-        return found
+                serving.add(node.node)
+        return serving
 
     async def served_by(self) -> set[int]:
         """Return the nodes on which a session from ``log_in`` still works."""
-        found = set()
+        serving = set()
         for node, client in self._sessions.items():
             with suppress(RelayError):
                 await client.publish("probe", b"")
-                found.add(node)
-        return found
+                serving.add(node)
+        return serving
 
     async def close(self) -> None:
         """Close the sessions."""
-        await asyncio.gather(*(each.close() for each in self._sessions.values()))
+        await asyncio.gather(*(session.close() for session in self._sessions.values()))
 
 
 def revocation_problems(nodes: set[int], revoked: Mapping[str, set[int]], control: set[int]) -> list[str]:
     """Return the problems, given the nodes on which each revoked token and a valid one work."""
-    found = [f"the token {name} still works on nodes {sorted(where)}" for name, where in revoked.items() if where]
+    problems = [f"the token {name} still works on nodes {sorted(where)}" for name, where in revoked.items() if where]
     if control != nodes:
-        found.append(f"a token that was not revoked does not work on nodes {sorted(nodes - control)}")
-    return found
+        problems.append(f"a token that was not revoked does not work on nodes {sorted(nodes - control)}")
+    return problems
 
 
 async def revocations(scene: Scene) -> None:
     """Revoke a token on each side of a partition. Once it heals, neither may work anywhere."""
-    nodes, network = list(scene.cluster.nodes.values()), scene.network
+    nodes = list(scene.cluster.nodes.values())
+    network = scene.network
     isolated = scene.dice.choice(nodes)
     majority = scene.cluster.others(isolated.node)
     on_majority, on_minority, control = tokens = Token(), Token(), Token()
@@ -187,7 +188,7 @@ async def revocations(scene: Scene) -> None:
     revoked = {"revoked by the majority": on_majority, "revoked by the minority": on_minority}
     until_s = time.monotonic() + WAIT_S
     while True:
-        works = {name: await each.served_by() or await each.accepted_by(nodes) for name, each in revoked.items()}
+        works = {name: await token.served_by() or await token.accepted_by(nodes) for name, token in revoked.items()}
         valid = await control.served_by() & await control.accepted_by(nodes)
         problems = revocation_problems(set(scene.cluster.nodes), works, valid)
         if not problems or time.monotonic() > until_s:

@@ -38,7 +38,7 @@ ALLOCATED_BYTES_MAX: Final = 16_000_000
 INPUTS_PER_PARSER: Final = 500
 """A parser's node is replaced after this many inputs, so that the state they leave behind stays small."""
 GUIDED: Final = tuple(
-    f"relay.{each}." for each in ("dialects", "wire", "http", "http2", "protocols", "nat.ice", "cluster.links")
+    f"relay.{package}." for package in ("dialects", "wire", "http", "http2", "protocols", "nat.ice", "cluster.links")
 )
 """The packages whose coverage guides the mutations."""
 COSTLY_VALUES: Final = (
@@ -154,7 +154,7 @@ class Fuzzer:
             self._crashed(event.get("log_format"), formatEvent(event))
 
     def _raised(self, error):
-        place = [(each.filename, each.lineno) for each in traceback.extract_tb(error.__traceback__)[-1:]]
+        place = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)[-1:]]
         self._crashed((type(error), *place), "".join(traceback.format_exception(error, limit=-6)))
 
     def _crashed(self, key, text):
@@ -169,8 +169,12 @@ def reached_functions(target):
     for data in target.seeds:
         parse(data)
     sys.setprofile(None)
-    functions = (each for each in gc.get_objects() if type(each) is FunctionType and id(each.__code__) in called)
-    return [each for each in functions if f"{each.__module__}.".startswith(GUIDED)]
+    functions = (
+        candidate
+        for candidate in gc.get_objects()
+        if type(candidate) is FunctionType and id(candidate.__code__) in called
+    )
+    return [function for function in functions if f"{function.__module__}.".startswith(GUIDED)]
 
 
 def fuzz(name, seconds, seed, corpus):
@@ -189,8 +193,8 @@ def fuzz(name, seconds, seed, corpus):
 
     with Fuzzer(name) as fuzzer:
         tracemalloc.stop()  # It would slow down the instrumentation.
-        for each in reached_functions(fuzzer.target):
-            atheris.instrument_func(each)
+        for function in reached_functions(fuzzer.target):
+            atheris.instrument_func(function)
         gc.freeze()
         tracemalloc.start()
         for number, data in enumerate(fuzzer.target.seeds):

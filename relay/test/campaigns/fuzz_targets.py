@@ -163,8 +163,8 @@ def new_node(protocol):
     if protocol == "majula":
         node = majula_fixtures.Relay()
         return node.core, node.door
-    kept = ChannelRule(pattern="kept.**", history=ChannelHistory())
-    core = Core(Config(timing=Timing(resume_window_s=1), channels=(kept,)))
+    history_rule = ChannelRule(pattern="kept.**", history=ChannelHistory())
+    core = Core(Config(timing=Timing(resume_window_s=1), channels=(history_rule,)))
     add_procedures(core.hub, core.router)
     if protocol != "janus":
         return core, new_door(core, protocol)
@@ -177,13 +177,13 @@ def new_node(protocol):
 
 def subscribe_bystanders(core):
     """Subscribe a client of several protocols to the seeds' channel. Return their listeners and transports."""
-    found = []
+    results = []
     for client, subscription in BYSTANDERS:
         door = new_door(core, ROWS[client.dialect].protocol)
         transport = client.connect(door)
         client.send(transport, [*client.login, subscription])
-        found.append((door, transport))
-    return found
+        results.append((door, transport))
+    return results
 
 
 def dialect_target(*clients):
@@ -192,8 +192,8 @@ def dialect_target(*clients):
     seeds = []
     for number, (client, logged_in, framed) in enumerate(variants):
         units = client.units if logged_in else client.login
-        units = units if framed else [client.frame(each) for each in units[:3]]
-        seeds += [seed(number, each) for each in units] + [seed(number, *units)]
+        units = units if framed else [client.frame(unit) for unit in units[:3]]
+        seeds += [seed(number, unit) for unit in units] + [seed(number, *units)]
 
     def start():
         core, door = new_node(ROWS[clients[0].dialect].protocol)
@@ -204,16 +204,16 @@ def dialect_target(*clients):
             transport = client.connect(door)
             client.send(transport, client.login if logged_in else ())
             client.send(transport, units_of(data), framed)
-            for each_door, each in [(door, transport), *bystanders]:
+            for each_door, connection in [(door, transport), *bystanders]:
                 core.clock.advance(0)
                 each_door.turn()
-                each.clear()
+                connection.clear()
             transport.lose()
             door.transports.clear()
 
         return parse
 
-    return Target(seeds, start, frozenset(each.dialect for each in clients))
+    return Target(seeds, start, frozenset(client.dialect for client in clients))
 
 
 def on_both_transports(*args, **options):
@@ -224,13 +224,14 @@ def relay_clients(dialect, encode, frame, preface=b""):
     login = [encode(write(kinds.HELLO, {"user": "fuzz", "features": ["resume"], "heartbeat_ms": 60_000}))]
     bodies = ((b"\x81\xa1a\x92\x01\xc4\x01b", kinds.MSGPACK), (b'{"args":[1],"kwargs":{"a":2}}', kinds.WAMP))
     publications = [Message(kinds.PUBLISH, "g.room", body, codec) for body, codec in bodies]
-    units = [encode(each) for each in (*garbage_inputs.SEEDS, *publications)]
+    units = [encode(message) for message in (*garbage_inputs.SEEDS, *publications)]
     return Client(dialect, login, units, frame, preface=preface), Client(dialect, login, units, websocket=True)
 
 
 def wamp_clients(name, number):
     serializer = wamp_garbage.FORMS[number]
-    login, units = [serializer.write(wamp_garbage.HELLO)], [serializer.write(each) for each in wamp_garbage.SEEDS]
+    login = [serializer.write(wamp_garbage.HELLO)]
+    units = [serializer.write(seed) for seed in wamp_garbage.SEEDS]
     batch = (lambda unit: unit + b"\x1e") if serializer.text else sized
     return (
         Client(f"wamp.{name}", login, units, websocket=True),
@@ -241,7 +242,9 @@ def wamp_clients(name, number):
 
 def mqtt_clients(level):
     """A unit is a packet without its length."""
-    login, *units = (each[:1] + each[2:] for each in (mqtt_garbage.login(level, "fuzz"), *mqtt_garbage.seeds(level)))
+    login, *units = (
+        packet[:1] + packet[2:] for packet in (mqtt_garbage.login(level, "fuzz"), *mqtt_garbage.seeds(level))
+    )
     return on_both_transports("mqtt", [login], units, mqtt_packet)
 
 
@@ -252,12 +255,12 @@ def mqtt_packet(unit):
 def centrifuge_client(dialect, encode):
     commands = [*centrifuge_commands.SEEDS, {"id": 11, "publish": {"channel": "g:room", "data": [1]}}]
     login = {"id": 1, "connect": {"name": "fuzz", "subs": {"kept:b": {"recover": True}}}}
-    return Client(dialect, [encode(login)], [encode(each) for each in commands], websocket=True)
+    return Client(dialect, [encode(login)], [encode(command) for command in commands], websocket=True)
 
 
 def teleport_client(*frames):
     """A frame's length includes the length field."""
-    units = [each[4:] for each in frames]
+    units = [frame[4:] for frame in frames]
     return Client("teleport", units[:1], units, lambda unit: (len(unit) + 4).to_bytes(4) + unit)
 
 
@@ -292,7 +295,7 @@ def majula_client():
         majula.Frame(type_, data, entity="init", source="n1", to="relay", route="relay", ttl=9, version_seq=type_)
         for type_ in range(1, 23)
     ]
-    return Client("majula", [login], [unit(each) for each in frames], fragment)
+    return Client("majula", [login], [unit(frame) for frame in frames], fragment)
 
 
 class SignalingServer(majula_signaling.SignalingCase):
@@ -319,7 +322,7 @@ def start_signaling():
 def signaling_seeds():
     register = {"type": "register", "from": "a", "data": {"node_id": "a", "name": "A"}}
     frames = ({"type": "heartbeat"}, majula_signaling.request("b"), majula_signaling.response("b"))
-    return [seed(0, json.dumps(register).encode(), json.dumps(each).encode()) for each in frames]
+    return [seed(0, json.dumps(register).encode(), json.dumps(frame).encode()) for frame in frames]
 
 
 WAMP: Final = {name: wamp_clients(name, number) for number, name in enumerate(("json", "msgpack", "cbor"), 1)}
@@ -342,7 +345,9 @@ CABLE_PACKETS: Final = (
     cable_packets.PING_UDP,
     cable_packets.NORMAL,
 )
-DUE_FRAMES: Final = [each[4:] for each in (due_frames.HELLO, due_frames.EMPTY, due_frames.SHORT, due_frames.HEARTBEAT)]
+DUE_FRAMES: Final = [
+    frame[4:] for frame in (due_frames.HELLO, due_frames.EMPTY, due_frames.SHORT, due_frames.HEARTBEAT)
+]
 FABRICA_PACKS: Final = [fabrica_packets.example(mod, 0, b"Hi! 100")[4:] for mod in (1, 2)]
 TELEPORT_PACKED: Final = teleport.write(teleport.V6, teleport.Frame(teleport.CALL, b"2", "/a", 106, b"[]", pipe=b"mg"))
 
@@ -435,13 +440,13 @@ def function_target(*variants: tuple[Callable[[bytes], Any], Sequence[bytes]]):
         with suppress(RemoteProtocolError):
             decode(data[1:])
 
-    return Target([seed(number, each) for number, (_, some) in enumerate(variants) for each in some], lambda: parse)
+    return Target([seed(number, frame) for number, (_, some) in enumerate(variants) for frame in some], lambda: parse)
 
 
 def stun_seeds():
     attributes = {stun.XOR_PEER_ADDRESS: [("192.0.2.1", 1), ("2001:db8::1", 2)]}
     messages = [stun.StunMessage(method, stun.REQUEST, bytes(12), attributes) for method in (1, stun.CREATE_PERMISSION)]
-    return [STUN_REQUEST, *(stun.encode(each, key, False) for each in messages for key in (b"", b"key"))]
+    return [STUN_REQUEST, *(stun.encode(message, key, False) for message in messages for key in (b"", b"key"))]
 
 
 def stun_attributes(data):
@@ -460,7 +465,7 @@ def read_records(frame):
 def link_target():
     raft = encode_message(RaftMessage(MSG_APP, 1, 2, 3, 3, 4, (Entry(0, 3, 5, b"entry"),)))
     hello = side(b"secret", hello_of(1), dialled=2).begin()
-    records = [routing.message_record(b"r", each, b"", 1) for each in garbage_inputs.SEEDS[:9]]
+    records = [routing.message_record(b"r", seed, b"", 1) for seed in garbage_inputs.SEEDS[:9]]
     f = link_frames
     return function_target(
         (lambda data: side(b"secret", hello_of(2)).receive(data), [hello]),
@@ -472,7 +477,7 @@ def link_target():
         (f.decode_propose_response, [f.encode_propose_response(f.ProposeResponse(1, 2, 3, 4, 5, 6))]),
         (f.decode_chunk, [f.encode_chunk(f.SnapshotChunk(1, 2, 3, 4, True, raft, b"data"))]),
         (f.decode_chunk_response, [f.encode_chunk_response(f.SnapshotChunkResponse(1, 2, 3, 4, True))]),
-        (read_records, [routing.frame_of([each]) for each in records]),
+        (read_records, [routing.frame_of([record]) for record in records]),
     )
 
 
@@ -498,7 +503,7 @@ TARGETS: Final[dict[str, Target]] = {
     "wamp.json": dialect_target(*WAMP["json"], Client("wamp.raw", [b"\x7f\xf9\0\0"], [b"\0\0\0\1x"])),
     "wamp.msgpack": dialect_target(*WAMP["msgpack"]),
     "wamp.cbor": dialect_target(*WAMP["cbor"]),
-    "mqtt": dialect_target(*(each for level in mqtt_garbage.LEVELS for each in mqtt_clients(level))),
+    "mqtt": dialect_target(*(client for level in mqtt_garbage.LEVELS for client in mqtt_clients(level))),
     "centrifuge": dialect_target(
         CENTRIFUGE_JSON,
         centrifuge_client("centrifuge.protobuf", centrifuge_protobuf.encoded),
@@ -526,7 +531,7 @@ TARGETS: Final[dict[str, Target]] = {
     "websocket": Target(WEBSOCKET_SEEDS, partial(start_listener, request_head())),
     "stun": function_target(
         (stun.decode, stun_seeds()),
-        (stun_attributes, [each[stun.HEADER.size :] for each in stun_seeds()]),
+        (stun_attributes, [seed[stun.HEADER.size :] for seed in stun_seeds()]),
     ),
     "cluster-link": link_target(),
     "due-link": function_target((read_due_link, DUE_REQUESTS)),

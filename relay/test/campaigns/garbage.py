@@ -293,8 +293,12 @@ async def campaign(node: NodeProcess, ways: dict[str, Way], seconds: float, seed
     }
     errors = {name.split('"')[1]: int(n) for name, n in metrics.items() if name.startswith("relay_errors_total")}
     unhandled = node.log.count("Traceback") + len(escaped)
-    got = {garbage.good_got, garbage.good_pulls, *(garbage.got_over[name] for name in ways if ways[name].datagrams)}
-    good = not garbage.trouble and got == {garbage.good_sent}
+    received_counts = {
+        garbage.good_got,
+        garbage.good_pulls,
+        *(garbage.got_over[name] for name in ways if ways[name].datagrams),
+    }
+    good = not garbage.trouble and received_counts == {garbage.good_sent}
     return {
         "frames tried": frames,
         "of them after a valid login": f"{mutated} ({mutated / frames:.0%})",

@@ -48,9 +48,9 @@ class Helper:
     def end(self) -> Any:
         """Close the child's input, wait for it to exit, and return its final message."""
         self.finish()
-        found = self.hear()
+        result = self.hear()
         self._process.wait()
-        return found
+        return result
 
     def finish(self) -> None:
         """Close the child's input, to signal that there are no more commands."""
@@ -77,7 +77,7 @@ def say(what: Any) -> None:
     print(json.dumps(what), flush=True)
 
 
-def on_order(told: Callable[[Any], object]) -> None:
+def on_order(callback: Callable[[Any], object]) -> None:
     """Call ``told(command)`` for each command from the parent, and ``told(None)`` at the end of the input."""
     loop = asyncio.get_running_loop()
 
@@ -85,7 +85,7 @@ def on_order(told: Callable[[Any], object]) -> None:
         line = sys.stdin.readline()
         if not line:
             loop.remove_reader(sys.stdin)
-        told(json.loads(line) if line else None)
+        callback(json.loads(line) if line else None)
 
     loop.add_reader(sys.stdin, read)
 

@@ -39,13 +39,13 @@ def register(state: str, operation: Operation) -> str | None:
 
     The state is "" while the key does not exist. An operation with an unknown outcome has no result to check.
     """
-    known = operation.returned is not None
+    has_returned = operation.returned is not None
     if operation.action == "read":
         return state if state == operation.result else None
     if operation.action == "write":
         return str(operation.argument)
     old, new = operation.argument
-    if known and operation.result != (state == old):
+    if has_returned and operation.result != (state == old):
         return None
     return str(new) if state == old else state
 
@@ -129,7 +129,7 @@ class Run:
 
     def begin(self, worker: int) -> None:
         """Start a random operation for ``worker`` on a random node."""
-        node = self.dice.choice([each for each in (1, 2, 3) if each not in self.dead])
+        node = self.dice.choice([node for node in (1, 2, 3) if node not in self.dead])
         keys = self.keys[node]
         called = self.moment = self.moment + 1
         value = f"v{called}"
@@ -178,9 +178,9 @@ class Run:
     def history(self) -> list[Operation]:
         """Return the operations that took effect or may have, except for reads without a result."""
         return [
-            each
-            for each in self.operations
-            if each.action != "none" and not (each.action == "read" and each.returned is None)
+            operation
+            for operation in self.operations
+            if operation.action != "none" and not (operation.action == "read" and operation.returned is None)
         ]
 
 
@@ -193,7 +193,7 @@ def campaign(first: int, last: int) -> dict[str, Any]:
             run = Run(seed)
             run.go()
             members: Any = run.cluster.running()
-            states = {digest(each.machines[1]) for each in members}
+            states = {digest(member.machines[1]) for member in members}
             if len(members) != 3 or len(states) != 1 or not linearizable(run.history(), "", register):
                 broken.append(seed)
             for name, count in run.outcomes.items():
@@ -205,9 +205,9 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.kv_histories", description=__doc__)
     parser.add_argument("--seeds", default="1-100")
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args(arguments)
-    first, _, last = given.seeds.partition("-")
-    return report(campaign(int(first), int(last or first)), given.json)
+    options = parser.parse_args(arguments)
+    first, _, last = options.seeds.partition("-")
+    return report(campaign(int(first), int(last or first)), options.json)
 
 
 if __name__ == "__main__":

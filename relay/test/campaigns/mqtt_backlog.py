@@ -42,21 +42,23 @@ class Device:
 
     def wait(self, done: Callable[[], bool]) -> None:
         """Run the client until ``done`` returns True."""
-        progress, since = None, time.monotonic()
+        progress = None
+        since = time.monotonic()
         while not done():
             assert self.client.loop(0.1) == paho.MQTT_ERR_SUCCESS, f"disconnected after {len(self.topics)} messages"
             if progress != (len(self.topics), self.answers):
-                progress, since = (len(self.topics), self.answers), time.monotonic()
+                progress = (len(self.topics), self.answers)
+                since = time.monotonic()
             assert time.monotonic() - since < STALLED_S, f"stalled after {len(self.topics)} messages"
 
     def publish(self, topics: list[str], payload: bytes, retain: bool = False) -> None:
         """Publish to each topic with QoS 1, and wait for the acknowledgements."""
         for start in range(0, len(topics), BATCH):
             batch = topics[start : start + BATCH]
-            wanted = self.answers + len(batch)
+            goal = self.answers + len(batch)
             for topic in batch:
                 self.client.publish(topic, payload, 1, retain)
-            self.wait(lambda wanted=wanted: self.answers >= wanted)  # type: ignore[misc]  # binds the loop variable
+            self.wait(lambda goal=goal: self.answers >= goal)  # type: ignore[misc]  # binds the loop variable
 
     def subscribe(self, filter_: str) -> None:
         """Subscribe with QoS 1, and wait for SUBACK."""

@@ -31,7 +31,8 @@ CONFIG: Final[dict[str, Any]] = {"log": {"level": "warn"}}
 async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[str, Any]:
     """Publish numbers while killing the node ``rounds`` times, and return the results."""
     dial = partial(asyncio.open_connection, "127.0.0.1", node.stream)
-    receiver, sender = Device("receiver", dial, "crash/#"), Device("sender", dial)
+    receiver = Device("receiver", dial, "crash/#")
+    sender = Device("sender", dial)
     running = [asyncio.create_task(receiver.run())]
     await asyncio.sleep(0.5)
     running.append(asyncio.create_task(sender.run()))
@@ -58,8 +59,8 @@ async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[s
         sender.out or len({number for number, _ in receiver.got}) < sent
     ):
         await asyncio.sleep(0.05)
-    for each in running:
-        each.cancel()
+    for task in running:
+        task.cancel()
     counts = Counter(number for number, _ in receiver.got)
     lost = [number for number in range(sent) if not counts[number]]
     twice = [number for number, qos in receiver.got if qos == 2 and counts[number] > 1]

@@ -97,8 +97,8 @@ class Device:
         try:
             while data := await reader.read(65_536):
                 frames.feed(data)
-                while (found := frames.next(codec.LENGTH_MAX)) is not None:
-                    first, start, end = found
+                while (packet := frames.next(codec.LENGTH_MAX)) is not None:
+                    first, start, end = packet
                     self._handle(first, packet_in(first, Reader(frames.data, start, end), V3))
         finally:
             self._writer = None

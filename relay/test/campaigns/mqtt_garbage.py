@@ -15,7 +15,7 @@ LEVELS: Final = (V3, V5)
 def seeds(level: int) -> tuple[bytes, ...]:
     """Return at least one valid packet of each type that a client sends."""
     none = b"\0" if level == V5 else b""
-    given = {
+    properties = {
         codec.PAYLOAD_FORMAT: 1,
         codec.EXPIRY: 5,
         codec.CONTENT_TYPE: "x",
@@ -28,7 +28,7 @@ def seeds(level: int) -> tuple[bytes, ...]:
     return (
         publish("g/room", b"hello", level=level),
         publish("g/room", b'{"a":[1]}', 1, 7, True, level=level),
-        publish("g/room", b"x", 2, 8, level=level, properties=given),
+        publish("g/room", b"x", 2, 8, level=level, properties=properties),
         publish("g", b"", 1, 9, level=level, properties=few),
         codec.packet(0x82, b"\0\x0a", none, codec.text("g/+/x"), b"\1", codec.text("g/#"), b"\2"),
         codec.packet(0x82, b"\0\x0b", none, codec.text("$share/a/g/#"), b"\0"),
@@ -53,14 +53,14 @@ def login(level: int, client: str) -> bytes:
 
 def units(level: int, rng: random.Random, count: int) -> list[bytes]:
     """Return ``count`` packets, most of them mutated. Some of those keep a valid fixed header."""
-    found = []
+    packets = []
     for _ in range(count):
         data = rng.choice(seeds(level))
         match rng.randrange(6):
             case 0:
-                found.append(data)
+                packets.append(data)
             case 1:
-                found.append(mutated(data, rng))
+                packets.append(mutated(data, rng))
             case _:
-                found.append(codec.packet(data[0], mutated(data[2:], rng)))
-    return found
+                packets.append(codec.packet(data[0], mutated(data[2:], rng)))
+    return packets

@@ -73,13 +73,13 @@ class Outcome:
     def fault(self) -> str:
         """A description of what is wrong with the result, apart from its timing, or ""."""
         pair = frozenset((self.caller, self.callee))
-        wanted = {"node"} if pair in RELAYED else {"birthday"} if pair in BIRTHDAYS else {"dial"}
+        expected = {"node"} if pair in RELAYED else {"birthday"} if pair in BIRTHDAYS else {"dial"}
         if pair in PREDICTIONS:
-            wanted = {"predict", "birthday"}  # birthday is the fallback if a stalled host spoils the prediction
-        elif wanted == {"dial"} and not pair.isdisjoint(("sym", "symseq")):
-            wanted |= {"predict", "birthday"}  # planned, because the survey cannot show that dialling would work
-        if self.method not in wanted:
-            return f"{self.caller} to {self.callee}: {self.method}, not {' or '.join(sorted(wanted))}"
+            expected = {"predict", "birthday"}  # birthday is the fallback if a stalled host spoils the prediction
+        elif expected == {"dial"} and not pair.isdisjoint(("sym", "symseq")):
+            expected |= {"predict", "birthday"}  # planned, because the survey cannot show that dialling would work
+        if self.method not in expected:
+            return f"{self.caller} to {self.callee}: {self.method}, not {' or '.join(sorted(expected))}"
         if self.misses > 1:
             return f"{self.caller} to {self.callee}: {self.misses} birthdays missed"
         return "" if self.in_order else f"{self.caller} to {self.callee}: messages were lost, doubled or reordered"
@@ -93,18 +93,19 @@ async def until(condition: Callable[[], object], what: str) -> None:
 
 def take(direct: Direct) -> None:
     """Set up a callee to count the messages that arrive in order, and to report the count."""
-    got = [0]
+    received = [0]
 
     def count(event: Event) -> None:
-        got[0] = got[0] + 1 if event.value == got[0] else -1
+        received[0] = received[0] + 1 if event.value == received[0] else -1
 
     direct.on_push("n", count)
-    direct.register("got", lambda pull: [got[0], direct.path])
+    direct.register("got", lambda pull: [received[0], direct.path])
 
 
 async def talk(client: Client, caller: str, callee: str) -> Outcome:
     """Send messages to a callee until a direct path opens or, for a relayed pair, the first attempt has ended."""
-    began, sent = time.monotonic(), 0
+    began = time.monotonic()
+    sent = 0
     relayed = frozenset((caller, callee)) in RELAYED
     async with await client.direct(f"callee-{callee}") as direct:
         moved: list[float] = []
@@ -115,11 +116,13 @@ async def talk(client: Client, caller: str, callee: str) -> Outcome:
             await asyncio.sleep(0.1)
         for number in range(sent, sent + 20):
             direct.tell("n", number)
-        got, _ = (await direct.pull("got", timeout_s=WAIT_S)).value
-        opened = [each.method for each in direct.attempts if each.opened]
-        misses = sum(not each.opened and {each.own, each.other} == {"easy", "random"} for each in direct.attempts)
+        received, _ = (await direct.pull("got", timeout_s=WAIT_S)).value
+        opened = [attempt.method for attempt in direct.attempts if attempt.opened]
+        misses = sum(
+            not attempt.opened and {attempt.own, attempt.other} == {"easy", "random"} for attempt in direct.attempts
+        )
         seconds = (moved[0] if moved else time.monotonic()) - began
-        return Outcome(caller, callee, opened[0] if opened else "node", seconds, misses, got == sent + 20)
+        return Outcome(caller, callee, opened[0] if opened else "node", seconds, misses, received == sent + 20)
 
 
 class Matrix:
@@ -136,10 +139,10 @@ class Matrix:
             for at, kind in enumerate(KINDS)
         }
         with ThreadPoolExecutor(4) as pool:
-            made = [pool.submit(lab.home, number, kind) for (_, kind), number in self._numbers.items()]
+            futures = [pool.submit(lab.home, number, kind) for (_, kind), number in self._numbers.items()]
             self.node = lab.start_node(stack)
-            for each in made:
-                each.result()
+            for future in futures:
+                future.result()
         self._homes: dict[tuple[str, str], tuple[Host, Client]] = {}
         for (role, kind), number in self._numbers.items():
             host = stack.enter_context(lab.host(number))
@@ -163,7 +166,7 @@ class Matrix:
             for at, caller in enumerate(KINDS):
                 host, client = self._homes["caller", caller]
                 calls.append(host.begin(talk(client, caller, KINDS[(at + shift) % len(KINDS)])))
-            outcomes += [each.result() for each in calls]
+            outcomes += [future.result() for future in calls]
         return outcomes
 
     def neighbours(self, kind: str) -> str:
@@ -172,8 +175,8 @@ class Matrix:
 
         async def call() -> str:
             async with await self._connect("neighbour"), await client.direct("neighbour") as direct:
-                await until(lambda: any(each.opened for each in direct.attempts), "a path in one home")
-                return next(each.method for each in direct.attempts if each.opened)
+                await until(lambda: any(attempt.opened for attempt in direct.attempts), "a path in one home")
+                return next(attempt.method for attempt in direct.attempts if attempt.opened)
 
         return host.run(call())
 
@@ -181,21 +184,21 @@ class Matrix:
         """Return a command line that runs ``argv`` in the home network of the caller of this kind."""
         return self.lab.at_home(self._numbers["caller", kind], argv)
 
-    def networks(self, wanted: dict[str, Callable[[NatReport], bool]]) -> dict[str, NatReport]:
-        """Return the NAT report of the caller of each kind, retrying until it satisfies ``wanted``.
+    def networks(self, expected: dict[str, Callable[[NatReport], bool]]) -> dict[str, NatReport]:
+        """Return the NAT report of the caller of each kind, retrying until it satisfies ``expected``.
 
         The retries are needed because a stalled host looks like a network that drops packets.
         """
 
         async def examine(client: Client, good: Callable[[NatReport], bool]) -> NatReport:
             deadline = time.monotonic() + WAIT_S
-            while not good(found := await client.network()) and time.monotonic() < deadline:
+            while not good(report := await client.network()) and time.monotonic() < deadline:
                 pass
-            return found
+            return report
 
-        homes = {kind: self._homes["caller", kind] for kind in wanted}
-        begun = {kind: host.begin(examine(client, wanted[kind])) for kind, (host, client) in homes.items()}
-        return {kind: each.result() for kind, each in begun.items()}
+        homes = {kind: self._homes["caller", kind] for kind in expected}
+        begun = {kind: host.begin(examine(client, expected[kind])) for kind, (host, client) in homes.items()}
+        return {kind: future.result() for kind, future in begun.items()}
 
     def cut(self) -> tuple[float, int]:
         """Cut and restore a direct path during a transfer.
@@ -244,9 +247,9 @@ def table(outcomes: Sequence[Outcome]) -> str:
     for caller in KINDS:
         rows.append([caller])
         for callee in KINDS:
-            own = [each for each in outcomes if (each.caller, each.callee) == (caller, callee)]
-            method = Counter(each.method for each in own).most_common(1)[0][0]
-            median = sorted(each.seconds for each in own)[len(own) // 2]
+            own = [outcome for outcome in outcomes if (outcome.caller, outcome.callee) == (caller, callee)]
+            method = Counter(outcome.method for outcome in own).most_common(1)[0][0]
+            median = sorted(outcome.seconds for outcome in own)[len(own) // 2]
             rows[-1].append(method if method == "node" else f"{method} {median:.2f}")
     return "\n".join("".join(f"{cell:<16}" for cell in row).rstrip() for row in rows)
 
@@ -263,19 +266,19 @@ def main(arguments: Sequence[str]) -> int:
         matrix_s = time.monotonic() - began
         outcomes += matrix.run([*range(4, 7), *list(range(7)) * (rounds - 1)])
         cuts = [matrix.cut() for _ in range(rounds)]
-    quick = [each.seconds for each in outcomes if each.method in ("dial", "predict")]
-    birthdays = [each.seconds for each in outcomes if each.method == "birthday"]
+    quick = [outcome.seconds for outcome in outcomes if outcome.method in ("dial", "predict")]
+    birthdays = [outcome.seconds for outcome in outcomes if outcome.method == "birthday"]
     figures = [
         ("28 pairs with their set-up, s", matrix_s, MATRIX_S_MAX),
         (f"dial and predict, p95 of {len(quick)}, s", p95(quick), ONE_PACKET_S_MAX),
         (f"birthday, p95 of {len(birthdays)}, s", p95(birthdays), BIRTHDAY_S_MAX),
         (f"back through the node, longest of {rounds}, s", max(seconds for seconds, _ in cuts), BACK_S_MAX),
-        (f"runs of {MESSAGES} messages not whole", sum(got != MESSAGES for _, got in cuts), 0),
+        (f"runs of {MESSAGES} messages not whole", sum(received != MESSAGES for _, received in cuts), 0),
     ]
-    faults = [each.fault for each in outcomes if each.fault]
+    faults = [outcome.fault for outcome in outcomes if outcome.fault]
     faults += [f"{name}: {value:.2f} is above {bound:g}" for name, value, bound in figures if value > bound]
     lines = [f"{name:<44}{value:>7.2f}   at most {bound:g}" for name, value, bound in figures]
-    lines.append(f"{'birthdays that missed':<44}{sum(each.misses for each in outcomes):>7}")
+    lines.append(f"{'birthdays that missed':<44}{sum(outcome.misses for outcome in outcomes):>7}")
     sys.stdout.write("\n".join([table(outcomes), "", *lines, "", *faults, "FAILED" if faults else "all holds", ""]))
     return int(bool(faults))
 

@@ -66,9 +66,10 @@ def campaign(
         def ask(rate: float, lasting_s: float, in_flight: int = sessions * outstanding) -> float:
             """Send ``rate`` calls per second in total for ``lasting_s``, and return the replies per second."""
             order = rate / len(processes), in_flight
-            done, began = answered(order), time.monotonic()
+            answered_before = answered(order)
+            began = time.monotonic()
             time.sleep(lasting_s)
-            return (answered(order) - done) / (time.monotonic() - began)
+            return (answered(order) - answered_before) / (time.monotonic() - began)
 
         def answered(order: tuple[float, int]) -> int:
             """Send a command to every client process, and return their total number of replies so far."""
@@ -86,23 +87,23 @@ def campaign(
         ask(0.5 * min(most, over), AFTER_S * pace)
         for process in processes:
             process.finish()
-        found = {way.name: process.hear() for way, process in zip(ways, processes, strict=True)}
+        results = {way.name: process.hear() for way, process in zip(ways, processes, strict=True)}
     finally:
         for process in processes:
             process.kill()
-    lag_s = max(each["lag_s"] for each in found.values())
-    normal = {name: _normal_after(each.pop("seconds"), before, after) for name, each in found.items()}
+    lag_s = max(result["lag_s"] for result in results.values())
+    normal = {name: _normal_after(result.pop("seconds"), before, after) for name, result in results.items()}
     errors = node.log.count("Traceback")
-    right = not errors and not any(each["wrong"] for each in found.values())
+    right = not errors and not any(result["wrong"] for result in results.values())
     return {
         "answers_a_second_at_most": round(most),
         "answers_a_second_under_150_percent": round(over),
         "normal_after_s": normal,
-        **found,
+        **results,
         "lag_s": lag_s,
         "node_errors": errors,
         "overloaded_clients": lag_s > LAG_S_MAX,
-        "ok": right and all(each is not None and each <= NORMAL_AFTER_S for each in normal.values()),
+        "ok": right and all(result is not None and result <= NORMAL_AFTER_S for result in normal.values()),
     }
 
 

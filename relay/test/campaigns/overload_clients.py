@@ -59,12 +59,12 @@ class Session:
 class Clients:
     """The clients of one process."""
 
-    def __init__(self, asked: Asked) -> None:
-        self.asked = asked
-        self.sessions = [Session(number) for number in range(asked.sessions)]
+    def __init__(self, order: Asked) -> None:
+        self.asked = order
+        self.sessions = [Session(number) for number in range(order.sessions)]
         self.rate = 0.0
         self.most = 0
-        self.questions = asked.first
+        self.questions = order.first
         self.answered: list[int] = []
         self.refused: list[int] = []
         """The calls that failed with the outcome ``not_done``."""
@@ -100,7 +100,8 @@ class Clients:
         await self._settle()
         await self._compare()
         rows = [
-            Second(at, len(each), sorted(each)[len(each) // 2], max(each)) for at, each in sorted(self.took.items())
+            Second(at, len(durations), sorted(durations)[len(durations) // 2], max(durations))
+            for at, durations in sorted(self.took.items())
         ]
         say(
             {
@@ -197,12 +198,12 @@ class Clients:
         for questions, times in ((self.answered, 1), (self.refused, 0)):
             for first in range(0, len(questions), ASKED_AT_ONCE):
                 some = questions[first : first + ASKED_AT_ONCE]
-                numbers = {"first": some[0], "after": [each - some[0] for each in some]}
-                done = (await client.pull("work.times", numbers)).value
+                numbers = {"first": some[0], "after": [call - some[0] for call in some]}
+                timings = (await client.pull("work.times", numbers)).value
                 self.wrong += [
-                    f"question {each} was done {found} times, expected {times}"
-                    for each, found in zip(some, done, strict=True)
-                    if found != times
+                    f"question {call} was done {timing} times, expected {times}"
+                    for call, timing in zip(some, timings, strict=True)
+                    if timing != times
                 ]
 
 

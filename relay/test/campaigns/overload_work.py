@@ -29,7 +29,7 @@ class Work:
 
     def times(self, first: int, after: list[int]) -> list[int]:
         """Return how often each call ran. The calls' numbers are given as offsets ``after`` from ``first``."""
-        return [self._done[first + each] for each in after]
+        return [self._done[first + number] for number in after]
 
 
 @implementer(IRelayPlugin)

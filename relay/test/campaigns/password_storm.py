@@ -60,15 +60,15 @@ async def storm(port: int, devices: int, limit_s: float) -> dict[str, Any]:
     """Connect all devices at once, disconnect them again, and return the figures."""
     counts: Counter[str] = Counter()
     started = time.monotonic()
-    outdated = [asyncio.create_task(log_in(port, each, "outdated", Counter())) for each in range(OUTDATED_CLIENTS)]
-    fleet = [asyncio.create_task(log_in(port, each, f"password{each}", counts)) for each in range(devices)]
+    outdated = [asyncio.create_task(log_in(port, index, "outdated", Counter())) for index in range(OUTDATED_CLIENTS)]
+    fleet = [asyncio.create_task(log_in(port, index, f"password{index}", counts)) for index in range(devices)]
     admitted, waiting = await asyncio.wait(fleet, timeout=limit_s)
     figures = {"admitted": len(admitted), "s": round(time.monotonic() - started, 1), **counts}
-    figures["wrongly_admitted"] = sum(each.done() for each in outdated)
-    for each in (*outdated, *waiting):
-        each.cancel()
-    for each in admitted:
-        each.result().close()
+    figures["wrongly_admitted"] = sum(task.done() for task in outdated)
+    for task in (*outdated, *waiting):
+        task.cancel()
+    for task in admitted:
+        task.result().close()
     return figures
 
 
@@ -76,7 +76,7 @@ async def measure(port: int, devices: int) -> dict[str, Any]:
     """Run the cold start and the reconnect."""
     cold = await storm(port, devices, RECONNECT_S_MAX + devices * COLD_S_PER_DEVICE_MAX)
     warm = await storm(port, devices, RECONNECT_S_MAX)
-    ok = all(each["admitted"] == devices and not each["wrongly_admitted"] for each in (cold, warm))
+    ok = all(result["admitted"] == devices and not result["wrongly_admitted"] for result in (cold, warm))
     figures = {f"cold_{name}": value for name, value in cold.items()}
     return {"devices": devices, **figures, **{f"reconnect_{name}": value for name, value in warm.items()}, "ok": ok}
 

@@ -32,13 +32,13 @@ def resident() -> int:
 
 def initials(world: World) -> list[bytes]:
     """Return the first datagram of each of ``REAL`` clients."""
-    found = []
+    results = []
     for _ in range(REAL):
         client = Client(world)
         client.start()
-        found.append(client.datagrams()[0][0])
+        results.append(client.datagrams()[0][0])
     world.clients.clear()
-    return found
+    return results
 
 
 def datagrams(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:

@@ -98,7 +98,8 @@ class RaftNodeProcess:
 
     def end(self, number: int = signal.SIGKILL) -> int:
         """Send signal ``number`` to the process, wait for it, and return its exit status."""
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         if process is None:
             return 0
         process.send_signal(number)
@@ -201,7 +202,7 @@ def failover_s(cluster: Processes, *, silent: bool = False) -> float:
             except TimeoutError:
                 continue
             if "result" in answer:
-                found = time.perf_counter() - begun
+                elapsed_s = time.perf_counter() - begun
                 others.remove(node)
                 for other in others:
                     other.read()
@@ -210,7 +211,7 @@ def failover_s(cluster: Processes, *, silent: bool = False) -> float:
                 else:
                     leader.start().read()
                 cluster.level()
-                return found
+                return elapsed_s
             node.tell("put again")
 
 
@@ -218,13 +219,13 @@ def measure_load(cluster: Processes, seconds: float) -> None:
     for outstanding in (1, 100, 1000):
         leader = cluster.leader()
         before = {node.node: node.cpu_s() for node in cluster.nodes.values()}
-        found = leader.ask(f"load {seconds} {outstanding} 256")
+        result = leader.ask(f"load {seconds} {outstanding} 256")
         cpu = {node.node: node.cpu_s() - before[node.node] for node in cluster.nodes.values()}
-        commits = found["per_s"] * seconds
+        commits = result["per_s"] * seconds
         print(
-            f"{outstanding:5} outstanding: {found['per_s']:8.0f} commits/s, p50 {found['p50_ms']:.2f} ms, "
-            f"p99 {found['p99_ms']:.2f} ms, CPU {sum(cpu.values()) / commits * 1e6:.0f} us a commit on three nodes "
-            f"(leader {cpu[leader.node] / commits * 1e6:.0f}) {found['errors'] or ''}"
+            f"{outstanding:5} outstanding: {result['per_s']:8.0f} commits/s, p50 {result['p50_ms']:.2f} ms, "
+            f"p99 {result['p99_ms']:.2f} ms, CPU {sum(cpu.values()) / commits * 1e6:.0f} us a commit on three nodes "
+            f"(leader {cpu[leader.node] / commits * 1e6:.0f}) {result['errors'] or ''}"
         )
 
 
@@ -244,7 +245,7 @@ def measure_idle(groups: int) -> None:
         shares = [(node.cpu_s() - first) / 10 for node, first in zip(cluster.nodes.values(), before, strict=True)]
         memory = [node.rss_bytes() / 1e6 for node in cluster.nodes.values()]
         print(f"  CPU {', '.join(f'{share:.1%}' for share in shares)} of a core")
-        print(f"  memory {', '.join(f'{each:.0f}' for each in memory)} MB")
+        print(f"  memory {', '.join(f'{size:.0f}' for size in memory)} MB")
     finally:
         cluster.close()
 
@@ -264,7 +265,8 @@ def main(arguments: list[str]) -> int:
         for name, rounds, silent in (("SIGKILL", options.rounds, False), ("SIGSTOP", options.silent, True)):
             times = sorted(failover_s(cluster, silent=silent) for _ in range(rounds))
             if times:
-                p50, p99 = times[len(times) // 2], times[min(len(times) - 1, len(times) * 99 // 100)]
+                p50 = times[len(times) // 2]
+                p99 = times[min(len(times) - 1, len(times) * 99 // 100)]
                 print(f"{name} of the leader, {rounds} times: p50 {p50 * 1000:.0f} ms, p99 {p99 * 1000:.0f} ms")
     finally:
         cluster.close()

@@ -121,10 +121,10 @@ def outcome_of(test: TestCase) -> tuple[str, str]:
 
 def main() -> None:
     """Run a module. The arguments are the reactor, the module, the descriptor to report to, and test IDs to skip."""
-    reactor, module, descriptor, *done = sys.argv[1:]
+    reactor, module, descriptor, *finished = sys.argv[1:]
     report: IO[str] = os.fdopen(int(descriptor), "w", buffering=1)
     for identity, test in tests_of(module, install(reactor)):
-        if identity not in done:
+        if identity not in finished:
             print(json.dumps({"start": identity}), file=report)
             outcome, why = outcome_of(test)
             print(json.dumps({"end": identity, "outcome": outcome, "why": why, "counts": counts}), file=report)

@@ -107,8 +107,12 @@ def run_process(run: ModuleRun, reactor: str, module: str, limit_s: float) -> bo
             child.wait()
         if running is not None:
             output.seek(0)
-            said = output.read()[-2000:]
-            run.end(running or module, "failed", f"did not end within {limit_s:g} s, or took its process down\n{said}")
+            output_tail = output.read()[-2000:]
+            run.end(
+                running or module,
+                "failed",
+                f"did not end within {limit_s:g} s, or took its process down\n{output_tail}",
+            )
     return not running
 
 
@@ -163,31 +167,31 @@ def table(runs: dict[str, dict[str, ModuleRun]]) -> str:
 
 def faults(runs: dict[str, dict[str, ModuleRun]]) -> list[str]:
     """Describe each problem that makes the suite fail."""
-    found = []
+    problems = []
     for module, by_reactor in runs.items():
         uv = by_reactor.get("uv")
         if uv is None:
             continue
         epoll = by_reactor.get("epoll", ModuleRun())
         only = sorted(uv.having("failed") - epoll.having("failed"))
-        found += [f"fails on uv: {identity}\n{uv.why[identity]}" for identity in only]
+        problems += [f"fails on uv: {identity}\n{uv.why[identity]}" for identity in only]
         if module in NATIVE:
             strays = {kind: uv.counts[f"add_reader {kind}"] for kind in ("connections", "ports")}
-            found += [f"test_{module}: {n} {kind} were served by add_reader" for kind, n in strays.items() if n]
+            problems += [f"test_{module}: {n} {kind} were served by add_reader" for kind, n in strays.items() if n]
             if not uv.counts["native connections"]:
-                found.append(f"test_{module}: no connection went over a native transport")
-    return found
+                problems.append(f"test_{module}: no connection went over a native transport")
+    return problems
 
 
 def notes(runs: dict[str, dict[str, ModuleRun]]) -> list[str]:
     """Return footnotes for the table: the excluded tests, and those that fail on epoll too."""
-    said = []
+    lines = []
     for by_reactor in runs.values():
         excluded = sorted(by_reactor.get("uv", ModuleRun()).having("excluded"))
-        said += [f"excluded: {identity}\n    {EXCLUDED[identity]}" for identity in excluded]
+        lines += [f"excluded: {identity}\n    {EXCLUDED[identity]}" for identity in excluded]
         failing = sorted(by_reactor.get("epoll", ModuleRun()).having("failed"))
-        said += [f"fails on epoll too: {identity}" for identity in failing]
-    return said
+        lines += [f"fails on epoll too: {identity}" for identity in failing]
+    return lines
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -199,19 +203,19 @@ def main(arguments: list[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if importlib.util.find_spec("hamcrest") is None:
         parser.error("Twisted's tests import PyHamcrest, which is not installed")
-    wanted = [name.removeprefix("test_") for name in options.modules] or [*MODULES, *APART]
+    modules = [name.removeprefix("test_") for name in options.modules] or [*MODULES, *APART]
     reactors = ("uv", "epoll") if options.reactor == "both" else (options.reactor,)
     runs: dict[str, dict[str, ModuleRun]] = {}
-    for module in wanted:
+    for module in modules:
         runs[module] = {reactor: run_module(reactor, module, options.limit) for reactor in reactors}
     apart = {module: run for module, run in runs.items() if module in APART}
     for part in ({module: run for module, run in runs.items() if module not in APART}, apart):
         if part:
             print(table(part), end="\n\n")
     print("\n".join(notes(runs)))
-    found = faults(runs)
-    print("\n".join(found) if found else "ok: nothing fails on uv that does not fail on epoll")
-    return 1 if found else 0
+    problems = faults(runs)
+    print("\n".join(problems) if problems else "ok: nothing fails on uv that does not fail on epoll")
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

@@ -69,7 +69,9 @@ class Subscribers:
         self.events = defaultdict(list)
         self.payloads = defaultdict(list)
         self.mqtt = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2)
-        self.mqtt.on_message = lambda _, __, each: self.payloads[each.topic.replace("/", ".")].append(each.payload)
+        self.mqtt.on_message = lambda _, __, message: self.payloads[message.topic.replace("/", ".")].append(
+            message.payload
+        )
 
     async def start(self, node, channels):
         self.client = await connect(node.tcp, on_recovered=self._recovered)
@@ -100,11 +102,12 @@ class Subscribers:
 
     def violations(self, channel):
         """Count the events that neither follow their predecessor nor come after a reported gap, and repeated ones."""
-        events, wrong = self.events[channel], 0
+        events = self.events[channel]
+        wrong = 0
         for before, event in itertools.pairwise(events):
             if before is not GAP and event is not GAP:
                 wrong += (event.epoch, event.offset) != (before.epoch, before.offset + 1)
-        positions = [(each.epoch, each.offset) for each in events if each is not GAP]
+        positions = [(event.epoch, event.offset) for event in events if event is not GAP]
         return wrong + len(positions) - len(set(positions)) + (events[0] is not GAP and events[0].offset != 1)
 
     def matches(self, channel, history, failed_over):
@@ -112,7 +115,7 @@ class Subscribers:
         payloads = self.payloads[channel]
         if not failed_over or len(payloads) <= len(history):
             return payloads == history
-        common = next((at for at, each in enumerate(history) if payloads[at] != each), len(history))
+        common = next((at for at, entry in enumerate(history) if payloads[at] != entry), len(history))
         return payloads[common + len(payloads) - len(history) :] == history[common:]
 
 
@@ -153,10 +156,11 @@ class Load:
 
 
 async def stored_payloads(client, channel):
-    payloads, after = [], 0
+    payloads = []
+    after = 0
     while True:
         page = await client.history(channel, after=after, limit=1000)
-        payloads += [each.value for each in page.events]
+        payloads += [event.value for event in page.events]
         if not (after := page.next):
             return payloads
 
@@ -175,18 +179,18 @@ async def check_links(groups):
 
 def shard_sizes(cluster):
     """Return the bytes and the number of keys of each shard's primary."""
-    return [(int(each.info()["used_memory"]), each.call("DBSIZE")) for each in cluster.primaries]
+    return [(int(primary.info()["used_memory"]), primary.call("DBSIZE")) for primary in cluster.primaries]
 
 
 async def exercise(cluster, nodes, groups, channel_count, slots, fill, hang):
     victim = cluster.shard_of(slot_of(cluster_prefix("relay:0")))
-    source, target = (each for each in range(3) if each != victim)
+    source, target = (index for index in range(3) if index != victim)
     moving = range(SLOTS * source // 3, SLOTS * source // 3 + slots)
     # Include channels whose slots will move, however few slots that is.
     names = (f"kept.m{number}" for number in itertools.count())
     channels = [f"kept.{number}" for number in range(channel_count)]
-    channels += itertools.islice((each for each in names if slot_of_channel(each) in moving), 4)
-    failed_over = {each for each in channels if cluster.shard_of(slot_of_channel(each)) == victim}
+    channels += itertools.islice((name for name in names if slot_of_channel(name) in moving), 4)
+    failed_over = {channel for channel in channels if cluster.shard_of(slot_of_channel(channel)) == victim}
     for group, node in zip(groups, nodes, strict=True):
         await group.start(node, channels)
     clients = [group.client for group in groups]
@@ -236,7 +240,7 @@ async def exercise(cluster, nodes, groups, channel_count, slots, fill, hang):
             )
     counts["sessions lost"] = sum(group.client.welcome.session != group.session for group in groups)
     figures |= {"channels": len(channels), "channels that failed over": len(failed_over)}
-    figures |= {"channels that moved": sum(slot_of_channel(each) in moving for each in channels), **counts}
+    figures |= {"channels that moved": sum(slot_of_channel(channel) in moving for channel in channels), **counts}
     for name, sizes in (("empty", empty), ("filled", filled), ("resharded", shard_sizes(cluster))):
         figures[f"shard MiB, {name}"] = [round(size / 2**20, 1) for size, _ in sizes]
         figures[f"shard keys, {name}"] = [keys for _, keys in sizes]
@@ -285,10 +289,10 @@ def main(arguments):
     parser.add_argument("--slots", type=int, default=2000, help=f"slots to move, from 50 to {SLOTS // 4}")
     parser.add_argument("--fill", type=int, default=3000, help="other channels to store data in")
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args(arguments)
-    if not 50 <= given.slots <= SLOTS // 4:
+    options = parser.parse_args(arguments)
+    if not 50 <= options.slots <= SLOTS // 4:
         parser.error(f"--slots must be from 50 to {SLOTS // 4}")
-    return report(campaign(given.valkey, given.channels, given.slots, given.fill, given.hang), given.json)
+    return report(campaign(options.valkey, options.channels, options.slots, options.fill, options.hang), options.json)
 
 
 if __name__ == "__main__":

@@ -106,7 +106,7 @@ def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile
         node: The node whose memory is measured.
         ways: Each node's transports, in the same order for all nodes.
     """
-    ports = [([way.port for way in each], each[0].datagrams) for each in zip(*ways, strict=True)]
+    ports = [([way.port for way in per_node], per_node[0].datagrams) for per_node in zip(*ways, strict=True)]
     network = Helper(
         "relay.test.campaigns.soak_network", {"ports": ports, "breaks_per_s": BREAKS_PER_S, "seed": load.seed}
     )
@@ -116,9 +116,11 @@ def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile
             {"name": way.name, "url": way.url(port), "body_bytes_max": way.body_bytes_max}
             for way, port in zip(ways[0], network.hear(), strict=True)
         ]
-        groups, processes = load.sessions // GROUP, load.processes
+        groups = load.sessions // GROUP
+        processes = load.processes
         for number in range(processes):
-            first, end = groups * number // processes, groups * (number + 1) // processes
+            first = groups * number // processes
+            end = groups * (number + 1) // processes
             share = {
                 "doors": doors,
                 "first": first * GROUP,
@@ -130,20 +132,20 @@ def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile
                 "channels": load.channels,
             }
             clients.append(Helper("relay.test.campaigns.soak_clients", share))
-        for each in clients:
-            each.hear()
-        for each in (network, *clients):
-            each.order(load.seconds)
+        for helper in clients:
+            helper.hear()
+        for helper in (network, *clients):
+            helper.order(load.seconds)
         rss = meanwhile(node, load.seconds)
         network.order(0)
-        found = [each.hear() for each in clients]
-        for each in clients:
-            each.finish()
+        results = [helper.hear() for helper in clients]
+        for helper in clients:
+            helper.finish()
         broken = network.end()
     finally:
-        for each in (network, *clients):
-            each.kill()
-    return _verdict(ways[0], load.seconds, found, broken, rss)
+        for helper in (network, *clients):
+            helper.kill()
+    return _verdict(ways[0], load.seconds, results, broken, rss)
 
 
 def soak_cluster(nodes: ClusterProcesses, ways: Sequence[Sequence[Way]], load: Load, restart_s: float) -> Figures:
@@ -172,7 +174,8 @@ def soak_cluster(nodes: ClusterProcesses, ways: Sequence[Sequence[Way]], load: L
 
     asyncio.run(nodes.founded(*(f"kept.{number}" for number in range(FIRST_CHANNELS))))
     figures = soak(first, ways, attrs.evolve(load, channels=("group", "kept")), meanwhile)
-    ok, errors = figures.pop("ok"), sum(each.log.count("Traceback") for each in processes)
+    ok = figures.pop("ok")
+    errors = sum(process.log.count("Traceback") for process in processes)
     return figures | {
         "restarts": len(statuses),
         "exit_statuses": sorted(set(statuses)),
@@ -183,19 +186,20 @@ def soak_cluster(nodes: ClusterProcesses, ways: Sequence[Sequence[Way]], load: L
 
 
 def _verdict(
-    ways: Sequence[Way], seconds: float, found: Sequence[dict[str, Any]], broken: dict[str, Any], rss: Sequence[int]
+    ways: Sequence[Way], seconds: float, results: Sequence[dict[str, Any]], broken: dict[str, Any], rss: Sequence[int]
 ) -> dict[str, Any]:
     figures: dict[str, Any] = {"transports": " ".join(way.name for way in ways), "seconds": seconds}
-    for name, first in found[0].items():
-        values = [each[name] for each in found]
+    for name, first in results[0].items():
+        values = [result[name] for result in results]
         if isinstance(first, dict):
             figures[name] = dict(sum(map(Counter, values), Counter()))
         elif isinstance(first, list):
-            figures[name] = [item for each in values for item in each][:10]
+            figures[name] = [item for value in values for item in value][:10]
         else:
             figures[name] = max(values) if name == "lag_s" else sum(values)
     third = len(rss) // 3
-    middle, last = statistics.median(rss[third : 2 * third]), statistics.median(rss[2 * third :])
+    middle = statistics.median(rss[third : 2 * third])
+    last = statistics.median(rss[2 * third :])
     growth = last / middle - 1
     lag_s = max(figures["lag_s"], broken["lag_s"])
     step = max(1, len(rss) // RSS_ROWS)
@@ -217,14 +221,14 @@ def _cluster(count: int, transports: Sequence[str], load: Load, restart_s: float
 
     def add_listeners(nodes: ClusterProcesses) -> None:
         files = make_certificate(str(nodes.nodes[1].folder))  # the clients trust the first node's certificate
-        for each in nodes.nodes.values():
-            offered = *plain_ways(each), add_wss(each, *files)
+        for server in nodes.nodes.values():
+            offered = *plain_ways(server), add_wss(server, *files)
             ways.append([way for way in offered if way.name in transports])
 
     with cluster(count, before=add_listeners, cluster={"profile": profile}, **CLUSTER_CONFIG) as nodes:
         figures = soak_cluster(nodes, ways, load, restart_s)
         if not figures["ok"]:
-            keep_logs("soak", {node: each.log for node, each in nodes.nodes.items()})
+            keep_logs("soak", {node: server.log for node, server in nodes.nodes.items()})
     return report(figures, as_json)
 
 

@@ -79,7 +79,7 @@ class Member:
         if number != expected:
             self.wrong.append(f"{_now()} {self.number} got {number} of {sender} in {event.name}, expected {expected}")
         if number >= expected:
-            self.skipped.update((sender, each) for each in range(expected, number))
+            self.skipped.update((sender, skipped) for skipped in range(expected, number))
             self.got[sender] = number
         elif (sender, number) in self.skipped:
             self.skipped.remove((sender, number))
@@ -242,7 +242,7 @@ class Soak:
 
     def figures(self) -> dict[str, Any]:
         """Return this process's results."""
-        wrong = [each for member in self.members for each in member.wrong]
+        wrong = [problem for member in self.members for problem in member.wrong]
         resumed: Counter[str] = Counter()
         for member in self.members:
             resumed[self._door(member).name] += member.resumed

@@ -44,7 +44,8 @@ async def main(ways: Ways) -> None:
     ]
     for network in networks:
         await network.start()
-    breaking, over = asyncio.Event(), asyncio.Event()
+    breaking = asyncio.Event()
+    over = asyncio.Event()
     on_order(lambda order: over.set() if order is None else breaking.set() if order else breaking.clear())
     say([network.port for network in networks])
     while not over.is_set():

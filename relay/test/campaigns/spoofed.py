@@ -79,7 +79,8 @@ class KcpTarget:
     def give(self, batch: list[tuple[bytes, Place]]) -> dict[Place, int]:
         self.world.port.receive(batch)
         self.world.clock.advance(0.001)
-        sent, self.world.socket.sent = self.world.socket.sent, {}
+        sent = self.world.socket.sent
+        self.world.socket.sent = {}
         return {place: sum(map(len, datagrams)) for place, datagrams in sent.items()}
 
     def sessions(self) -> int:
@@ -173,9 +174,9 @@ def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:
             for index in range(start, min(start + BATCH, count))
         ]
         sent = target.give(batch)
-        came += sum(len(each) for each, _ in batch)
+        came += sum(len(datagram) for datagram, _ in batch)
         went += sum(sent.values())
-        sizes = {place: len(each) for each, place in batch}
+        sizes = {place: len(datagram) for datagram, place in batch}
         # Replies to addresses of earlier batches count only towards the total.
         most = max([most, *(size / sizes[place] for place, size in sent.items() if sizes.get(place))])
         before = before or resident()

@@ -56,9 +56,11 @@ class Overload(SynchronousTestCase):
         names = ("tcp", "udp", "kcp")
         figures = overload.campaign(node, [ways[name] for name in names], 60, 8, seconds=3, pace=0.2)
         for name in names:
-            found = figures[name]
-            self.assertEqual((found["wrong"], found["errors"], found["connections_lost"]), ([], {}, {}), figures)
-            self.assertGreater(found["answered"], 20)
+            result = figures[name]
+            self.assertEqual(result["wrong"], [], figures)
+            self.assertEqual(result["errors"], {}, figures)
+            self.assertEqual(result["connections_lost"], {}, figures)
+            self.assertGreater(result["answered"], 20)
 
 
 class Clocks(SynchronousTestCase):

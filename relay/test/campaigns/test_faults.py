@@ -47,10 +47,10 @@ class CampaignTests(SynchronousTestCase):
         self.assertGreater(figures["acknowledged"], 0)
         messages = figures["messages"]
         self.assertEqual((messages["lost"], messages["doubled"], messages["gaps"]), (0, 0, 0))
-        self.assertGreater(min(messages[each] for each in ("publications", "puts", "in_memory", "reads")), 0)
+        self.assertGreater(min(messages[kind] for kind in ("publications", "puts", "in_memory", "reads")), 0)
         self.assertGreater(figures["mqtt"]["acknowledged"], 0)
         self.assertGreater(figures["terms"], 1, "no fault had an effect")
-        print(f"\nms until the next write: { {name: each['p50_ms'] for name, each in figures['faults'].items()} }")
+        print(f"\nms until the next write: { {name: fault['p50_ms'] for name, fault in figures['faults'].items()} }")
         if "network" in figures["skipped"]:
             print(f"without network namespaces: {figures['skipped']['network']}")
 
@@ -95,9 +95,9 @@ class RecordTests(SynchronousTestCase):
         """A stored write is reported if it failed as not done, is duplicated, or was never sent."""
         self.call("write", "a", "not_done")
         self.call("write", "b", "done", revision=3)
-        found = self.record.problems([(2, "k", "a"), (3, "k", "b"), (4, "k", "b"), (5, "k", "z")])
+        problems = self.record.problems([(2, "k", "a"), (3, "k", "b"), (4, "k", "b"), (5, "k", "z")])
         self.assertEqual(
-            found,
+            problems,
             [
                 "k = a was written, though its client heard not_done",
                 "k = b was written 2 times",
@@ -127,7 +127,8 @@ class LedgerTests(SynchronousTestCase):
         self.ledger = Ledger()
 
     def violations(self) -> dict[str, int]:
-        problems, counts = self.ledger.end_round(), self.ledger.counts
+        problems = self.ledger.end_round()
+        counts = self.ledger.counts
         kinds = ("lost", "doubled", "gaps", "done_after_all", "out_of_order", "not_linearizable")
         wrong = {kind: counts.pop(kind) for kind in kinds if kind in counts}
         self.assertEqual(len(problems), sum(wrong.values()))
@@ -148,7 +149,7 @@ class LedgerTests(SynchronousTestCase):
         """A subscriber may start early and end late, but a gap, a duplicate or a late start is reported."""
         stored = [(offset, offset * 10) for offset in range(2, 6)]
         for offsets, gaps in (((1, 2, 3, 4, 5, 6), 0), ((3, 4, 5), 0), ((3, 5), 1), ((3, 4, 4, 5), 1), ((4, 5), 1)):
-            self.ledger.followed("ann", "a", [(each, each * 10) for each in offsets], stored, 3)
+            self.ledger.followed("ann", "a", [(offset, offset * 10) for offset in offsets], stored, 3)
             self.assertEqual(self.violations().get("gaps", 0), gaps, offsets)
 
     def test_redelivery_after_settlement_is_detected(self):
@@ -224,16 +225,16 @@ class LedgerTests(SynchronousTestCase):
 
     def test_in_memory_offsets_must_be_consecutive(self):
         """Offsets are consecutive within an epoch, except directly after a notice (!)."""
-        for got, expected in (
+        for received, expected in (
             ("a1 a2 b1 b2", {}),
             ("a1 ! a3", {}),
             ("a1 a3", {"gaps": 1}),
             ("a1 ! a2 a4", {"gaps": 1}),
             ("a1 a2 ! a2", {"out_of_order": 1}),
         ):
-            events = [None if each == "!" else ((each[0], int(each[1])), int(each, 16)) for each in got.split()]
+            events = [None if word == "!" else ((word[0], int(word[1])), int(word, 16)) for word in received.split()]
             self.ledger.followed_in_memory("ann", "c", events)
-            self.assertEqual(self.violations(), expected, got)
+            self.assertEqual(self.violations(), expected, received)
 
     def test_in_memory_loss_needs_a_new_epoch(self):
         self.ledger.published_in_memory("c", ("a", 1), 10)
@@ -248,7 +249,7 @@ class MqttLedgerTests(SynchronousTestCase):
     """Even numbers have QoS 1, and odd ones QoS 2."""
 
     def test_violations_are_detected(self):
-        for history, got, expected in (
+        for history, received, expected in (
             ([1, 2, 2, 3], [2, 1, 2, 3, 2], set()),
             ([1, 2], [1, 2], {"lost"}),
             ([1, 2, 3], [1, 3], {"lost"}),
@@ -258,14 +259,15 @@ class MqttLedgerTests(SynchronousTestCase):
             ([1, 2, 3], [1, 2, 3, 4], {"unstored"}),
         ):
             ledger = MqttLedger()
-            problems = ledger.check([1, 2, 3], history, {"ann": got})
-            self.assertEqual((set(+ledger.counts) - {"acknowledged"}, len(problems)), (expected, len(expected)), got)
+            problems = ledger.check([1, 2, 3], history, {"ann": received})
+            self.assertEqual(set(+ledger.counts) - {"acknowledged"}, expected, received)
+            self.assertEqual(len(problems), len(expected), received)
 
     def test_duplicate_in_a_later_round_is_detected(self):
         ledger = MqttLedger()
         self.assertEqual(ledger.check([1], [1], {"ann": [1]}), [])
-        found = ledger.check([], [], {"ann": [1]})
-        self.assertEqual(found, ["1 MQTT messages were delivered twice to ann with QoS 2: [1]"])
+        problems = ledger.check([], [], {"ann": [1]})
+        self.assertEqual(problems, ["1 MQTT messages were delivered twice to ann with QoS 2: [1]"])
 
 
 class DataAtRestTests(SynchronousTestCase):
@@ -274,8 +276,8 @@ class DataAtRestTests(SynchronousTestCase):
     def test_changed_canaries_are_detected(self):
         stored = {"a": [(1, b"x"), (2, b"y")]}
         self.assertEqual(differences("node 1", stored, stored), [])
-        for found in ([], [(2, b"y")], [(1, b"x"), (2, b"z")], [(1, b"x"), (3, b"y")], [(2, b"y"), (1, b"x")]):
-            self.assertEqual(len(differences("node 1", stored, {"a": found})), 1, found)
+        for actual in ([], [(2, b"y")], [(1, b"x"), (2, b"z")], [(1, b"x"), (3, b"y")], [(2, b"y"), (1, b"x")]):
+            self.assertEqual(len(differences("node 1", stored, {"a": actual})), 1, actual)
 
     def test_revocation_violations_are_detected(self):
         """A revoked token must work nowhere, and a valid one everywhere."""
@@ -285,7 +287,8 @@ class DataAtRestTests(SynchronousTestCase):
 
     def test_unexplained_rebuild_is_detected(self):
         with closing(FaultCluster(namespaces=False)) as cluster:
-            node, line = cluster.nodes[1], "2.db has diverged; rebuilding it from another node\n"
+            node = cluster.nodes[1]
+            line = "2.db has diverged; rebuilding it from another node\n"
             node.log_file.write_text(line)
             node.excuse_rebuilds()
             self.assertEqual(node.mistakes(), [])
@@ -294,7 +297,8 @@ class DataAtRestTests(SynchronousTestCase):
 
     def test_damage_is_silent(self):
         """SQLite reads a flipped bit and a lost write without an error."""
-        file, old = Path(self.mktemp()), Path(self.mktemp())
+        file = Path(self.mktemp())
+        old = Path(self.mktemp())
 
         def execute(script: str = "") -> list[str]:
             with closing(sqlite3.connect(file)) as database:
@@ -332,11 +336,12 @@ class LogTests(SynchronousTestCase):
     def test_conflicting_committed_entries_are_detected(self):
         one = self.log((1, 1, b"a"), (2, 2, b"b"), commit=2)
         other = self.log((1, 1, b"a"), (2, 1, b"c"), commit=2)
-        found = log_differences({1: one, 2: other})
-        self.assertEqual(found, ["the logs of nodes 1 and 2 differ at [2], all committed"])
+        problems = log_differences({1: one, 2: other})
+        self.assertEqual(problems, ["the logs of nodes 1 and 2 differ at [2], all committed"])
 
     def test_two_leaders_in_one_term_are_detected(self):
         """Different entries with the same term and index are reported."""
-        one, other = self.log((1, 1, b"a"), commit=0), self.log((1, 1, b"b"), commit=0)
-        found = log_differences({1: one, 2: other})
-        self.assertEqual(found, ["term 1 had two leaders: the logs of 1 and 2 differ at 1"])
+        one = self.log((1, 1, b"a"), commit=0)
+        other = self.log((1, 1, b"b"), commit=0)
+        problems = log_differences({1: one, 2: other})
+        self.assertEqual(problems, ["term 1 had two leaders: the logs of 1 and 2 differ at 1"])

@@ -25,7 +25,7 @@ class SampleTests(SynchronousTestCase):
             self.assertFalse(fuzzer.crashes, fuzzer.report())
 
     def test_every_registered_protocol_has_a_target(self):
-        covered = {each for target in TARGETS.values() for each in target.dialects}
+        covered = {dialect for target in TARGETS.values() for dialect in target.dialects}
         self.assertEqual(covered, set(ROWS))
 
 

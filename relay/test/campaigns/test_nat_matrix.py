@@ -28,7 +28,7 @@ WORDS = {
 
 def says(words: tuple[str, ...]) -> Callable[[NatReport], bool]:
     """Return a predicate for whether the output of ``relay nat`` would contain all of ``words``."""
-    return lambda network: all(each in " ".join(describe_network(network)) for each in words)
+    return lambda network: all(word in " ".join(describe_network(network)) for word in words)
 
 
 class MatrixTests(SynchronousTestCase):
@@ -44,12 +44,12 @@ class MatrixTests(SynchronousTestCase):
         with ExitStack() as stack:
             matrix = Matrix(stack)
             outcomes = matrix.run(range(4))
-            self.assertEqual(len({frozenset((each.caller, each.callee)) for each in outcomes}), 28)
-            self.assertEqual([each.fault for each in outcomes if each.fault], [])
+            self.assertEqual(len({frozenset((outcome.caller, outcome.callee)) for outcome in outcomes}), 28)
+            self.assertEqual([outcome.fault for outcome in outcomes if outcome.fault], [])
             self.assertEqual([matrix.neighbours(kind) for kind in ("sym", "port")], ["dial", "dial"])
             self.assertEqual(matrix.cut()[1], MESSAGES)
             for kind, network in matrix.networks({kind: says(words) for kind, words in WORDS.items()}).items():
                 self.assertTrue(says(WORDS[kind])(network), (kind, network))
             command = [str(Path(sys.executable).with_name("relay")), "nat", "--url", matrix.lab.url, "--timeout=90"]
-            done = subprocess.run(matrix.at("blocked", command), capture_output=True, text=True, check=False)
-            self.assertEqual((done.stdout.partition(":")[0], done.stderr), ("No answer came over UDP", ""))
+            result = subprocess.run(matrix.at("blocked", command), capture_output=True, text=True, check=False)
+            self.assertEqual((result.stdout.partition(":")[0], result.stderr), ("No answer came over UDP", ""))

@@ -106,9 +106,9 @@ class Stores(RuleBasedStateMachine):
                 for channel, frame, key, life, retained in batch
             ]
 
-        self.used |= {(realm, each[0]) for each in batch}
+        self.used |= {(realm, entry[0]) for entry in batch}
         from_memory, from_sqlite = self.on_both(lambda store, done: store.history.append(make_batch(), done))
-        assert [_appended(each) for each in from_memory] == [_appended(each) for each in from_sqlite]
+        assert [_appended(record) for record in from_memory] == [_appended(record) for record in from_sqlite]
 
     @rule(realm=REALMS, batch=st.lists(st.tuples(QUEUES, st.binary(max_size=30), KEYS, LIVES_MS), max_size=6))
     def put(self, realm: str, batch: list[tuple[str, bytes, str, int]]) -> None:
@@ -131,8 +131,8 @@ class Stores(RuleBasedStateMachine):
             ]
 
         from_memory, from_sqlite = self.on_both(lambda store, done: store.queues.put(make_batch(), done))
-        assert [(each.number, each.repeated, type(each.error)) for each in from_memory] == [
-            (each.number, each.repeated, type(each.error)) for each in from_sqlite
+        assert [(record.number, record.repeated, type(record.error)) for record in from_memory] == [
+            (record.number, record.repeated, type(record.error)) for record in from_sqlite
         ]
 
     @rule(
@@ -150,7 +150,7 @@ class Stores(RuleBasedStateMachine):
             ]
 
         from_memory, from_sqlite = self.on_both(lambda store, done: store.queues.settle(make_batch(), done))
-        assert [type(each.error) for each in from_memory] == [type(each.error) for each in from_sqlite]
+        assert [type(record.error) for record in from_memory] == [type(record.error) for record in from_sqlite]
 
     @rule(realm=REALMS, channel=CHANNELS)
     def purge_channel(self, realm: str, channel: str) -> None:
@@ -191,11 +191,11 @@ class Stores(RuleBasedStateMachine):
         since_ms=st.sampled_from([0, NOW_MS + 1000]),
         backwards=st.booleans(),
     )
-    def read(self, realm: str, channel: str, **wanted: Any) -> None:
+    def read(self, realm: str, channel: str, **query: Any) -> None:
         """Check that both stores return the same page after trimming."""
         self.advance_clock(0)
         from_memory, from_sqlite = self.on_both(
-            lambda store, done: store.history.read(HistoryQuery(realm, channel, **wanted), done)
+            lambda store, done: store.history.read(HistoryQuery(realm, channel, **query), done)
         )
         assert _page(from_memory) == _page(from_sqlite)
 

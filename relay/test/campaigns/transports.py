@@ -97,8 +97,8 @@ def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:
 
 def chosen(names: str, node: NodeProcess, parser: ArgumentParser) -> list[Way]:
     """Add all listeners to ``node``, and return the transports in ``names``, a comma-separated list or ``all``."""
-    found = every_transport(node)
-    wanted = list(found) if names == "all" else names.split(",")
-    if unknown := [name for name in wanted if name not in found]:
-        parser.error(f"no transport {unknown[0]}; there are {', '.join(found)}")
-    return [found[name] for name in wanted]
+    available = every_transport(node)
+    selected = list(available) if names == "all" else names.split(",")
+    if unknown := [name for name in selected if name not in available]:
+        parser.error(f"no transport {unknown[0]}; there are {', '.join(available)}")
+    return [available[name] for name in selected]

@@ -85,7 +85,8 @@ class Upgrade(faults.Campaign):
         await self._check(scene)
 
     async def _restart(self, number: int, scene: Scene, *, upgrade: bool, snapshots: bool) -> None:
-        node, other = scene.cluster.nodes[number], scene.cluster.others(number)[0]
+        node = scene.cluster.nodes[number]
+        other = scene.cluster.others(number)[0]
         scene.strike(partial(node.signal, signal.SIGTERM))
         await scene.hold()
         await scene.stopped(node)
@@ -127,7 +128,8 @@ async def _write_ballast(node: FaultNode) -> None:
 
 def install(revision: str, folder: Path) -> str:
     """Install a revision of this repository into ``folder``, and return its interpreter."""
-    source, python = folder / "source", folder / "venv" / "bin" / "python"
+    source = folder / "source"
+    python = folder / "venv" / "bin" / "python"
     source.mkdir()
     run = partial(subprocess.run, check=True)
     archive = run(["git", "archive", revision], cwd=Path(relay.__file__).parents[1], stdout=subprocess.PIPE).stdout

@@ -44,14 +44,14 @@ def login(form: int) -> bytes:
 
 def units(form: int, rng: random.Random, count: int) -> list[bytes]:
     """Frames whose messages are mostly broken, and some that are broken themselves."""
-    found = []
+    frames = []
     for _ in range(count):
         data = FORMS[form].write(rng.choice(SEEDS))
         match rng.randrange(8):
             case 0:
-                found.append(frame(data))
+                frames.append(frame(data))
             case 1:
-                found.append(mutated(frame(data), rng))
+                frames.append(mutated(frame(data), rng))
             case _:
-                found.append(frame(mutated(data, rng)))
-    return found
+                frames.append(frame(mutated(data, rng)))
+    return frames

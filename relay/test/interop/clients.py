@@ -62,7 +62,7 @@ def script(
         str(BROWSER_MODULE.parent),
         node.websocket,
         ticket(),
-        *(each(node) for each in more),
+        *(argument(node) for argument in more),
     ]
 
 
@@ -140,11 +140,11 @@ ROWS: Final = (
 def run_row(row: Row, node: NodeProcess) -> str:
     """Run a row's program. Return "" if it passed, and otherwise its last lines of output."""
     try:
-        done = subprocess.run(row.command(node), capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        result = subprocess.run(row.command(node), capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
     except subprocess.TimeoutExpired:
         return f"not done after {PROGRAM_S} s"
-    lines = done.stdout.strip().splitlines()
-    return "" if lines[-1:] == ["ok"] else "\n".join([*lines, *done.stderr.strip().splitlines()][-LINES_SHOWN:])
+    lines = result.stdout.strip().splitlines()
+    return "" if lines[-1:] == ["ok"] else "\n".join([*lines, *result.stderr.strip().splitlines()][-LINES_SHOWN:])
 
 
 def outcomes() -> Iterator[tuple[Row, str]]:

@@ -56,7 +56,7 @@ def run(command: str, port: int, folder: str, *more: str) -> dict[str, Any]:
     """Run the Go program and return its JSON output, or raise ``RuntimeError`` with its error."""
     compiler = go()
     assert compiler is not None
-    said = subprocess.run(
+    result = subprocess.run(
         [
             str(build(compiler, "quic")),
             command,
@@ -69,30 +69,30 @@ def run(command: str, port: int, folder: str, *more: str) -> dict[str, Any]:
         text=True,
         timeout=TIMEOUT_S * 2,
     )
-    if not said.stdout:
-        raise RuntimeError(said.stderr.strip())
-    found: dict[str, Any] = json.loads(said.stdout)
-    return found
+    if not result.stdout:
+        raise RuntimeError(result.stderr.strip())
+    report: dict[str, Any] = json.loads(result.stdout)
+    return report
 
 
 def run_row(row: Row, port: int, folder: str, total: int) -> tuple[str, bool]:
     """Run a row, and return a summary and whether it passed."""
     if row.command == "echo":
-        found = run("echo", port, folder, f"-bytes={total}")
-        return f"{found['bytes']} bytes", found["equal"]
+        report = run("echo", port, folder, f"-bytes={total}")
+        return f"{report['bytes']} bytes", report["equal"]
     if row.command == "apart":
-        found = run(
+        report = run(
             "apart", port, folder, f"-alone={ALONE.hex()}", f"-loose={LOOSE.hex()}", f"-count={COUNT}", "-within=20s"
         )
-        said = f"{found['streams']} and {found['datagrams']} of {COUNT}"
-        return said, found["streams"] == COUNT and found["datagrams"] >= DATAGRAMS_MIN
+        summary = f"{report['streams']} and {report['datagrams']} of {COUNT}"
+        return summary, report["streams"] == COUNT and report["datagrams"] >= DATAGRAMS_MIN
     if row.command == "early":
-        found = run("early", port, folder, "-count=10")
-        return f"{found['early']} of 10 early", found["early"] == 10
+        report = run("early", port, folder, "-count=10")
+        return f"{report['early']} of 10 early", report["early"] == 10
     hello = handshake.Hello(user="gopher", client="quic-go", features=("resume",))
     first = kinds.PREFACE + encode_stream(handshake.write(kinds.HELLO, hello))
-    found = run("node", port, folder, f"-first={first.hex()}")
-    messages = BinaryDecoder(65_536).receive(bytes.fromhex(found["got"]))
+    report = run("node", port, folder, f"-first={first.hex()}")
+    messages = BinaryDecoder(65_536).receive(bytes.fromhex(report["got"]))
     return ", ".join(kinds.KINDS[message.kind] for message in messages), messages[0].kind == kinds.WELCOME
 
 
@@ -114,10 +114,10 @@ def with_node(row: Row, total: int) -> tuple[str, bool]:
 
 
 @contextlib.contextmanager
-def our_server(folder: str, wanted: list[dict[str, Any]], **options: Any) -> Iterator[tuple[int, list[int]]]:
+def our_server(folder: str, specs: list[dict[str, Any]], **options: Any) -> Iterator[tuple[int, list[int]]]:
     """Run ``quic_peer`` during a ``with`` block, and yield its process ID and ports."""
     with process(
-        [sys.executable, "-m", "relay.test.interop.peers.quic_peer", folder, json.dumps(wanted)], **options
+        [sys.executable, "-m", "relay.test.interop.peers.quic_peer", folder, json.dumps(specs)], **options
     ) as server:
         assert server.stdout is not None
         yield server.pid, json.loads(server.stdout.readline())
@@ -126,8 +126,8 @@ def our_server(folder: str, wanted: list[dict[str, Any]], **options: Any) -> Ite
 def outcomes(total: int) -> Iterator[tuple[Row, str, bool]]:
     """Yield each row with its summary and whether it passed. Requires Go."""
     served = [row for row in ROWS if not row.node]
-    wanted = [{"serve": row.serve, "settings": row.settings} for row in served]
-    with tempfile.TemporaryDirectory() as folder, our_server(folder, wanted) as (_, ports):
+    specs = [{"serve": row.serve, "settings": row.settings} for row in served]
+    with tempfile.TemporaryDirectory() as folder, our_server(folder, specs) as (_, ports):
         for row, port in zip(served, ports, strict=True):
             yield row, *_caught(run_row, row, port, folder, total)
     for row in ROWS:
@@ -135,10 +135,10 @@ def outcomes(total: int) -> Iterator[tuple[Row, str, bool]]:
             yield row, *_caught(with_node, row, total)
 
 
-def _caught(made: Any, *arguments: Any) -> tuple[str, bool]:
+def _caught(function: Any, *arguments: Any) -> tuple[str, bool]:
     try:
-        said, passed = made(*arguments)
-        return said, passed
+        summary, passed = function(*arguments)
+        return summary, passed
     except RuntimeError as error:
         return str(error), False
 
@@ -150,8 +150,8 @@ def table(total: int) -> int:
         return 1
     wrong = 0
     print(f"{'peer':8} {'direction':9} {'what':40} {'came to':24} right")
-    for row, said, passed in outcomes(total):
-        print(f"{'quic-go':8} {'to us':9} {row.what:40} {said:24} {'yes' if passed else 'NO'}", flush=True)
+    for row, summary, passed in outcomes(total):
+        print(f"{'quic-go':8} {'to us':9} {row.what:40} {summary:24} {'yes' if passed else 'NO'}", flush=True)
         wrong += not passed
     print(f"{len(ROWS)} rows, {wrong} not right")
     return 1 if wrong else 0

@@ -85,16 +85,16 @@ class Row:
         key = None if self.cipher in ("null", "none") else f"hex:{KEY}"
         if self.peer == "kcptun":
             key = PASSWORD
-        found = {"cipher": self.cipher, "error_correction": self.fec}
-        return found | ({"key": key} if key else {})
+        settings = {"cipher": self.cipher, "error_correction": self.fec}
+        return settings | ({"key": key} if key else {})
 
 
 def rows_of_kcp_go(gcm: bool) -> list[Row]:
-    ciphers = [each for each in CIPHERS if gcm or not each.endswith("gcm")]
+    ciphers = [cipher for cipher in CIPHERS if gcm or not cipher.endswith("gcm")]
     best = ciphers[-1]
-    found = [Row("kcp-go", to_us, cipher) for cipher in ciphers for to_us in (True, False)]
+    rows = [Row("kcp-go", to_us, cipher) for cipher in ciphers for to_us in (True, False)]
     for to_us in (True, False):
-        found += [
+        rows += [
             Row("kcp-go", to_us, "null", loss=5),
             Row("kcp-go", to_us, "null", "10/3", loss=5),
             Row("kcp-go", to_us, best, "2/1", loss=10),
@@ -102,7 +102,7 @@ def rows_of_kcp_go(gcm: bool) -> list[Row]:
             Row("kcp-go", to_us, best, smux=2),
             Row("kcp-go", to_us, best, "10/3", smux=2, loss=5),
         ]
-    return found
+    return rows
 
 
 def rows_of_kcptun() -> list[Row]:
@@ -126,10 +126,10 @@ def go() -> str | None:
 
 
 def go_version(compiler: str) -> tuple[int, int]:
-    said = subprocess.run([compiler, "version"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"go(\d+)\.(\d+)", said)
-    assert found is not None, said
-    return int(found[1]), int(found[2])
+    output = subprocess.run([compiler, "version"], capture_output=True, text=True, check=True).stdout
+    match = re.search(r"go(\d+)\.(\d+)", output)
+    assert match is not None, output
+    return int(match[1]), int(match[2])
 
 
 def build(compiler: str, name: str = "kcp") -> Path:
@@ -139,7 +139,7 @@ def build(compiler: str, name: str = "kcp") -> Path:
         source = BENCH / name
     binary = BENCH / ".build" / name
     sources = [*source.glob("*.go"), *source.glob("*.mod")]
-    if not binary.exists() or any(each.stat().st_mtime > binary.stat().st_mtime for each in sources):
+    if not binary.exists() or any(file.stat().st_mtime > binary.stat().st_mtime for file in sources):
         binary.parent.mkdir(exist_ok=True)
         old = ["-modfile=old.mod"] if go_version(compiler) < GO_GCM and (source / "old.mod").exists() else []
         subprocess.run([compiler, "build", *old, "-o", str(binary), "."], cwd=source, check=True)
@@ -149,20 +149,20 @@ def build(compiler: str, name: str = "kcp") -> Path:
 @contextlib.contextmanager
 def process(command: list[str], **options: Any) -> Iterator[subprocess.Popen[str]]:
     """Run a process during a ``with`` block, keeping its standard input open."""
-    made = subprocess.Popen(
+    child = subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, **options
     )
     try:
-        yield made
+        yield child
     finally:
-        made.kill()
-        made.communicate()
+        child.kill()
+        child.communicate()
 
 
 @contextlib.contextmanager
-def our_servers(wanted: list[dict[str, Any]]) -> Iterator[list[int]]:
+def our_servers(specs: list[dict[str, Any]]) -> Iterator[list[int]]:
     """Run relay's servers in a child process, and yield their ports."""
-    with process([sys.executable, "-m", "relay.test.interop.peers.kcp_peer", json.dumps(wanted)]) as served:
+    with process([sys.executable, "-m", "relay.test.interop.peers.kcp_peer", json.dumps(specs)]) as served:
         assert served.stdout is not None
         yield json.loads(served.stdout.readline())
 
@@ -194,8 +194,8 @@ def with_kcp_go(row: Row, total: int, port: int) -> bool:
     """Run a row. ``port`` is relay's server, if the peer is the client."""
     if row.to_us:
         command = [str(BINARY), "echo", f"-peer=127.0.0.1:{port}", f"-bytes={total}", *go_flags(row)]
-        said = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S * 2)
-        return bool(said.stdout) and bool(json.loads(said.stdout)["equal"])
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S * 2)
+        return bool(result.stdout) and bool(json.loads(result.stdout)["equal"])
     with process([str(BINARY), "serve", *go_flags(row)]) as served:
         assert served.stdout is not None
         place = served.stdout.readline().split()[-1]
@@ -253,11 +253,11 @@ def tcp_client(port: int, total: int) -> bool:
     with socket.create_connection(("127.0.0.1", port), timeout=TIMEOUT_S) as connection:
         sender = threading.Thread(target=connection.sendall, args=(sent,), daemon=True)
         sender.start()
-        got = bytearray()
+        received = bytearray()
         with contextlib.suppress(TimeoutError):
-            while len(got) < total and (data := connection.recv(65536)):
-                got += data
-    return got == sent
+            while len(received) < total and (data := connection.recv(65536)):
+                received += data
+    return received == sent
 
 
 def wait_for_tcp(port: int, served: subprocess.Popen[str]) -> None:

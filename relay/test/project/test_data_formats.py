@@ -162,16 +162,16 @@ class FixtureCase(SynchronousTestCase):
 
     async def check_history(self, ann: Client, eve: Client) -> None:
         """All publications are intact, including one that was only in the log. Trimmed ones stay gone."""
-        found = await ann.history("rooms.blue")
+        page = await ann.history("rooms.blue")
         values = ["first", {"n": 2, "ü": [True, None]}, b"\x00\xff" * 40, "once", "before the crash"]
-        self.assertEqual([each.value for each in found.events], values)
-        self.assertEqual([found.events[-1].offset, found.epoch], self.written["last"])
-        first = found.events[0]
+        self.assertEqual([event.value for event in page.events], values)
+        self.assertEqual([page.events[-1].offset, page.epoch], self.written["last"])
+        first = page.events[0]
         self.assertEqual((first.sender_user, first.metadata), ("ann", {"trace": "7"}))
         self.assertEqual(first.fields["tags"], {"lang": "en"})
         short = await ann.history("short")
-        self.assertEqual([(each.offset, each.value) for each in short.events], [(5, "4"), (6, "5"), (7, "6")])
-        self.assertEqual([each.value for each in (await ann.history("jobs.dead")).events], ["job 2"])
+        self.assertEqual([(event.offset, event.value) for event in short.events], [(5, "4"), (6, "5"), (7, "6")])
+        self.assertEqual([event.value for event in (await ann.history("jobs.dead")).events], ["job 2"])
         (other,) = (await eve.history("rooms.blue")).events
         self.assertEqual((other.value, [other.offset, other.epoch]), ("another realm", self.written["tenant"]))
 
@@ -222,7 +222,9 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual(again.offset, self.written["queues"]["inbox"])
         self.assertEqual((await ann.queue("$inbox", "info"))["waiting"], 1)
         delivery = await anext(aiter(ann.consume("$inbox", ack="explicit")))
-        self.assertEqual((delivery.name, delivery.value, delivery.sender_user), ("hello", "to ann", "bob"))
+        self.assertEqual(delivery.name, "hello")
+        self.assertEqual(delivery.value, "to ann")
+        self.assertEqual(delivery.sender_user, "bob")
         await delivery.ack()
 
     async def check_cluster(self, ann: Client, voters: list[int]) -> None:
@@ -233,7 +235,8 @@ class FixtureCase(SynchronousTestCase):
             return answer
 
         was = self.written["cluster"]
-        now, recorded = await ask("range", prefix=""), was["pairs"]
+        now = await ask("range", prefix="")
+        recorded = was["pairs"]
         self.assertEqual(now["pairs"], [pair for pair in recorded["pairs"] if not is_internal(pair["key"])])
         # The only writes since the recording created internal keys, such as the one for the revoked token.
         status = await ask("status")
@@ -255,24 +258,34 @@ class FixtureCase(SynchronousTestCase):
         node = self.nodes[-1]
         with mqtt(node, "sleeper", clean=False) as sleeper, busy_client(node) as busy, mqtt(node, "new") as new:
             self.assertEqual((sleeper.session_present, busy.session_present), (True, True))
-            first, second = sleeper.receive(), sleeper.receive()
-            self.assertEqual((first.topic, first.payload, first.qos), ("sensors/a", b"at least once", 1))
-            self.assertEqual((second.topic, second.payload, second.qos), ("sensors/b", b"exactly once", 2))
+            first = sleeper.receive()
+            second = sleeper.receive()
+            self.assertEqual(first.topic, "sensors/a")
+            self.assertEqual(first.payload, b"at least once")
+            self.assertEqual(first.qos, 1)
+            self.assertEqual(second.topic, "sensors/b")
+            self.assertEqual(second.payload, b"exactly once")
+            self.assertEqual(second.qos, 2)
             sleeper.send(ack(PUBACK, first.id))
             self.assertEqual(sleeper.request(ack(PUBREC, second.id))[:2], (PUBREL, second.id))
             sleeper.send(ack(PUBCOMP, second.id))
             resent = busy.receive()
-            self.assertEqual((resent.payload, resent.again, resent.id), (b"in flight", True, self.written["packet_id"]))
+            self.assertEqual(resent.payload, b"in flight")
+            self.assertEqual(resent.again, True)
+            self.assertEqual(resent.id, self.written["packet_id"])
             for subscriber, topic in ((sleeper, "sensors/c"), (busy, "orders/8")):
                 self.assertEqual(new.request(publish(topic, b"new", 1, 1))[0], PUBACK)
                 self.assertEqual(subscriber.receive().topic, topic)
             self.assertEqual(new.request(subscribe(2, "status/#")), (SUBACK, 2, 0))
             retained = new.receive()
-            self.assertEqual((retained.topic, retained.payload, retained.retain), ("status/door", b"open", True))
+            self.assertEqual(retained.topic, "status/door")
+            self.assertEqual(retained.payload, b"open")
+            self.assertEqual(retained.retain, True)
 
     async def check_other_files(self) -> None:
         """The stored file, the revoked token and the reverse proxy's table are there."""
-        url, inbox = self.nodes[0].tcp, self.folder / "inbox"
+        url = self.nodes[0].tcp
+        inbox = self.folder / "inbox"
         inbox.mkdir()
         async with (
             await aio.connect(url, user="ann", password=PASSWORD) as ann,
@@ -295,11 +308,12 @@ class SingleNodeChecks:
 
     def test_every_row_is_unchanged(self) -> None:
         data = str(self.folder / "data")
-        found = dump(self.folder / "data")
-        self.assertEqual(len(found), len(self.written["rows"]))
-        for was, now in zip(self.written["rows"], found, strict=True):
+        rows = dump(self.folder / "data")
+        self.assertEqual(len(rows), len(self.written["rows"]))
+        for was, now in zip(self.written["rows"], rows, strict=True):
             self.assertEqual({key: now.get(key) for key in was}, was)
-        report, before = json.loads(relay("store", "check", data, "--json")), self.written["check"]
+        report = json.loads(relay("store", "check", data, "--json"))
+        before = self.written["check"]
         counts = ("sound", "realms", "channels", "publications", "queues", "messages", "dead", "keys", "users")
         self.assertEqual({key: report[key] for key in counts}, {key: before[key] for key in counts})
 
@@ -314,20 +328,23 @@ class SingleNodeChecks:
         """The node still has its key, and a client that pinned it still accepts it."""
         key = json.loads(relay("key", "show", "--data", str(self.folder / "data"), "--json"))
         self.assertEqual(key, self.written["identity"])
-        known = self.folder / "relay" / "known_keys.json"
-        text = known.read_text().replace(str(self.written["sealed"]), str(self.secure_port))  # it listens there now
+        known_keys = self.folder / "relay" / "known_keys.json"
+        text = known_keys.read_text().replace(
+            str(self.written["sealed"]), str(self.secure_port)
+        )  # it listens there now
         self.assertIn(key["fingerprint"], text)
-        known.write_text(text)
+        known_keys.write_text(text)
         meet(self.secure_port, self.folder)
-        self.assertEqual(known.read_text(), text)
-        known.write_text(text.replace("SHA256:", "SHA256:A"))
+        self.assertEqual(known_keys.read_text(), text)
+        known_keys.write_text(text.replace("SHA256:", "SHA256:A"))
         self.assertRaises(subprocess.CalledProcessError, meet, self.secure_port, self.folder)
 
 
 class Format1Tests(SingleNodeChecks, FixtureCase):
     """A cluster of one node, written by version 0.1."""
 
-    archive, record = DATA / "format1" / "node.tar.xz", DATA / "format1" / "written.json"
+    archive = DATA / "format1" / "node.tar.xz"
+    record = DATA / "format1" / "written.json"
     keys_have_digests = False
 
     def test_write_ahead_log_is_intact(self) -> None:
@@ -336,7 +353,8 @@ class Format1Tests(SingleNodeChecks, FixtureCase):
         self.assertGreater(report["records"], 10)
 
     def test_node_has_all_data(self) -> None:
-        config, port = self.configuration(), free_port()
+        config = self.configuration()
+        port = free_port()
         config["cluster"]["listen"] = f"tcp:{port}:interface=127.0.0.1"
         config["cluster"]["peers"][0]["address"] = f"tcp:127.0.0.1:{port}"
         self.start_node(config)
@@ -348,7 +366,8 @@ class Format1Tests(SingleNodeChecks, FixtureCase):
 class Format2NodeTests(SingleNodeChecks, FixtureCase):
     """A node without a cluster, written by version 0.2."""
 
-    archive, record = DATA / "format2" / "node.tar.xz", DATA / "format2" / "written.json"
+    archive = DATA / "format2" / "node.tar.xz"
+    record = DATA / "format2" / "written.json"
 
     def test_node_has_all_data(self) -> None:
         self.start_node(self.configuration())
@@ -362,7 +381,8 @@ class Format2NodeTests(SingleNodeChecks, FixtureCase):
 class Format2ClusterTests(FixtureCase):
     """A cluster of three nodes, written by version 0.2."""
 
-    archive, record = DATA / "format2" / "cluster.tar.xz", DATA / "format2" / "cluster.json"
+    archive = DATA / "format2" / "cluster.tar.xz"
+    record = DATA / "format2" / "cluster.json"
 
     def test_cluster_has_all_data(self) -> None:
         rows = dump(self.folder / "n1") + dump(self.folder / "n3")  # Each node queues its own webhook events.

@@ -49,9 +49,9 @@ class DeployCase(SynchronousTestCase):
         self.secrets = dict(line.split("=", 1) for line in self.secrets_file.read_text().splitlines())
 
     def output(self, *command):
-        done = subprocess.run(command, capture_output=True, text=True, timeout=120)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        return done.stdout
+        result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        return result.stdout
 
     def checked(self, text, environment):
         """Check a container's configuration as ``relay config check`` does, and return it."""
@@ -67,7 +67,7 @@ class DeployCase(SynchronousTestCase):
 
 
 def ports_of(config):
-    return {int(each.address.removeprefix("tcp:")) for each in config.listeners}
+    return {int(listener.address.removeprefix("tcp:")) for listener in config.listeners}
 
 
 class DockerTests(DeployCase):
@@ -79,11 +79,11 @@ class DockerTests(DeployCase):
 
     def config_of(self, service):
         """Return the configuration that a service's container would load."""
-        (mount,) = [each for each in service["volumes"] if each["target"] == CONFIG_PATH]
+        (mount,) = [volume for volume in service["volumes"] if volume["target"] == CONFIG_PATH]
         environment = {name: value.replace("$$", "$") for name, value in service["environment"].items()}
         config = self.checked((DOCKER / Path(mount["source"]).name).read_text(), environment)
-        self.assertEqual({each["target"] for each in service["ports"]}, ports_of(config))
-        self.assertEqual({each["host_ip"] for each in service["ports"]}, {"127.0.0.1"})
+        self.assertEqual({port["target"] for port in service["ports"]}, ports_of(config))
+        self.assertEqual({port["host_ip"] for port in service["ports"]}, {"127.0.0.1"})
         self.assertTrue((ROOT / service["build"]["dockerfile"]).is_file())
         return config
 
@@ -105,8 +105,10 @@ class DockerTests(DeployCase):
             addresses = {peer.node: peer.address for peer in cluster.peers}
             self.assertEqual((len(addresses), addresses[cluster.node]), (3, f"tcp:{name}:7400"))
             self.assertEqual((cluster.listen, str(cluster.secret)), ("tcp:7400", self.secrets["CLUSTER_SECRET"]))
-        volumes = {each["source"] for one in services.values() for each in one["volumes"] if each["type"] == "volume"}
-        published = {each["published"] for one in services.values() for each in one["ports"]}
+        volumes = {
+            volume["source"] for one in services.values() for volume in one["volumes"] if volume["type"] == "volume"
+        }
+        published = {port["published"] for one in services.values() for port in one["ports"]}
         self.assertEqual((len(volumes), len(published)), (3, 9))
 
     def test_image_starts_node_with_banner(self):
@@ -130,7 +132,7 @@ class DockerTests(DeployCase):
     def test_build_context_is_an_allowlist(self):
         first, *rules = re.findall(r"^[^#\n].*", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
         self.assertEqual(first, "*")
-        self.assertEqual([each for each in rules if each.startswith("!") and not (ROOT / each[1:]).exists()], [])
+        self.assertEqual([rule for rule in rules if rule.startswith("!") and not (ROOT / rule[1:]).exists()], [])
 
 
 class ChartCase(DeployCase):
@@ -144,9 +146,13 @@ class ChartCase(DeployCase):
 
     def render(self, **values):
         """Return the chart's objects by kind and name."""
-        done = self.helm("template", "relay", **values)
-        self.assertEqual(done.returncode, 0, done.stderr)
-        return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(done.stdout) if each}
+        result = self.helm("template", "relay", **values)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return {
+            (manifest["kind"], manifest["metadata"]["name"]): manifest
+            for manifest in yaml.safe_load_all(result.stdout)
+            if manifest
+        }
 
     def pods(self, objects):
         """Return each pod's DNS name, with its container and environment, as Kubernetes would derive them."""
@@ -157,8 +163,8 @@ class ChartCase(DeployCase):
         for ordinal in range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"]):
             fields = {"metadata.labels['apps.kubernetes.io/pod-index']": str(ordinal)}
             environment = {name: b64decode(value).decode() for name, value in secret.items()}
-            for each in container["env"] or ():
-                environment[each["name"]] = fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            for variable in container["env"] or ():
+                environment[variable["name"]] = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             pods[f"relay-{ordinal}.{spec['serviceName']}.{NAMESPACE}.svc"] = container, environment
         return pods
 
@@ -169,8 +175,8 @@ def config_text(objects):
 
 class ChartTests(ChartCase):
     def test_chart_passes_helm_lint(self):
-        done = self.helm("lint", "--strict")
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        result = self.helm("lint", "--strict")
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
     def test_default_image_tag_is_the_version(self):
         version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -187,7 +193,7 @@ class ChartTests(ChartCase):
             config = self.checked(config_text(objects), environment)
             addresses = {peer.node: peer.address for peer in config.cluster.peers}
             self.assertEqual((len(addresses), addresses[config.cluster.node]), (5, f"tcp:{host}:7400"))
-            self.assertEqual({each["containerPort"] for each in container["ports"]}, ports_of(config) | {7400})
+            self.assertEqual({port["containerPort"] for port in container["ports"]}, ports_of(config) | {7400})
             self.assertGreater(spec["minReadySeconds"], config.cluster.unready_after_s)
 
     def test_single_node_with_values_from_the_manual(self):
@@ -215,9 +221,9 @@ class ChartTests(ChartCase):
             ({"replicas": 2}, "replicas"),
             ({"config": {"listeners": []}}, "config.listeners is set by the chart"),
         ):
-            done = self.helm("template", "relay", **values)
-            self.assertNotEqual(done.returncode, 0, values)
-            self.assertIn(message, done.stderr)
+            result = self.helm("template", "relay", **values)
+            self.assertNotEqual(result.returncode, 0, values)
+            self.assertIn(message, result.stderr)
 
 
 class ApiServerTests(ChartCase):
@@ -265,13 +271,17 @@ class RenderedClusterTests(ChartCase):
             text = re.sub(rf"tcp:{inside}$", f"tcp:{port}:interface=127.0.0.1", text, flags=re.MULTILINE)
         node.config = yaml.safe_load(text.replace("/var/lib/relay", str(node.folder)))
         node.environment = environment
-        node.inside = lambda _: [RELAY, *(each.replace(CONFIG_PATH, str(node.file)) for each in container["args"])]
+        node.inside = lambda _: [
+            RELAY,
+            *(argument.replace(CONFIG_PATH, str(node.file)) for argument in container["args"]),
+        ]
         return node
 
     def test_three_nodes_form_a_cluster(self):
         """The nodes pass their probes, and serve the back end, the operator and Prometheus."""
         objects = self.render(config={"timing": {"unready_s": 0, "drain_s": 0, "handover_s": 0.1}})
-        pods, text = self.pods(objects), config_text(objects)
+        pods = self.pods(objects)
+        text = config_text(objects)
         ports = {host: free_port() for host in pods}
         for host, port in ports.items():
             text = text.replace(f"{host}:7400", f"127.0.0.1:{port}")
@@ -280,8 +290,8 @@ class RenderedClusterTests(ChartCase):
             list(pool.map(NodeProcess.start, nodes))
 
         first, second, third = nodes
-        done = run_relay("cluster", "status", "--wait", "60", "--url", first.tcp, "--token", self.operator)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        result = run_relay("cluster", "status", "--wait", "60", "--url", first.tcp, "--token", self.operator)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
         for node, (container, _) in zip(nodes, pods.values(), strict=True):
             for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
                 request = container[probe]["httpGet"]
@@ -289,11 +299,11 @@ class RenderedClusterTests(ChartCase):
 
         backend, operator = ({"Authorization": f"Bearer {key}"} for key in (self.backend, self.operator))
         self.assertEqual(status_of(second.web, "/api/v1/publish/room.1", backend, b"replicated"), 200)
-        done = run_relay("subscribe", "room.1", "--last=1", "--count=1", "--url", third.tcp, "--token", self.operator)
-        self.assertIn("replicated", done.stdout, done.stderr)
-        done = run_relay("cluster", "backup", str(self.folder), "--url", third.tcp, "--token", self.operator)
-        self.assertEqual(done.returncode, 0, done.stderr)
+        result = run_relay("subscribe", "room.1", "--last=1", "--count=1", "--url", third.tcp, "--token", self.operator)
+        self.assertIn("replicated", result.stdout, result.stderr)
+        result = run_relay("cluster", "backup", str(self.folder), "--url", third.tcp, "--token", self.operator)
+        self.assertEqual(result.returncode, 0, result.stderr)
 
         remote = {"Host": "relay-1.relay-nodes:9080"}  # A request that does not name localhost is not local.
-        statuses = [status_of(first.admin, "/metrics", remote | each) for each in ({}, backend, operator)]
+        statuses = [status_of(first.admin, "/metrics", remote | headers) for headers in ({}, backend, operator)]
         self.assertEqual(statuses, [403, 403, 200])

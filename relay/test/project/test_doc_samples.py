@@ -73,9 +73,9 @@ class SampleCase(SynchronousTestCase):
 
     def samples_in(self, language: str, page: str = "") -> list[Sample]:
         """Return the samples in ``language``, from one page or from all."""
-        found = [each for each in self.all if each.language == language and each.place.startswith(page)]
-        self.assertGreater(len(found), 1)
-        return found
+        matching = [sample for sample in self.all if sample.language == language and sample.place.startswith(page)]
+        self.assertGreater(len(matching), 1)
+        return matching
 
 
 class WordTests(SampleCase):
@@ -86,12 +86,12 @@ class WordTests(SampleCase):
             for sample in self.samples_in("python"):
                 (Path(folder) / f"{identifier(sample.place)}.py").write_text(sample.code)
             command = [sys.executable, "-m", "ruff", "check", "--isolated", "--no-cache", "--select=E9,F821", folder]
-            found = subprocess.run(command, capture_output=True, text=True, check=False)
-        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
     def test_documented_imports_exist(self) -> None:
         """Everything that a page imports from relay exists, even if the import is part of a sentence."""
-        text = "\n".join(each.read_text("utf-8") for each in (ROOT / "README.md", *pages()))
+        text = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *pages()))
         lines = sorted(set(re.findall(r"from relay\.[\w.]+ import [\w, ]*\w", text)))
         self.assertGreater(len(lines), 5)
         subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True, capture_output=True)
@@ -105,7 +105,9 @@ class WordTests(SampleCase):
                 self.assertTrue(target.is_file(), (name, path))
                 if anchor:
                     headings = re.findall(r"^#+ (.*)", target.read_text("utf-8").lower(), re.MULTILINE)
-                    self.assertIn(anchor, [re.sub(r"[^\w -]", "", each).replace(" ", "-") for each in headings], name)
+                    self.assertIn(
+                        anchor, [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings], name
+                    )
 
     def test_plugin_samples_import(self) -> None:
         for sample in self.samples_in("python", "guides/plugins.md"):
@@ -126,8 +128,8 @@ class WordTests(SampleCase):
                     continue  # uses a third-party client
                 (Path(folder) / f"{identifier(sample.place)}.ts").write_text(code)
             command = ["node", str(compiler), *STRICT, *map(str, sorted(Path(folder).glob("*.ts")))]
-            found = subprocess.run(command, capture_output=True, text=True, check=False)
-        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
 
 class ReadmeTests(SampleCase):
@@ -138,16 +140,16 @@ class ReadmeTests(SampleCase):
         self.node = NodeProcess()
         self.addCleanup(self.node.close)
         ports = [f"--port=web={self.node.web}", f"--port=stream={self.node.stream}"]
-        self.node.inside = lambda command: [*(each for each in command if not each.startswith("--config=")), *ports]
+        self.node.inside = lambda command: [*(word for word in command if not word.startswith("--config=")), *ports]
         self.node.start()
 
     def output(self, language: str, program: str) -> list[str]:
         """Run the README's only sample in ``language`` with ``program -c``, and return the lines that it prints."""
-        (sample,) = (each for each in samples(ROOT / "README.md") if each.language == language)
+        (sample,) = (sample for sample in samples(ROOT / "README.md") if sample.language == language)
         command = [program, "-c", with_ports(sample.code, self.node)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-        self.assertEqual(done.returncode, 0, done.stderr)
-        return done.stdout.splitlines()
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stdout.splitlines()
 
     def test_shell_example_reads_its_message(self) -> None:
         require("curl")
@@ -219,7 +221,8 @@ class PageCase(SynchronousTestCase):
             process.wait()
             stdout.seek(0)
             stderr.seek(0)
-            output, errors = stdout.read(), stderr.read()
+            output = stdout.read()
+            errors = stderr.read()
         report = f"{sample.place} {'did not end' if status is None else 'ended'}, and printed:\n{output}{errors}"
         self.assertEqual((status, self.missing(sample, node, output + errors)), (0, []), report)
         return errors

@@ -56,8 +56,8 @@ class ExampleTestCase(SynchronousTestCase):
 
     def code(self, message: Message) -> int:
         self.assertEqual(message.kind, kinds.ERROR)
-        found: int = message.get(kinds.ERROR_CODE)
-        return found
+        code: int = message.get(kinds.ERROR_CODE)
+        return code
 
 
 class ChatModerationTests(ExampleTestCase):
@@ -95,8 +95,8 @@ class ChatModerationTests(ExampleTestCase):
         self.assertEqual(self.code(self.eve.answer(seq)), 1403)
         seq = self.root.send(kinds.PULL, "moderation.rooms.mute", {"user": "eve", "seconds": 0.0})
         self.assertGreater(self.body(self.root.answer(seq)), 0)
-        told = self.eve.take(kinds.PUSH)
-        self.assertEqual([(m.name, json.loads(m.body)) for m in told], [("muted", {"by": "root", "seconds": 0.0})])
+        pushes = self.eve.take(kinds.PUSH)
+        self.assertEqual([(m.name, json.loads(m.body)) for m in pushes], [("muted", {"by": "root", "seconds": 0.0})])
         self.assertEqual(self.code(self.publish(self.eve, {"text": "but"})), Refused.code)
         seq = self.root.send(kinds.PULL, "moderation.rooms.muted")
         self.assertEqual(self.body(self.root.answer(seq)), ["eve"])
@@ -127,14 +127,16 @@ class TokenEchoTests(ExampleTestCase):
 
     def test_echo_returns_body_codec_and_metadata(self):
         answer = self.ann.answer(self.pull("demo.say", b"\x00\x01", codec=99, metadata={"k": "v"}))
-        self.assertEqual((answer.body, answer.codec, answer.get(kinds.METADATA)), (b"\x00\x01", 99, {"k": "v"}))
+        self.assertEqual(answer.body, b"\x00\x01")
+        self.assertEqual(answer.codec, 99)
+        self.assertEqual(answer.get(kinds.METADATA), {"k": "v"})
 
     def test_service_calls_its_caller_back(self):
         seq = self.pull("demo.greet")
-        (asked,) = self.ann.take(kinds.PULL)
-        self.assertEqual(asked.name, "name?")
+        (call,) = self.ann.take(kinds.PULL)
+        self.assertEqual(call.name, "name?")
         self.assertEqual(self.ann.answer(self.pull("demo.say", b"x")).body, b"x")
-        self.ann.send(kinds.REPLY, "", b"Ann", codec=kinds.TEXT, seq=asked.seq)
+        self.ann.send(kinds.REPLY, "", b"Ann", codec=kinds.TEXT, seq=call.seq)
         self.assertEqual(self.body(self.ann.answer(seq)), "hello Ann")
 
     def test_caller_does_not_answer(self):

@@ -50,7 +50,8 @@ class Page(SynchronousTestCase):
         return json.loads(guest.take(kinds.EVENT)[-1].body)
 
     def test_arena_sample_works(self) -> None:
-        ann, bob = self.core.guest("ann", features=["resume"]), self.core.guest("bob")
+        ann = self.core.guest("ann", features=["resume"])
+        bob = self.core.guest("bob")
         ann.send(kinds.SUBSCRIBE, "arena.state")
         ann.take()
         self.core.pass_time(1)
@@ -58,25 +59,25 @@ class Page(SynchronousTestCase):
         bench = Bench().start()
         playing = Deferred.fromCoroutine(self.module.play(Client(bench)))
         self.successResultOf(playing)
-        (told,) = (each.message for each in bench.of(Send) if each.message.kind == kinds.PUSH)
-        bob.connection.receive(told)
+        (push,) = (effect.message for effect in bench.of(Send) if effect.message.kind == kinds.PUSH)
+        bob.connection.receive(push)
         self.core.pass_time(0.1)
         id_ = bob.connection.session.id
         self.assertEqual(self.latest_state(ann)[id_], [1, 0])
-        self.assertEqual([each for each in bob.got if each.kind != kinds.WELCOME], [])
+        self.assertEqual([message for message in bob.got if message.kind != kinds.WELCOME], [])
         bob.vanish()
         self.core.pass_time(0.1)
         self.assertNotIn(id_, self.latest_state(ann))
 
     def test_lost_connection_is_reported_before_session_ends(self) -> None:
-        told: list[str] = []
+        hooks_called: list[str] = []
         for name in ("session_lost", "session_resumed", "session_ended"):
-            setattr(self.core.hooks, name, lambda session, *_, name=name: told.append(name))
+            setattr(self.core.hooks, name, lambda session, *_, name=name: hooks_called.append(name))
         ann = self.core.guest("ann", features=["resume"])
         ann.vanish()
-        self.assertEqual(told, ["session_lost"])
+        self.assertEqual(hooks_called, ["session_lost"])
         self.core.pass_time(31)
-        self.assertEqual(told, ["session_lost", "session_ended"])
+        self.assertEqual(hooks_called, ["session_lost", "session_ended"])
 
     def test_history_sample_works(self) -> None:
         ann = self.core.guest("ann")
@@ -86,15 +87,17 @@ class Page(SynchronousTestCase):
         ann.take()
         lines = self.successResultOf(Deferred.fromCoroutine(self.module.look_back(self.core.node)))
         self.assertEqual(lines, [str(number) for number in range(11, 1, -1)])
-        self.assertEqual([each.body for each in ann.take(kinds.EVENT)], [b"12 lines so far"])
+        self.assertEqual([event.body for event in ann.take(kinds.EVENT)], [b"12 lines so far"])
         self.failureResultOf(self.core.node.history("arena.state"), Unsupported)
 
     def test_messaging_sample_works(self) -> None:
         ann = self.core.guest("ann")
         asking = Deferred.fromCoroutine(self.module.ask_name(self.core.node, ann.connection.session))
-        hint, asked = ann.take()
-        self.assertEqual((hint.kind, hint.body, hint.get(kinds.TTL_MS)), (kinds.PUSH, b"say your name", 5000))
-        ann.send(kinds.REPLY, "", b"Ann", seq=asked.seq, codec=kinds.TEXT)
+        hint, call = ann.take()
+        self.assertEqual(hint.kind, kinds.PUSH)
+        self.assertEqual(hint.body, b"say your name")
+        self.assertEqual(hint.get(kinds.TTL_MS), 5000)
+        ann.send(kinds.REPLY, "", b"Ann", seq=call.seq, codec=kinds.TEXT)
         self.assertEqual(self.successResultOf(asking), "Ann")
 
     def test_both_forms_of_publish(self) -> None:
@@ -102,7 +105,8 @@ class Page(SynchronousTestCase):
         ann = self.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "c")
         ann.take()
-        node, message = self.core.node, Message(kinds.PUBLISH, "c", b"1")
+        node = self.core.node
+        message = Message(kinds.PUBLISH, "c", b"1")
         for reached in (
             node.publish("default", message),
             node.publish(realm="default", message=message),
@@ -110,7 +114,7 @@ class Page(SynchronousTestCase):
             self.successResultOf(node.publish("c", b"1", realm="default")),
         ):
             self.assertEqual(reached, 1)
-        self.assertEqual([each.body for each in ann.take()], [b"1"] * 4)
+        self.assertEqual([event.body for event in ann.take()], [b"1"] * 4)
 
 
 class Client:

@@ -32,8 +32,8 @@ class InitTests(CopyCase):
         secrets = set()
         for name in ("one.yaml", "other.yaml"):
             file = self.folder / name
-            done = runner.invoke(cli, ["init", str(file)])
-            self.assertIn(f"relay token create ann --config={file}", done.stdout)
+            result = runner.invoke(cli, ["init", str(file)])
+            self.assertIn(f"relay token create ann --config={file}", result.stdout)
             self.assertEqual((examine(str(file), {})[0], file.stat().st_mode & 0o777), ([], 0o600))
             secrets.add(str(config_load.load(str(file), {}).auth.jwt[0].secret))
         self.assertEqual(len(secrets), 2)
@@ -57,20 +57,20 @@ class InitTests(CopyCase):
         in_use = OSError(errno.EADDRINUSE, "in use")
         self.patch(preflight, "_try", lambda listener, port: in_use if port == 8080 else None)
         file = str(self.folder / "relay.yaml")
-        done = CliRunner().invoke(cli, ["init", file])
-        self.assertIn("port 8080 is in use by another program; to use free ones, add --port 8081", done.stderr)
-        addresses = [each.address for each in config_load.load(file, {}).listeners]
-        self.assertEqual(addresses, [each.address for each in config_load.load(None, {}).listeners])
+        result = CliRunner().invoke(cli, ["init", file])
+        self.assertIn("port 8080 is in use by another program; to use free ones, add --port 8081", result.stderr)
+        addresses = [listener.address for listener in config_load.load(file, {}).listeners]
+        self.assertEqual(addresses, [listener.address for listener in config_load.load(None, {}).listeners])
 
     def test_token_has_only_requested_permission(self) -> None:
         file = str(self.folder / "relay.yaml")
         runner = CliRunner()
         runner.invoke(cli, ["init", file])
-        done = runner.invoke(cli, ["token", "--user", "ann", "--publish", "room.*", "--config", file])
-        self.assertEqual(done.exit_code, 0, done.output)
+        result = runner.invoke(cli, ["token", "--user", "ann", "--publish", "room.*", "--config", file])
+        self.assertEqual(result.exit_code, 0, result.output)
         import jwt
 
         secret = str(config_load.load(file, {}).auth.jwt[0].secret)
-        claims = jwt.decode(done.stdout.strip(), secret, ["HS256"])
+        claims = jwt.decode(result.stdout.strip(), secret, ["HS256"])
         self.assertEqual((claims["sub"], claims["permissions"]), ("ann", {"publish": ["room.*"]}))
         self.assertIn("--user is needed", runner.invoke(cli, ["token", "--call", "a"]).output)

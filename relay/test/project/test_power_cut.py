@@ -82,13 +82,13 @@ os.pwrite(f, b"B" * 1536, 512)
             content = self.contents()["a"]
             self.assertEqual(content[:512], b"A" * 512)
             sectors = [content[at : at + 512] for at in range(512, 2048, 512)]
-            self.assertTrue(all(each in (b"A" * 512, b"B" * 512) for each in sectors))
-            seen.add(tuple(each[:1] for each in sectors))
+            self.assertTrue(all(sector in (b"A" * 512, b"B" * 512) for sector in sectors))
+            seen.add(tuple(sector[:1] for sector in sectors))
         self.assertGreater(len(seen), 3)
 
     def test_sqlite_needs_sync_to_survive(self):
         """With ``synchronous=OFF``, commits are lost. This shows that the simulator can detect missing syncs."""
-        kept = {}
+        surviving = {}
         for level in ("FULL", "OFF"):
             shutil.rmtree(self.data)
             self.data.mkdir()
@@ -101,13 +101,13 @@ d.execute("BEGIN"); d.execute("INSERT INTO t VALUES (99)")
             power_cut.cut(self.log, self.data)
             try:
                 connection = sqlite3.connect(self.data / "x.db")
-                kept[level] = [row[0] for row in connection.execute("SELECT n FROM t")]
+                surviving[level] = [row[0] for row in connection.execute("SELECT n FROM t")]
             except sqlite3.DatabaseError:
-                kept[level] = []
+                surviving[level] = []
             finally:
                 connection.close()
-        self.assertEqual(kept["FULL"], list(range(20)))
-        self.assertLess(len(kept["OFF"]), 20)
+        self.assertEqual(surviving["FULL"], list(range(20)))
+        self.assertLess(len(surviving["OFF"]), 20)
 
     def test_shared_mapping_makes_cut_fail(self):
         """The simulator cannot track such writes, so it fails instead of passing wrongly."""

@@ -68,7 +68,8 @@ class Production(SynchronousTestCase):
 
     def test_node_behind_nginx_enforces_tokens(self) -> None:
         node = self.start_node()
-        port, plain = free_port(), free_port()
+        port = free_port()
+        plain = free_port()
         certificate, key = make_certificate(str(self.folder))
         live = "/etc/letsencrypt/live/relay.example.org"
         proxy = FrontProxy(
@@ -91,9 +92,11 @@ class Production(SynchronousTestCase):
         async def talk() -> None:
             async with await aio.connect(url, token=self.token("ann"), options=options) as ann:
                 room = await ann.subscribe("room.1", presence=True)
-                done = await ann.publish("room.1", "hello")
-                assert done is not None
-                self.assertEqual((done.offset, (await anext(room)).value, room.members[0].user), (1, "hello", "ann"))
+                published = await ann.publish("room.1", "hello")
+                assert published is not None
+                self.assertEqual(
+                    (published.offset, (await anext(room)).value, room.members[0].user), (1, "hello", "ann")
+                )
             for token, error in (("", Unauthenticated), (self.token("ann", "-1"), Expired)):
                 with self.assertRaises(error):
                     await aio.connect(url, token=token, options=options)
@@ -139,10 +142,10 @@ class Production(SynchronousTestCase):
 
     def relay(self, node, token, *arguments, fails_with=""):
         """Run a command against the node, check its outcome, and return its output."""
-        done = run_relay(*arguments, "--url", node.tcp, "--token", token)
-        self.assertEqual(done.returncode != 0, bool(fails_with), done.stderr)
-        self.assertIn(fails_with, done.stderr)
-        return done.stdout
+        result = run_relay(*arguments, "--url", node.tcp, "--token", token)
+        self.assertEqual(result.returncode != 0, bool(fails_with), result.stderr)
+        self.assertIn(fails_with, result.stderr)
+        return result.stdout
 
     def test_alerts_use_existing_metrics(self) -> None:
         node = self.start_node()
@@ -172,28 +175,32 @@ class Production(SynchronousTestCase):
         page = _metrics_text(node.start())
         exported = {line.split()[2] for line in page.splitlines() if line.startswith("# TYPE")}
         labels: dict[str, set[str]] = {}
-        for name, found in re.findall(r"^(\w+)\{(.*)\}", page, re.MULTILINE):
-            labels.setdefault(name, set()).update(re.findall(r'(\w+)="', found))
+        for name, label_text in re.findall(r"^(\w+)\{(.*)\}", page, re.MULTILINE):
+            labels.setdefault(name, set()).update(re.findall(r'(\w+)="', label_text))
         board = json.loads((MONITORING / "grafana.json").read_text())
-        panels = [inner for each in board["panels"] for inner in (each, *each.get("panels", ()))]
-        self.assertEqual(len({each["id"] for each in panels}), len(panels))
-        asked = [(each["title"], target["expr"]) for each in panels for target in each.get("targets", ())]
-        self.assertGreater(len(asked), 30)
-        for title, expression in asked:
+        panels = [inner for panel in board["panels"] for inner in (panel, *panel.get("panels", ()))]
+        self.assertEqual(len({panel["id"] for panel in panels}), len(panels))
+        queries = [(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", ())]
+        self.assertGreater(len(queries), 30)
+        for title, expression in queries:
             names = set(re.findall(r"\b(?:relay|process)_\w+", expression))
             self.assertEqual({name for name in names if name.removesuffix("_bucket") not in exported}, set(), title)
-            wanted = set(re.findall(r"(\w+)=", expression))
-            wanted.update(*(each.split(", ") for each in re.findall(r"by \((.*?)\)", expression)))
-            known = set().union(*(labels.get(name, wanted) for name in names)) | {"instance", "alertname", "alertstate"}
-            self.assertEqual(wanted - known, set(), title)
+            used_labels = set(re.findall(r"(\w+)=", expression))
+            used_labels.update(*(clause.split(", ") for clause in re.findall(r"by \((.*?)\)", expression)))
+            known_labels = set().union(*(labels.get(name, used_labels) for name in names)) | {
+                "instance",
+                "alertname",
+                "alertstate",
+            }
+            self.assertEqual(used_labels - known_labels, set(), title)
         rules = [
             {"record": f"panel:{number}", "expr": expression.replace("$__rate_interval", "1m")}
-            for number, (_, expression) in enumerate(asked)
+            for number, (_, expression) in enumerate(queries)
         ]
         file = self.folder / "rules.yaml"
         file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
-        done = subprocess.run([require("promtool"), "check", "rules", str(file)], capture_output=True, text=True)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        result = subprocess.run([require("promtool"), "check", "rules", str(file)], capture_output=True, text=True)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
     def test_promtool_accepts_rules_and_alerts_fire(self) -> None:
         promtool = require("promtool")
@@ -201,24 +208,24 @@ class Production(SynchronousTestCase):
             shutil.copy(MONITORING / name, self.folder)
         shutil.copy(DATA / "alerts_test.yaml", self.folder)
         for words in ("check rules alerts.yaml", "check config prometheus.yaml", "test rules alerts_test.yaml"):
-            done = subprocess.run([promtool, *words.split()], cwd=self.folder, capture_output=True, text=True)
-            self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+            result = subprocess.run([promtool, *words.split()], cwd=self.folder, capture_output=True, text=True)
+            self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
     def test_systemd_accepts_unit(self) -> None:
         analyze = require("systemd-analyze")
         text = (SYSTEMD / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
         unit = self.folder / "relay.service"
         unit.write_text(text.replace("User=relay", "User=root"))
-        done = subprocess.run([analyze, "verify", str(unit)], capture_output=True, text=True)
-        about = [line for line in done.stderr.splitlines() if "relay.service" in line]
-        self.assertEqual((done.returncode, about), (0, []))
+        result = subprocess.run([analyze, "verify", str(unit)], capture_output=True, text=True)
+        about = [line for line in result.stderr.splitlines() if "relay.service" in line]
+        self.assertEqual((result.returncode, about), (0, []))
 
     def test_documented_socket_is_writable_under_unit(self) -> None:
         """The manual puts Unix sockets in the unit's runtime directory, because the rest of /run is read-only."""
         (directory,) = re.findall(r"^RuntimeDirectory=(.*)", (SYSTEMD / "relay.service").read_text(), re.MULTILINE)
         for page in ("deployment/systemd.md", "integrations/transports.md"):
             sockets = re.findall(r"unix:(/run/[\w/.]+)", (DOCS / page).read_text())
-            self.assertEqual({Path(each).parent for each in sockets}, {Path("/run", directory)}, page)
+            self.assertEqual({Path(path).parent for path in sockets}, {Path("/run", directory)}, page)
 
     def test_logrotate_rules_rotate_log(self) -> None:
         logrotate = require("logrotate")

@@ -32,7 +32,7 @@ class ReferenceTests(SynchronousTestCase):
         """The monitoring guide mentions no metric that the collectors lack."""
         require("docs")
         page = (DOCS / "deployment/monitoring.md").read_text("utf-8")
-        known = metrics.families()
-        named = {re.sub(r"_(bucket|count|sum)$", "", each) for each in re.findall(r"\brelay_\w+", page)}
+        families = metrics.families()
+        named = {re.sub(r"_(bucket|count|sum)$", "", metric) for metric in re.findall(r"\brelay_\w+", page)}
         self.assertTrue(named)
-        self.assertEqual({each for each in named if not any(name.startswith(each) for name in known)}, set())
+        self.assertEqual({metric for metric in named if not any(name.startswith(metric) for name in families)}, set())

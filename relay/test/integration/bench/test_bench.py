@@ -56,7 +56,8 @@ class QuickBench(SynchronousTestCase):
 
     def test_cpu_cost_ratios_meet_targets(self):
         """Compares a push on relay's reactor with one on epoll, and a handler call with a server that only echoes."""
-        by_reactor, by_bare = [], []
+        by_reactor = []
+        by_bare = []
         with node("uv") as ours, node("epoll") as theirs, bare_echo("uv") as bare:
             for _ in range(ROUNDS):
                 (on_uv,) = loads("one-to-one", ours.addresses["tcp"], **ONE_TO_ONE)
@@ -84,17 +85,17 @@ class Generators(SynchronousTestCase):
                     small["seconds"] = 1.0  # the first response waits for a commit
                 for longer in (1, 10, 6):  # a busy host may deliver nothing in the shorter runs
                     small["seconds"] *= longer
-                    found = run_all(loads(name, server.addresses[transport], dialect=dialect, **small), server.pid)
-                    delivered = found.count or name == "idle"
+                    result = run_all(loads(name, server.addresses[transport], dialect=dialect, **small), server.pid)
+                    delivered = result.count or name == "idle"
                     if delivered:
                         break
-                self.assertTrue(delivered and not found.errors, (name, transport, dialect, found))
+                self.assertTrue(delivered and not result.errors, (name, transport, dialect, result))
 
     def test_compiled_generator_is_chosen_when_possible(self):
         compiled = ("tcp://h:1", "unix:///s", "ws://h/ws", "ws://h/socket.io/?EIO=4&transport=websocket")
         python = ("kcp://h:1", "quic://h:1", "tcp://h:1?key=abc", "unix:///s?prefer=1&key=abc")
-        self.assertEqual([generator.compiled_for(each) for each in compiled], [True] * 4)
-        self.assertEqual([generator.compiled_for(each) for each in python], [False] * 4)
+        self.assertEqual([generator.compiled_for(url) for url in compiled], [True] * 4)
+        self.assertEqual([generator.compiled_for(url) for url in python], [False] * 4)
 
     def test_python_generator_gives_same_result_format(self):
         self.patch(generator, "generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
@@ -123,9 +124,9 @@ class Generators(SynchronousTestCase):
             ]
             result = CliRunner().invoke(bench, ["echo", "--url", server.addresses["tcp"], *options])
         self.assertIsNone(result.exception, result.output)
-        found = json.loads(result.stdout.splitlines()[-1])
-        self.assertGreater(found["count"], 0)
-        self.assertEqual((found["errors"], found["load"]["connections"]), (0, 4))
+        report = json.loads(result.stdout.splitlines()[-1])
+        self.assertGreater(report["count"], 0)
+        self.assertEqual((report["errors"], report["load"]["connections"]), (0, 4))
         ElementTree.fromstring(Path(plot).read_text("utf-8"))
 
     def test_other_transports_use_client_library(self):
@@ -133,17 +134,17 @@ class Generators(SynchronousTestCase):
             options = ["--seconds", str(LONG_ENOUGH_S), "--warmup", "0.05", "--connections", "3", "--json"]
             result = CliRunner().invoke(bench, ["echo", "--transport", transport, *options])
             self.assertIsNone(result.exception, result.output)
-            found = json.loads(result.stdout.splitlines()[-1])
-            self.assertGreater(found["count"], 0)
-            self.assertEqual((found["errors"], found["generator"]), (0, "python"))
+            report = json.loads(result.stdout.splitlines()[-1])
+            self.assertGreater(report["count"], 0)
+            self.assertEqual((report["errors"], report["generator"]), (0, "python"))
         refused = CliRunner().invoke(bench, ["echo", "--url", "gopher://127.0.0.1:1"])
         self.assertIsInstance(refused.exception, ConfigError)
 
     def test_load_is_divided_among_processes(self):
-        found = loads("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
-        self.assertEqual([each.connections for each in found], [25] * 4)
-        self.assertEqual(sum(each.rate for each in found), 10.0)
-        self.assertEqual(len({each.user for each in found}), 4)
+        shares = loads("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
+        self.assertEqual([share.connections for share in shares], [25] * 4)
+        self.assertEqual(sum(share.rate for share in shares), 10.0)
+        self.assertEqual(len({share.user for share in shares}), 4)
 
 
 class Reached(SynchronousTestCase):
@@ -151,46 +152,48 @@ class Reached(SynchronousTestCase):
         """Run ``relay bench``, and return its figures by name."""
         result = CliRunner().invoke(bench, [*arguments, "--json"])
         self.assertIsNone(result.exception, result.output)
-        found = json.loads(result.stdout.splitlines()[-1])
-        self.assertEqual(found["workload"], arguments[0])
-        return {each["name"]: each for each in found["figures"]}
+        report = json.loads(result.stdout.splitlines()[-1])
+        self.assertEqual(report["workload"], arguments[0])
+        return {figure["name"]: figure for figure in report["figures"]}
 
     def test_history_cost_is_measured(self):
-        found = history.cost(1, True, 15)
-        self.assertGreater(found.kept_us, found.plain_us)
-        self.assertGreater(found.plain_us, 0)
+        cost = history.cost(1, True, 15)
+        self.assertGreater(cost.kept_us, cost.plain_us)
+        self.assertGreater(cost.plain_us, 0)
 
     def test_durable_publications_are_measured(self):
         require("go")
         self.patch(durable, "ROUND_S", 10.0)
         for name in ("MANY_S", "ONE_S", "BARE_S"):
             self.patch(durable, name, 0.4)
-        found = self.figures("durable", "--connections", "8", "--window", "40", "--seconds", "1")
-        ratio = found["durable publish, many publishers, rate relative to plain SQLite"]
-        self.assertEqual((len(ratio["beside"]["ratios"]), ratio["beside"]["errors"], ratio["least"]), (3, 0, 0.6))
+        figures = self.figures("durable", "--connections", "8", "--window", "40", "--seconds", "1")
+        ratio = figures["durable publish, many publishers, rate relative to plain SQLite"]
+        self.assertEqual(len(ratio["beside"]["ratios"]), 3)
+        self.assertEqual(ratio["beside"]["errors"], 0)
+        self.assertEqual(ratio["least"], 0.6)
         self.assertEqual(ratio["met"], ratio["value"] >= 0.6)
         for batch in ratio["beside"]["batches"]:
             self.assertTrue(1 <= batch <= 40, batch)
-        self.assertGreater(found["durable publish, one publisher, p50 relative to plain SQLite"]["value"], 0)
+        self.assertGreater(figures["durable publish, one publisher, p50 relative to plain SQLite"]["value"], 0)
 
     def test_stored_data_is_recovered(self):
         self.patch(recovery, "PUBLICATIONS", 700)
         self.patch(recovery, "QUEUES", 1500)
-        found = {**self.figures("recovery"), **self.figures("queues")}
+        figures = {**self.figures("recovery"), **self.figures("queues")}
         for name in ("recovery of 700 messages, memory", "recovery of 700 messages, durable", "resident memory"):
-            self.assertGreater(found[name]["value"], 0)
+            self.assertGreater(figures[name]["value"], 0)
 
     def test_api_publications_are_measured(self):
-        found = self.figures("api", "--seconds", "1")
-        self.assertEqual(len(found), 6)
-        for name, each in found.items():
-            self.assertGreater(each["value"], 0, name)
+        figures = self.figures("api", "--seconds", "1")
+        self.assertEqual(len(figures), 6)
+        for name, figure in figures.items():
+            self.assertGreater(figure["value"], 0, name)
 
     def test_dialect_echoes_are_measured(self):
         with dialects.serving("auto") as server:
             for _, *sides, size, _ in dialects.COMPARED:
-                for each in sides:
-                    self.assertGreater(dialects.cost_us(server, each, size, 2, 2, 0), 0)
+                for side in sides:
+                    self.assertGreater(dialects.cost_us(server, side, size, 2, 2, 0), 0)
 
     def test_targets_are_compared_in_right_direction(self):
         self.assertEqual([Measurement("", 2, "", most).met for most in (1, 2, None)], [False, True, None])
@@ -216,8 +219,8 @@ class Figures(SynchronousTestCase):
         histogram = Counter(python_load.bucket_ns(value) for value in values)
         rank = next(i for i in range(1, len(values) + 1) if i >= part * len(values))
         exact = sorted(values)[rank - 1]
-        found = percentile_us(histogram, part) * 1000
-        self.assertTrue(exact - 1 <= found <= exact * 65 / 64 + 2, (exact, found))
+        estimate = percentile_us(histogram, part) * 1000
+        self.assertTrue(exact - 1 <= estimate <= exact * 65 / 64 + 2, (exact, estimate))
 
     def test_chart_is_well_formed(self):
         for log in (False, True):
@@ -225,9 +228,9 @@ class Figures(SynchronousTestCase):
             root = ElementTree.fromstring(svg)
             circles = root.findall("{http://www.w3.org/2000/svg}circle")
             self.assertEqual(len(circles), 3)
-            for each in circles:
-                self.assertTrue(0 < float(each.attrib["cx"]) < 640 and 0 < float(each.attrib["cy"]) < 400)
-        self.assertEqual([short(each) for each in (0.5, 1500, 2e6)], ["0.5", "1.5k", "2M"])
+            for circle in circles:
+                self.assertTrue(0 < float(circle.attrib["cx"]) < 640 and 0 < float(circle.attrib["cy"]) < 400)
+        self.assertEqual([short(number) for number in (0.5, 1500, 2e6)], ["0.5", "1.5k", "2M"])
         with self.assertRaises(ValueError):
             chart("", "", "", {})
 

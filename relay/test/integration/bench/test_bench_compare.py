@@ -18,48 +18,50 @@ class CompareTests(SynchronousTestCase):
     def compare(self, *arguments):
         """Run the command, and return the finished process and the path of its JSON file."""
         path = Path(self.mktemp()).absolute()
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, CHECKOUT / "bench" / "compare", "--json", path, *arguments],
             env={**os.environ, "RELAY_BENCH_PYTHON": sys.executable},
             capture_output=True,
             text=True,
             timeout=300,
         )
-        return done, path
+        return result, path
 
     def test_rows_are_measured_despite_a_failure(self):
         """A row that fails is reported and sets the exit status. The others have a ratio for each round."""
         require("go", "procfs", "mosquitto")
         rows = "start-up,ack-stream,mqtt-qos1"
-        done, path = self.compare("--only", rows, "--rounds", "2", "--seconds", "0.3", "--baseline", "no-such-name")
+        result, path = self.compare("--only", rows, "--rounds", "2", "--seconds", "0.3", "--baseline", "no-such-name")
         results = json.loads(path.read_text())
-        self.assertEqual((done.returncode, list(results["failed"])), (1, ["start-up"]), done.stdout + done.stderr)
-        self.assertRegex(done.stdout, "start-up +FAILED: no-such-name is not a revision")
+        self.assertEqual((result.returncode, list(results["failed"])), (1, ["start-up"]), result.stdout + result.stderr)
+        self.assertRegex(result.stdout, "start-up +FAILED: no-such-name is not a revision")
 
         def costs(row, side):
-            return [each["server_cpu_s"] / each["count"] for each in row["details"][side]]
+            return [run["server_cpu_s"] / run["count"] for run in row["details"][side]]
 
         mqtt, ack = results["rows"]
-        self.assertEqual((mqtt["name"], ack["name"], len(ack["values"])), ("mqtt-qos1", "ack-stream", 2))
+        self.assertEqual(mqtt["name"], "mqtt-qos1")
+        self.assertEqual(ack["name"], "ack-stream")
+        self.assertEqual(len(ack["values"]), 2)
         # Against a peer, a higher figure is better. Against the plain case, a lower one is.
         for row, over, under in ((mqtt, "baseline", "relay"), (ack, "relay", "baseline")):
             for value, numerator, denominator in zip(row["values"], costs(row, over), costs(row, under), strict=True):
                 self.assertAlmostEqual(value, numerator / denominator)
         self.assertEqual(mqtt["verdict"] == "missed", mqtt["median"] < 1)
         self.assertEqual(ack["verdict"] == "missed", ack["median"] > 2)
-        self.assertEqual({each["acknowledged"] > 0 for each in ack["details"]["relay"]}, {True})
-        self.assertEqual({each["acknowledged"] for each in ack["details"]["baseline"]}, {0})
+        self.assertEqual({run["acknowledged"] > 0 for run in ack["details"]["relay"]}, {True})
+        self.assertEqual({run["acknowledged"] for run in ack["details"]["baseline"]}, {0})
 
     def test_production_profile_is_measured(self):
         """Calls over wss, with tokens and JSON, complete on both relay and nats-server."""
         require("go", "procfs")
-        done, path = self.compare("--only", "calls", "--rounds", "1", "--seconds", "0.3")
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        result, path = self.compare("--only", "calls", "--rounds", "1", "--seconds", "0.3")
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
         (row,) = json.loads(path.read_text())["rows"]
         self.assertEqual((row["target"]["must"], row["target"]["aim"]), (1.2, 2))
         self.assertGreater(row["median"], 0)
 
     def test_unknown_row_is_rejected(self):
-        done, _ = self.compare("--only", "stream,nonsense")
-        self.assertEqual(done.returncode, 2)
-        self.assertRegex(done.stderr, "unknown name nonsense; choose from production, .*fan-out")
+        result, _ = self.compare("--only", "stream,nonsense")
+        self.assertEqual(result.returncode, 2)
+        self.assertRegex(result.stderr, "unknown name nonsense; choose from production, .*fan-out")

@@ -18,8 +18,8 @@ class RaftBenchTests(SynchronousTestCase):
     def test_each_installed_cluster_is_measured(self):
         require("go")  # for the load generator
         words = ["raft", "--window=20", "--seconds=0.5", "--warmup=0.1", "--rounds=1", "--json"]
-        found = shutil.which
-        with patch.object(shutil, "which", lambda name, **more: None if "etcd" in name else found(name, **more)):
+        real_which = shutil.which
+        with patch.object(shutil, "which", lambda name, **more: None if "etcd" in name else real_which(name, **more)):
             result = CliRunner().invoke(bench, words, catch_exceptions=False)
         self.assertEqual(result.exit_code, 0, result.output)
         figures = json.loads(result.stdout)
@@ -35,6 +35,8 @@ class RaftBenchTests(SynchronousTestCase):
 
     def test_rounds_are_summarized_by_median(self):
         cell = {"p50_ms": 1.0, "p99_ms": 2.0, "cpu_us": 3.0, "generator_cpu_us": None, "errors": 0, "first_error": ""}
-        found = raft._median([{**cell, "rate": rate} for rate in (5.0, 1.0, 3.0)])
-        self.assertEqual((found["rate"], found["rate_min"], found["rate_max"]), (3.0, 1.0, 5.0))
-        self.assertIsNone(found["generator_cpu_us"])
+        summary = raft._median([{**cell, "rate": rate} for rate in (5.0, 1.0, 3.0)])
+        self.assertEqual(summary["rate"], 3.0)
+        self.assertEqual(summary["rate_min"], 1.0)
+        self.assertEqual(summary["rate_max"], 5.0)
+        self.assertIsNone(summary["generator_cpu_us"])

@@ -20,7 +20,7 @@ class Collector(BaseHTTPRequestHandler):
         self.server.keys.append(self.headers["x-key"])
         if len(self.server.keys) > 1:
             for scope in logs["scopeLogs"]:
-                self.server.texts += [each["body"]["stringValue"] for each in scope["logRecords"]]
+                self.server.texts += [record["body"]["stringValue"] for record in scope["logRecords"]]
         self.send_response(200 if len(self.server.keys) > 1 else 503)
         self.end_headers()
 
@@ -31,7 +31,8 @@ class Collector(BaseHTTPRequestHandler):
 class LogExportTests(SynchronousTestCase):
     def test_log_reaches_both_destinations_despite_interruptions(self):
         collector = ThreadingHTTPServer(("127.0.0.1", 0), Collector)
-        collector.keys, collector.texts = [], []
+        collector.keys = []
+        collector.texts = []
         threading.Thread(target=collector.serve_forever, args=(0.05,), daemon=True).start()
         self.addCleanup(collector.server_close)
         self.addCleanup(collector.shutdown)
@@ -45,7 +46,8 @@ class LogExportTests(SynchronousTestCase):
         node.start()
 
         def read_until(text):
-            connection, data = syslog.accept()[0], b""
+            connection = syslog.accept()[0]
+            data = b""
             with connection:
                 connection.settimeout(60)
                 while text not in data:
@@ -60,6 +62,6 @@ class LogExportTests(SynchronousTestCase):
         last = node.log.splitlines()[-1].partition(": ")[2]
         read_until(last.encode())
         self.assertEqual(set(collector.keys), {"k"})
-        lines = [each.partition(": ")[2] for each in node.log.splitlines() if each[:4].isdigit()]
-        first = next(index for index, each in enumerate(lines) if each.startswith("listening on"))
+        lines = [line.partition(": ")[2] for line in node.log.splitlines() if line[:4].isdigit()]
+        first = next(index for index, line in enumerate(lines) if line.startswith("listening on"))
         self.assertEqual(sorted(collector.texts), sorted(lines[first:]))

@@ -38,7 +38,7 @@ class CollectorTests(TestCase):
         pipeline = self.start_pipeline()
         self.record_spans(pipeline, 1000)
         # Ignore the threads that the collector starts for its requests.
-        (own,) = (each for each in set(threading.enumerate()) - before if "process_request" not in each.name)
+        (own,) = (thread for thread in set(threading.enumerate()) - before if "process_request" not in thread.name)
         await pipeline.close()
         self.assertEqual((len(self.server.spans), pipeline.counts), (1000, (1000, 0)))
         await until_twisted(reactor, lambda: not own.is_alive())
@@ -47,12 +47,12 @@ class CollectorTests(TestCase):
         self.patch(exporter, "END_S", WAIT_S)  # long enough for a slow host
         self.server.silent.set()
         pipeline = self.start_pipeline(spans_max=10)
-        said: list[str] = []
-        self.patch(pipeline, "_log", lambda name, text: said.append(name))
+        logged: list[str] = []
+        self.patch(pipeline, "_log", lambda name, text: logged.append(name))
         self.record_spans(pipeline, 10)
         await deferToThread(self.server.wait, lambda: self.server.requests == 1)
         self.record_spans(pipeline, 25)
-        self.assertEqual((pipeline.counts, set(said)), ((0, 15), {"full"}))
+        self.assertEqual((pipeline.counts, set(logged)), ((0, 15), {"full"}))
         self.server.silent.clear()
         self.server.ended.set()
         await pipeline.close()

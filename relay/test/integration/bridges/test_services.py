@@ -33,24 +33,26 @@ class Choice(SynchronousTestCase):
 
     def chosen(self, count: int, *instances: Instance) -> str:
         """Return the addresses chosen for ``count`` calls, joined into one string."""
-        known = InstanceBalancer("a", "north")
-        known.update(instances)
-        for each in known.known.values():
-            each.healthy = each.instance.address != "ill"
-        return "".join(found.instance.address for _ in range(count) if (found := known.choose()))
+        balancer = InstanceBalancer("a", "north")
+        balancer.update(instances)
+        for entry in balancer.known.values():
+            entry.healthy = entry.instance.address != "ill"
+        return "".join(choice.instance.address for _ in range(count) if (choice := balancer.choose()))
 
     def test_choices_follow_weights(self):
-        found = self.chosen(12, Instance("x", 3), Instance("y", 2), Instance("z"), Instance("0", 0))
-        self.assertEqual(Counter(found), {"x": 6, "y": 4, "z": 2})
-        self.assertNotIn("xxx", found)
+        choices = self.chosen(12, Instance("x", 3), Instance("y", 2), Instance("z"), Instance("0", 0))
+        self.assertEqual(Counter(choices), {"x": 6, "y": 4, "z": 2})
+        self.assertNotIn("xxx", choices)
 
     def test_nearest_healthy_instance_is_preferred(self):
         """The same zone comes first, then the same region.
 
         A zone with the same name in another region does not count.
         """
-        far, region = Instance("f", zone="a", region="south"), Instance("r", zone="b", region="north")
-        ill, drains = Instance("ill", zone="a"), Instance("d", zone="a", draining=True)
+        far = Instance("f", zone="a", region="south")
+        region = Instance("r", zone="b", region="north")
+        ill = Instance("ill", zone="a")
+        drains = Instance("d", zone="a", draining=True)
         self.assertEqual(self.chosen(2, far, region, Instance("z", zone="a")), "zz")
         self.assertEqual(self.chosen(2, far, region, ill, drains), "rr")
         self.assertEqual(self.chosen(2, far, ill, drains), "ff")
@@ -72,7 +74,7 @@ class Fairness(SynchronousTestCase):
         core = Core()
         held: list[Deferred[tuple[bytes, int]]] = []
 
-        async def call(*asked: object) -> tuple[bytes, int]:
+        async def call(*arguments: object) -> tuple[bytes, int]:
             held.append(Deferred())
             return await held[-1]
 
@@ -98,11 +100,11 @@ class Fairness(SynchronousTestCase):
 class Calling(WithServers):
     async def start_provider(self, paths: list[str], addresses: list[str], **settings: Any) -> None:
         """Start a provider with one procedure per path, named after the path."""
-        procedures = tuple(ServiceProcedure(name=each, path=each) for each in paths)
+        procedures = tuple(ServiceProcedure(name=path, path=path) for path in paths)
         service = OutsideService(name="s", procedures=procedures, **{"timeout_s": 120.0} | settings)
         catalog: Any = FakeCatalog()
         self.catalog = catalog
-        self.catalog.all = [Instance(each) for each in addresses]
+        self.catalog.all = [Instance(address) for address in addresses]
         section = Registry(kind="etcd", look_s=0.05, timeout_s=60, instances_max=2)
         self.provider = ServiceProvider(service, section, catalog, calls_for(service, self.reactor), self.reactor)
         core = Core()
@@ -138,8 +140,8 @@ class Calling(WithServers):
                 return NOT_DONE_YET
             request.setResponseCode({b"/health": health[0], b"/busy": 503}.get(request.path, 200))
             request.setHeader("content-type", request.getHeader("content-type") or "text/plain")
-            said = (request.getHeader(each) or "" for each in ("relay-user", "traceparent"))
-            return " ".join(said).encode() if request.path == b"/who" else request.content.read()
+            values = (request.getHeader(header) or "" for header in ("relay-user", "traceparent"))
+            return " ".join(values).encode() if request.path == b"/who" else request.content.read()
 
         async def body() -> None:
             address = f"127.0.0.1:{self.reactor.listenTCP(0, self.site(answer), interface='127.0.0.1').getHost().port}"
@@ -157,7 +159,7 @@ class Calling(WithServers):
             await self.wait_for_usable_instances(1)
             lost = self.start_call("/hold")
             await self.until(lambda: held)
-            kept = self.start_call("/hold")
+            pending = self.start_call("/hold")
             self.assertIsInstance(await self.call("/echo"), errors.Full)
             await self.until(lambda: len(held) == 2)
             held[0].transport.abortConnection()
@@ -168,7 +170,7 @@ class Calling(WithServers):
             await self.wait_for_usable_instances(0)
             self.assertIsInstance(await self.call("/echo"), errors.NoProvider)
             held[1].finish()
-            self.assertEqual((await self.outcome_of(kept), len(held)), ((b"", kinds.RAW), 2))
+            self.assertEqual((await self.outcome_of(pending), len(held)), ((b"", kinds.RAW), 2))
             self.assertEqual(self.provider.outcomes, {"answered": 1, "failed": 0, "lost": 1, "refused": 2})
             await self.provider.stop()
 
@@ -176,7 +178,8 @@ class Calling(WithServers):
 
     def grpc_server(self) -> str:
         """Start a server that accepts four concurrent calls per connection, and return its address."""
-        self.release, self.health = threading.Event(), [b"\x08\x01"]
+        self.release = threading.Event()
+        self.health = [b"\x08\x01"]
         self.holding: list[Any] = []
         self.addCleanup(self.release.set)
 
@@ -192,7 +195,7 @@ class Calling(WithServers):
             "Who": lambda request, context: dict(context.invocation_metadata())["relay-user"].encode(),
             "Fail": lambda request, context: context.abort(grpc.StatusCode.NOT_FOUND, "kein Kunde ö"),
         }
-        handlers = {name: grpc.unary_unary_rpc_method_handler(each) for name, each in methods.items()}
+        handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
         self.server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.max_concurrent_streams", 4)])
         self.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t", handlers)])
         port = self.server.add_insecure_port("127.0.0.1:0")
@@ -201,11 +204,11 @@ class Calling(WithServers):
         return f"127.0.0.1:{port}"
 
     def test_grpc_service_calls_work_end_to_end(self):
-        """Covers messages larger than the HTTP/2 window, more calls than streams, cancellation and graceful shutdown."""
+        """Covers messages over the HTTP/2 window, more calls than streams, cancellation and graceful shutdown."""
         address = self.grpc_server()
 
         async def body() -> None:
-            paths = [f"/t/{each}" for each in ("Echo", "Who", "Fail", "Hold", "None")]
+            paths = [f"/t/{method}" for method in ("Echo", "Who", "Fail", "Hold", "None")]
             addresses = [self.closed_port(), address]
             await self.start_provider(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
             await self.wait_for_usable_instances(1)
@@ -214,7 +217,7 @@ class Calling(WithServers):
             self.assertIn("more than 300000 bytes", str(await self.call("/t/Echo", bytes(300_001))))
             many = [self.start_call("/t/Echo", b"%d" % number) for number in range(20)]
             self.assertEqual(
-                [(await self.outcome_of(each))[0] for each in many], [b"%d" % number for number in range(20)]
+                [(await self.outcome_of(call))[0] for call in many], [b"%d" % number for number in range(20)]
             )
             self.assertEqual((await self.call("/t/Who"))[0], b"j%C3%B6rg")
             failed = await self.call("/t/Fail")
@@ -227,12 +230,12 @@ class Calling(WithServers):
             await self.until(lambda: self.holding)
             cancelled.cancel()
             await self.until(lambda: not self.holding[0].is_active())
-            kept = self.start_call("/t/Hold")
+            pending = self.start_call("/t/Hold")
             await self.until(lambda: len(self.holding) == 2)
             self.server.stop(120)
             await self.wait_for_usable_instances(0)
             self.release.set()
-            self.assertEqual((await self.outcome_of(kept))[0], b"late")
+            self.assertEqual((await self.outcome_of(pending))[0], b"late")
             await self.provider.stop()
 
         self.drive(body)

@@ -58,7 +58,8 @@ class WebhookReceiver:
 
 class ProcessTests(SynchronousTestCase):
     def start_node(self, **tracing: Any) -> None:
-        self.collector, self.hook = SpanCollector(), WebhookReceiver()
+        self.collector = SpanCollector()
+        self.hook = WebhookReceiver()
         self.addCleanup(self.collector.close)
         self.addCleanup(self.hook.close)
         self.node = NodeProcess(
@@ -81,7 +82,7 @@ class ProcessTests(SynchronousTestCase):
         self.node.start()
 
     def traced_channels(self) -> set[str]:
-        return {each.attributes["messaging.destination.name"] for each in self.collector.named("accept publish")}
+        return {span.attributes["messaging.destination.name"] for span in self.collector.named("accept publish")}
 
     def post(self, path: str, **headers: str) -> None:
         request = urllib.request.Request(
@@ -99,45 +100,43 @@ class ProcessTests(SynchronousTestCase):
         options = ClientOptions(tracing=Tracing(provider.get_tracer("test")))
 
         async def work() -> None:
-            done = asyncio.Event()
+            event_handled = asyncio.Event()
             async with await connect(self.node.tcp, user="ann", options=options) as client:
 
                 async def handle(event: Event) -> None:
                     await client.subscribe("desk.1")
-                    done.set()
+                    event_handled.set()
 
                 await client.subscribe("room.1", handle)
                 headers = {"traceparent": f"00-{TRACE}-{CALLER}-01", "tracestate": "congo=t61rcWkgMzE"}
                 await asyncio.to_thread(self.post, "publish/room.1", **headers)
-                await asyncio.wait_for(done.wait(), WAIT_S)
+                await asyncio.wait_for(event_handled.wait(), WAIT_S)
                 await asyncio.to_thread(self.collector.wait, lambda: bool(self.collector.named("webhook")))
 
         asyncio.run(work())
-        self.assertEqual({each.trace for each in self.collector.spans}, {TRACE})
+        self.assertEqual({span.trace for span in self.collector.spans}, {TRACE})
 
         def only_span(name: str) -> Seen:
-            (found,) = self.collector.named(name)
-            return found
+            (span,) = self.collector.named(name)
+            return span
 
-        published, handled, subscribed = (
-            only_span("accept publish"),
-            only_span("handler event"),
-            only_span("accept subscribe"),
-        )
-        told = only_span("webhook")
+        published = only_span("accept publish")
+        handled = only_span("handler event")
+        subscribed = only_span("accept subscribe")
+        webhook_span = only_span("webhook")
         self.assertEqual(
-            [published.parent, handled.parent, subscribed.parent, told.parent],
+            [published.parent, handled.parent, subscribed.parent, webhook_span.parent],
             [CALLER, published.id, handled.id, subscribed.id],
         )
         self.assertEqual(only_span("deliver").parent, published.id)
-        self.assertEqual([published.service, handled.service, told.service], ["relay", "shop", "relay"])
+        self.assertEqual([published.service, handled.service, webhook_span.service], ["relay", "shop", "relay"])
         self.assertEqual([published.state, handled.state], ["congo=t61rcWkgMzE"] * 2)
         self.assertEqual(published.attributes["messaging.destination.name"], "room.1")
         ((header, (event,)),) = self.hook.deliveries
-        self.assertEqual(header, f"00-{TRACE}-{told.id}-01")
+        self.assertEqual(header, f"00-{TRACE}-{webhook_span.id}-01")
         self.assertEqual(event["traceparent"], f"00-{TRACE}-{subscribed.id}-01")
-        lines = [json.loads(each) for each in self.node.log.splitlines() if each.startswith("{")]
-        (line,) = [each for each in lines if "publish" in each["message"]]
+        lines = [json.loads(text) for text in self.node.log.splitlines() if text.startswith("{")]
+        (line,) = [entry for entry in lines if "publish" in entry["message"]]
         self.assertEqual((line["trace_id"], line["span_id"]), (TRACE, CALLER))
 
     def test_reload_turns_tracing_on_and_off(self):

@@ -22,6 +22,7 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.metrics import Metrics
 from relay.test.support.fixtures.webhook import SECRET, memory, webhook
 from relay.test.support.paths import EXAMPLES
+from relay.test.support.polling import until_twisted
 from relay.util.timer_wheel import TimerWheel
 
 
@@ -62,10 +63,10 @@ class RecordingReceiver(Resource):
         return waiting
 
     def _notify_waiters(self) -> None:
-        for each in self._waiters[:]:
-            if each[0]():
-                self._waiters.remove(each)
-                each[1].callback(None)
+        for waiter in self._waiters[:]:
+            if waiter[0]():
+                self._waiters.remove(waiter)
+                waiter[1].callback(None)
 
 
 class HttpTests(TestCase):
@@ -92,7 +93,7 @@ class HttpTests(TestCase):
 
     def start_dispatcher(self, **config: Any) -> WebhookDispatcher:
         url = f"http://127.0.0.1:{self.port_number}/"
-        made = WebhookDispatcher(
+        dispatcher = WebhookDispatcher(
             (webhook(**{"url": url, "retry_s_min": 0.02, "retry_s_max": 0.1, **config}),),
             store=self.store,
             agent=lambda: self.agent,
@@ -103,9 +104,9 @@ class HttpTests(TestCase):
             random_bytes=os.urandom,
             metrics=self.metrics,
         )
-        made.startService()
-        self.addCleanup(made.stopService)
-        return made
+        dispatcher.startService()
+        self.addCleanup(dispatcher.stopService)
+        return dispatcher
 
     def enqueue_events(self, hooks: WebhookDispatcher, count: int, first: int = 0, channels: int = 5) -> None:
         """Enqueue events across several channels, numbered in their ``since`` field."""
@@ -115,17 +116,17 @@ class HttpTests(TestCase):
 
     def assert_in_order(self, count: int, channels: int = 5) -> None:
         """Assert that each event arrived once, and in order within its channel."""
-        found: dict[str, list[int]] = {}
+        by_channel: dict[str, list[int]] = {}
         for event in self.receiver.events:
-            found.setdefault(event["channel"], []).append(event["since"] - 1)
-        wanted = {f"c.{each}": list(range(each, count, channels)) for each in range(channels)}
-        self.assertEqual(found, wanted)
+            by_channel.setdefault(event["channel"], []).append(event["since"] - 1)
+        expected = {f"c.{channel}": list(range(channel, count, channels)) for channel in range(channels)}
+        self.assertEqual(by_channel, expected)
         self.assertEqual(self.receiver.requests, self.receiver.valid_signatures)
 
     def drop_duplicates(self) -> None:
         first: dict[str, dict[str, Any]] = {}
-        for each in self.receiver.events:
-            first.setdefault(each["id"], each)
+        for event in self.receiver.events:
+            first.setdefault(event["id"], event)
         self.receiver.events = list(first.values())
 
     async def test_events_arrive_in_order_despite_failures(self) -> None:
@@ -140,16 +141,14 @@ class HttpTests(TestCase):
         await self.receiver.when(lambda: len(self.receiver.events) >= 200)
         self.assert_in_order(200)
         counts = self.metrics.webhooks["w"]
-        while counts.waiting:
-            await self.turn()
+        await until_twisted(self.reactor, lambda: not counts.waiting)
         self.assertEqual((counts.delivered, counts.failed, dict(counts.dropped)), (200, 6, {}))
 
     async def test_timed_out_delivery_is_retried(self) -> None:
         self.receiver.answer = lambda events: None if self.receiver.requests == 1 else 200
         hooks = self.start_dispatcher(timeout_s=0.2)
         self.enqueue_events(hooks, 10)
-        while self.metrics.webhooks["w"].waiting:
-            await self.turn()
+        await until_twisted(self.reactor, lambda: not self.metrics.webhooks["w"].waiting)
         self.drop_duplicates()  # on a busy host, other responses may time out too
         self.assert_in_order(10)
 
@@ -158,8 +157,7 @@ class HttpTests(TestCase):
         hooks = self.start_dispatcher()
         self.enqueue_events(hooks, 50)
         counts = self.metrics.webhooks["w"]
-        while counts.failed < 2:
-            await self.turn()
+        await until_twisted(self.reactor, lambda: counts.failed >= 2)
         self.enqueue_events(hooks, 50, 50)
         self.listen(self.port_number)
         await self.receiver.when(lambda: len(self.receiver.events) >= 100)
@@ -172,15 +170,14 @@ class HttpTests(TestCase):
             hooks = self.start_dispatcher(batch_max=3, parallel_max=2)
             self.enqueue_events(hooks, 40, first)
             first += 40
-            wanted = len(self.receiver.events) + 15
-            await self.receiver.when(lambda wanted=wanted: len(self.receiver.events) >= wanted)  # type: ignore[misc]
+            goal = len(self.receiver.events) + 15
+            await self.receiver.when(lambda goal=goal: len(self.receiver.events) >= goal)  # type: ignore[misc]
             hooks.stopService()
         hooks = self.start_dispatcher()
-        while self.metrics.webhooks["w"].waiting:
-            await self.turn()
-        told = len(self.receiver.events)
+        await until_twisted(self.reactor, lambda: not self.metrics.webhooks["w"].waiting)
+        with_duplicates = len(self.receiver.events)
         self.drop_duplicates()
-        self.assertLessEqual(told - len(self.receiver.events), 4 * 2 * 3)
+        self.assertLessEqual(with_duplicates - len(self.receiver.events), 4 * 2 * 3)
         self.assert_in_order(160)
 
     async def test_documented_receiver_verifies_and_prints_events(self) -> None:
@@ -193,19 +190,13 @@ class HttpTests(TestCase):
         url = receiver.out.decode().strip()
         forged = self.start_dispatcher(url=url, secret="not the secret of it", name="forged")
         self.enqueue_events(forged, 1)
-        while not self.metrics.webhooks["forged"].failed:
-            await self.turn()
+        await until_twisted(self.reactor, lambda: self.metrics.webhooks["forged"].failed)
         forged.stopService()
         hooks = self.start_dispatcher(url=url)
         self.enqueue_events(hooks, 10)
         await receiver.wait_for_lines(11)
         self.receiver.events = [json.loads(line) for line in receiver.out.decode().splitlines()[1:]]
         self.assert_in_order(10)
-
-    def turn(self) -> Deferred[None]:
-        later: Deferred[None] = Deferred()
-        self.reactor.callLater(0.005, later.callback, None)
-        return later
 
 
 class ExampleReceiver(ProcessProtocol):
@@ -229,10 +220,10 @@ class ExampleReceiver(ProcessProtocol):
         return self.ended
 
     def _notify_waiters(self) -> None:
-        for each in self._waiters[:]:
-            if self.out.count(b"\n") >= each[0]:
-                self._waiters.remove(each)
-                each[1].callback(None)
+        for waiter in self._waiters[:]:
+            if self.out.count(b"\n") >= waiter[0]:
+                self._waiters.remove(waiter)
+                waiter[1].callback(None)
 
     # --- ProcessProtocol
 

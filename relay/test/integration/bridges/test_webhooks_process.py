@@ -106,7 +106,7 @@ class ProcessTests(SynchronousTestCase):
                 ann.request({"kind": "unsubscribe", "seq": 2, "name": channel})
             # Once an event has been offered, it and all earlier events are stored.
             ann.request({"kind": "subscribe", "seq": 3, "name": last})
-            receiver.wait(lambda last=last: any(each["channel"] == last for each in receiver.offered))  # type: ignore[misc]
+            receiver.wait(lambda last=last: any(event["channel"] == last for event in receiver.offered))  # type: ignore[misc]
             if last == "killed":
                 node.signal(signal.SIGKILL)
             node.stop()
@@ -114,11 +114,13 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual(receiver.accepted, [])
         receiver.status = 200
         node.start()
-        receiver.wait(lambda: len([each for each in receiver.accepted if each["channel"] in "ab"]) >= 16)
+        receiver.wait(lambda: len([event for event in receiver.accepted if event["channel"] in "ab"]) >= 16)
         for channel in ("a", "b"):
-            found = [each["event"] for each in receiver.accepted if each["channel"] == channel]
-            self.assertEqual(found, ["occupied", "joined", "left", "vacated"] * 2)
+            events = [event["event"] for event in receiver.accepted if event["channel"] == channel]
+            self.assertEqual(events, ["occupied", "joined", "left", "vacated"] * 2)
         bob = JsonClient(node, "bob")
         self.addCleanup(bob.close)
         state = bob.request({"kind": "presence", "seq": 1, "user": "ann"})["body"]
-        self.assertEqual((state["online"], state["sessions"], state["last_seen"] > 0), (False, 0, True))
+        self.assertEqual(state["online"], False)
+        self.assertEqual(state["sessions"], 0)
+        self.assertEqual(state["last_seen"] > 0, True)

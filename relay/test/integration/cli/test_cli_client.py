@@ -26,6 +26,7 @@ from relay.client import tx
 from relay.client.protocol.connection import CannotConnect
 from relay.config.queues import PushRule
 from relay.errors import ConfigError
+from relay.test.support.polling import until_twisted
 from relay.test.support.servers.cli_process import PROGRAM, Command
 from relay.test.support.servers.client_node import ClientNode
 
@@ -66,8 +67,8 @@ class CommandTests(unittest.TestCase):
     async def output(self, *words: str, user: str = "", stdin: bytes = b"", status: int = 0) -> str:
         """Run a command, check its exit status, and return its standard output, or its standard error if it fails."""
         command = self.start_command(*words, user=user, stdin=stdin)
-        found = await command.ended
-        self.assertEqual(found, status, command.err.decode())
+        exit_status = await command.ended
+        self.assertEqual(exit_status, status, command.err.decode())
         return (command.err if status else command.out).decode()
 
     async def test_history_is_read_and_replayed(self) -> None:
@@ -75,7 +76,7 @@ class CommandTests(unittest.TestCase):
             out = await self.output("pub", "lobby", str(number), "--json", user="ann")
         epoch = json.loads(out)["epoch"]
         again = [await self.output("pub", "lobby", "5", "--json", "--once", "k") for _ in range(2)]
-        self.assertEqual([json.loads(each)["offset"] for each in again], [6, 6])
+        self.assertEqual([json.loads(output)["offset"] for output in again], [6, 6])
         lines = (await self.output("history", "lobby", "--last", "3")).splitlines()
         self.assertEqual([line.split()[0] for line in lines], ["4", "5", "6"])
         self.assertIn("<ann>  4", lines[1])
@@ -100,8 +101,10 @@ class CommandTests(unittest.TestCase):
         self.assertEqual([line.split()[0] for line in lines], ["pos.0", "pos.2"])
         self.assertRegex(lines[1], r"^pos\.2  20\d\d-\d\d-\d\dT[\d:.]+\+00:00  <ann>  2$")
         (line,) = (await self.output("last", "pos.*", "--after", "pos.0", "--json")).splitlines()
-        found = json.loads(line)
-        self.assertEqual((found["channel"], found["value"], found["user"]), ("pos.2", "2", "ann"))
+        last_value = json.loads(line)
+        self.assertEqual(last_value["channel"], "pos.2")
+        self.assertEqual(last_value["value"], "2")
+        self.assertEqual(last_value["user"], "ann")
         self.assertEqual(await self.output("last", "other.*"), "")
         out = await self.output("sub", "pos.*", "--retained", "--count", "2", "--json")
         self.assertEqual({json.loads(line)["name"] for line in out.splitlines()}, {"pos.0", "pos.2"})
@@ -110,8 +113,9 @@ class CommandTests(unittest.TestCase):
         people = self.start_command("sub", "room.*", "--count", "3", user="bob")
         machine = self.start_command("sub", "room.*", "--count", "3", "--json")
         await people.wait_for_output(b"listening as bob")
-        while sum(bool(each.subscriptions) for each in self.node.hub.sessions.values()) < 2:
-            await self.node.turn()
+        await until_twisted(
+            reactor, lambda: sum(bool(session.subscriptions) for session in self.node.hub.sessions.values()) >= 2
+        )
         out = await self.output("pub", "room.1", "hello", "--meta", "a=b", user="ann")
         self.assertEqual(out, "published to room.1, 2 sessions reached\n")
         out = await self.output("pub", "room.2", '{"a": 1}', "--codec", "json", "--json")
@@ -124,10 +128,10 @@ class CommandTests(unittest.TestCase):
         self.assertTrue(lines[2].endswith("(2 bytes)"))
         events = [json.loads(line) for line in machine.out.splitlines()]
         self.assertEqual(
-            [(each["name"], each["codec"]) for each in events],
+            [(event["name"], event["codec"]) for event in events],
             [("room.1", "text"), ("room.2", "json"), ("room.3", "raw")],
         )
-        self.assertEqual([each["value"] for each in events], ["hello", {"a": 1}, {"base64": "//4="}])
+        self.assertEqual([event["value"] for event in events], ["hello", {"a": 1}, {"base64": "//4="}])
         self.assertEqual((events[0]["user"], events[0]["metadata"]), ("ann", {"a": "b"}))
 
     async def test_pub_publishes_each_input_line(self) -> None:
@@ -173,8 +177,7 @@ class CommandTests(unittest.TestCase):
         # Either the client's deadline or the node's can expire first.
         self.assertRegex(err, "^relay: deadline: (the provider did not answer|no answer) in time\n$")
         pid = int(Path(mark).read_text())  # noqa: ASYNC240 - a test may wait for a file of two bytes
-        while is_running(pid):
-            await self.node.turn()
+        await until_twisted(reactor, lambda: not is_running(pid))
         serve.process.signalProcess("INT")
         self.assertEqual(await serve.ended, 0)
 
@@ -200,8 +203,8 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(await self.output("presence", "room.1", "--count"), "1\n")
         self.assertEqual(await self.output("presence", "--of", "bob"), "online, 1 session\n")
         self.assertEqual(await self.output("presence", "--of", "eve"), "never seen\n")
-        found = json.loads(await self.output("presence", "--of", "eve", "--json"))
-        self.assertEqual(found, {"user": "eve", "online": False, "sessions": 0, "last_seen": 0})
+        presence = json.loads(await self.output("presence", "--of", "eve", "--json"))
+        self.assertEqual(presence, {"user": "eve", "online": False, "sessions": 0, "last_seen": 0})
         await self.output("presence", "room.1", "--of", "bob", status=2)
         await self.output("presence", status=2)
 
@@ -285,7 +288,9 @@ class CommandTests(unittest.TestCase):
         self.assertRegex(out, r"^http://127\.0\.0\.1:\d+ is ready\n")
         self.assertRegex(out, r"sessions +1\n")
         facts = json.loads(await self.output("status", "--json"))
-        self.assertEqual((facts["healthy"], facts["ready"], facts["metrics"]["relay_sessions"]), (True, True, 1.0))
+        self.assertEqual(facts["healthy"], True)
+        self.assertEqual(facts["ready"], True)
+        self.assertEqual(facts["metrics"]["relay_sessions"], 1.0)
         await session.close()
         command = Command("status", "--url", "http://127.0.0.1:1")
         self.assertEqual(await command.ended, 3)
@@ -299,18 +304,18 @@ class CommandTests(unittest.TestCase):
         """An interrupted subscriber exits with 0, and an interrupted call with 130."""
         for words, status in ((("sub", "c"), 0), (("call", "wait", "--to", "bob"), 130)):
             bob = await tx.connect(reactor, self.node.url("tcp"), user="bob")
-            asked: Deferred[None] = Deferred()
-            bob.on_pull("wait", partial(never_reply, asked))
+            called: Deferred[None] = Deferred()
+            bob.on_pull("wait", partial(never_reply, called))
             command = self.start_command(*words)
-            await (command.wait_for_output(b"listening") if words[0] == "sub" else asked)
+            await (command.wait_for_output(b"listening") if words[0] == "sub" else called)
             command.process.signalProcess(signal.SIGINT)
             self.assertEqual(await command.ended, status)
             self.assertNotIn(b"Traceback", command.err)
             await bob.close()
 
 
-def never_reply(asked: Deferred[None], pull: object) -> Deferred[None]:
-    asked.callback(None)
+def never_reply(called: Deferred[None], pull: object) -> Deferred[None]:
+    called.callback(None)
     return Deferred()
 
 

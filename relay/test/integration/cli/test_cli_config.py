@@ -64,10 +64,10 @@ class ConfigCommandTests(CommandCase):
         text = "limits: {channels_max: 5}\nauth: {static: [{name: änn, password_scrypt: {env: KEY}}]}\n"
         path = self.file(text)
         for option, name in (("--json", "a.json"), (None, "a.yaml")):
-            shown = self.run_command("show", *filter(None, [option]), path, RELAY_TIMING__DRAIN_S="3").stdout
+            output = self.run_command("show", *filter(None, [option]), path, RELAY_TIMING__DRAIN_S="3").stdout
             environ = {"RELAY_TIMING__DRAIN_S": "3"}
-            self.assertEqual(config_load.read(self.file(shown, name), {}), config_load.read(path, environ))
-            self.assertIn("änn", shown)
+            self.assertEqual(config_load.read(self.file(output, name), {}), config_load.read(path, environ))
+            self.assertIn("änn", output)
 
     def test_show_prints_defaults_without_file(self):
         self.assertEqual(msgspec.convert(yaml.safe_load(self.run_command("show").stdout), Config), Config())
@@ -76,10 +76,10 @@ class ConfigCommandTests(CommandCase):
         path = self.file(
             "auth: {jwt: [{algorithms: [HS256], secret: hunter2}, {algorithms: [HS256], secret: {file: /a/b}}]}"
         )
-        shown = self.run_command("show", path).stdout
-        self.assertNotIn("hunter2", shown)
-        found = yaml.safe_load(shown)["auth"]["jwt"]
-        self.assertEqual([each["secret"] for each in found], [config_load.MASK, {"file": "/a/b"}])
+        output = self.run_command("show", path).stdout
+        self.assertNotIn("hunter2", output)
+        issuers = yaml.safe_load(output)["auth"]["jwt"]
+        self.assertEqual([issuer["secret"] for issuer in issuers], [config_load.MASK, {"file": "/a/b"}])
 
     def test_show_reports_invalid_configuration(self):
         self.assertIsInstance(self.run_command("show", self.file("limts: 3")).exception, ConfigError)
@@ -94,8 +94,8 @@ class ConfigCommandTests(CommandCase):
             result = self.run_command("password", *options, input=text)
             line = result.stdout.splitlines()[-1]
             self.assertNotIn("hunter2", line)
-            found = parse(line)
-            self.assertEqual((found.verify("hunter2"), found.verify("hunter3")), (True, False))
+            password_hash = parse(line)
+            self.assertEqual((password_hash.verify("hunter2"), password_hash.verify("hunter3")), (True, False))
 
     def test_empty_password_is_rejected(self):
         self.assertIsInstance(self.run_command("password", "--stdin", input="\n").exception, ConfigError)
@@ -113,7 +113,9 @@ class DocumentationTests(CommandCase):
             for field in shape.fields:
                 self.assertIn(f"\n| `{field.encode_name}` | ", text)
         titles = {line[3:].lower() for line in text.splitlines() if line.startswith("## ")}
-        anchors = {"".join(each for each in title if each.isalnum() or each in "_-") for title in titles}
+        anchors = {
+            "".join(character for character in title if character.isalnum() or character in "_-") for title in titles
+        }
         links = {part.partition(")")[0] for part in text.split("](#")[1:]}
         self.assertEqual(links - anchors, set())
         self.assertGreater(len(links), 10)
@@ -198,9 +200,9 @@ class FrameTests(CommandCase):
                 self.assertIn(f"{main.COMPLETION_VARIABLE}={shell}_complete", outputs[0].getvalue().decode())
 
     def test_commands_complete_with_help(self):
-        found = main.cli.shell_complete(click.Context(main.cli), "co")
+        completions = main.cli.shell_complete(click.Context(main.cli), "co")
         self.assertEqual(
-            [(each.value, each.help) for each in found],
+            [(completion.value, completion.help) for completion in completions],
             [
                 ("config", "Check and print configurations."),
                 ("completion", "Print a script that completes this command."),

@@ -34,8 +34,8 @@ class Keys(SynchronousTestCase):
         self.folder.mkdir()
 
     def test_api_key_is_shown_once(self):
-        made = json.loads(self.relay("key", "api", "shop", "--json"))
-        self.assertEqual(made["hash"], hash_of(made["key"]))
+        created = json.loads(self.relay("key", "api", "shop", "--json"))
+        self.assertEqual(created["hash"], hash_of(created["key"]))
         printed = self.relay("key", "api", 'the "shop"', "--role", "read").partition("\napi:")
         (section,) = yaml.safe_load("api:" + printed[2])["api"]["keys"]
         self.assertEqual(section, {"name": 'the "shop"', "role": "read", "hash": hash_of(printed[0].split()[0])})
@@ -58,15 +58,17 @@ class Keys(SynchronousTestCase):
         self.addCleanup(node.close)
         node.config["listeners"][0]["address"] = f"tcp:{node.web}:interface=127.0.0.1"
         node.start()
-        shown = self.relay("key", "show", "--config", str(node.file))
-        fingerprint = shown.split()[1]
+        output = self.relay("key", "show", "--config", str(node.file))
+        fingerprint = output.split()[1]
         self.assertEqual(
             json.loads(self.relay("key", "show", "--data", node.config["data"], "--json"))["fingerprint"], fingerprint
         )
         base = f"tcp://127.0.0.1:{port}"
         for key in (fingerprint, "first-use", "first-use"):
-            done = json.loads(self.relay("pub", "room.1", "hi", "--url", f"{base}?key={key}", "--key", own, "--json"))
-            self.assertEqual(done["reached"], 0)
+            published = json.loads(
+                self.relay("pub", "room.1", "hi", "--url", f"{base}?key={key}", "--key", own, "--json")
+            )
+            self.assertEqual(published["reached"], 0)
         unproved = self.relay("pub", "room.1", "hi", "--url", f"{base}?key={fingerprint}", status=4)
         self.assertIn("a token or password is needed", unproved)
         (self.folder / "relay" / "known_keys.json").write_text(json.dumps({f"127.0.0.1:{port}": "SHA256:" + "A" * 43}))

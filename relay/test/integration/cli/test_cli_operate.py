@@ -46,15 +46,15 @@ class OptionTests(SynchronousTestCase):
 
     def test_option_types_are_validated(self):
         command = group("queue", "").commands["requeue"]
-        found = command.make_context("requeue", ["jobs", "--offsets", "5", "--offsets", "7"]).params
-        self.assertEqual((found["the_queue"], found["offsets"]), ("jobs", (5, 7)))
-        for words, said in (
+        parameters = command.make_context("requeue", ["jobs", "--offsets", "5", "--offsets", "7"]).params
+        self.assertEqual((parameters["the_queue"], parameters["offsets"]), ("jobs", (5, 7)))
+        for words, message in (
             (("logger", "set", "relay", "--level", "loud"), "'critical', 'debug'"),
             (("user", "show"), "Missing argument 'USER'"),
             (("channel", "subscribe", "a"), "Missing option '--of-user'"),
         ):
-            done = CliRunner().invoke(cli, ["admin", *words])
-            self.assertIn(said, done.output.replace("\n", " "))
+            result = CliRunner().invoke(cli, ["admin", *words])
+            self.assertIn(message, result.output.replace("\n", " "))
 
     def test_table_omits_empty_columns_and_escapes_names(self):
         rows = [
@@ -79,9 +79,9 @@ class NodeCase(SynchronousTestCase):
     def relay(self, *words: str, status: int = 0) -> str:
         """Run a command, and return its standard output, or its standard error if it fails."""
         url = [] if words[:2] == ("token", "make") else ["--url", self.node.tcp]
-        done = CliRunner().invoke(cli, [*words, *url])
-        self.assertEqual(done.exit_code, status, done.output)
-        return done.stderr if status else done.stdout
+        result = CliRunner().invoke(cli, [*words, *url])
+        self.assertEqual(result.exit_code, status, result.output)
+        return result.stderr if status else result.stdout
 
     def run_as_operator(self, *words: str) -> str:
         return self.relay(*words, "--user", "ops", "--password", "secret")
@@ -105,11 +105,11 @@ class MakeTests(SynchronousTestCase):
 
     def test_token_has_all_required_claims(self):
         may = ("--may", "call=$admin.**", "--may", "call=a", "--realm", "r")
-        done = self.make_token("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
-        found = jwt.decode(done.output.strip(), SECRET, ["HS256"], audience="relay")
-        del found["jti"], found["iat"], found["exp"]
+        result = self.make_token("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
+        claims = jwt.decode(result.output.strip(), SECRET, ["HS256"], audience="relay")
+        del claims["jti"], claims["iat"], claims["exp"]
         self.assertEqual(
-            found,
+            claims,
             {
                 "uid": "ann",
                 "aud": "relay",
@@ -134,7 +134,7 @@ class ThiefTests(NodeCase):
         stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
         thief = self.start_subscriber(stolen)
         listed = json.loads(self.run_as_operator("session", "list", "--of-user", "ann", "--json"))["sessions"]
-        self.assertEqual([(each["token"], each["method"]) for each in listed], [("t1", "shop")])
+        self.assertEqual([(row["token"], row["method"]) for row in listed], [("t1", "shop")])
         self.assertIn("ann   default  shop    t1", self.run_as_operator("session", "list"))
         self.assertEqual(self.run_as_operator("token", "revoke", "t1"), "sessions  1\n")
         self.assertIn("revoked", thief.communicate(timeout=30)[1])
@@ -145,8 +145,10 @@ class ThiefTests(NodeCase):
         self.assertIn("the token was revoked", self.relay("pub", "news", "x", "--token", stolen, status=4))
         self.relay("pub", "news", "x", "--token", own)
         self.assertIn("$admin.**", self.relay("session", "list", "--token", own, status=4))
-        made = self.relay("token", "make", "eve", "--config", str(self.node.file), "--may", "call=$admin.session.list")
-        self.assertIn("eve", self.relay("session", "list", "--token", made.strip()))
+        admin_token = self.relay(
+            "token", "make", "eve", "--config", str(self.node.file), "--may", "call=$admin.session.list"
+        )
+        self.assertIn("eve", self.relay("session", "list", "--token", admin_token.strip()))
 
 
 class LostSecretTests(NodeCase):
@@ -169,7 +171,7 @@ class LostSecretTests(NodeCase):
         self.assertIn("expired", thief.communicate(timeout=30)[1])
         self.assertEqual(self.run_as_operator("session", "list", "--method", "shop"), "no sessions\n")
         listed = json.loads(self.run_as_operator("session", "list", "--method", "shop-2", "--json"))["sessions"]
-        self.assertEqual([each["session"] for each in listed], [session])
+        self.assertEqual([row["session"] for row in listed], [session])
         self.relay("pub", "news", "hi", "--token", tokens[1])
         self.assertEqual(honest.stdout.readline().split(), ["hi", session])
         self.relay("pub", "news", "x", "--token", tokens[0], status=4)

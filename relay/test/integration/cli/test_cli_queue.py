@@ -70,7 +70,9 @@ class Queues(TestCase):
         took = await self.output("consume", "jobs", "--count", "3", "--credits", "1")
         self.assertEqual(sorted(line.split()[-1] for line in took.splitlines()), ["3", "one", "two"])
         inbox = json.loads(await self.output("consume", "$inbox", "--count", "1", "--json", user="bob"))
-        self.assertEqual((inbox["value"], inbox["name"], inbox["metadata"]), ("hi", "news", {"a": "b"}))
+        self.assertEqual(inbox["value"], "hi")
+        self.assertEqual(inbox["name"], "news")
+        self.assertEqual(inbox["metadata"], {"a": "b"})
         self.assertIn("waiting    0\n", await self.output("info", "$inbox", user="bob"))
 
     async def test_exit_status_settles_and_dead_letters_are_managed(self) -> None:
@@ -96,19 +98,21 @@ class Queues(TestCase):
         """The output goes to a full disk, and then to a reader that exits after one line."""
         await self.output("put", "jobs", "--lines", stdin=b"".join(b"order %d\n" % number for number in range(20)))
         words = [sys.executable, "-c", QueueCommand.program, "consume", "--url", self.node.url("tcp"), "jobs"]
-        for line, status, said, waiting in (
+        for line, status, message, waiting in (
             (f"{shlex.join(words)} > /dev/full", 1, "relay: cannot write to the standard output: No space left", 20),
             (f"{shlex.join(words)} | head -1", 0, "order 0", 19),
         ):
-            out, err, found = await getProcessOutputAndValue("/bin/bash", ["-o", "pipefail", "-c", line], os.environ)
-            self.assertEqual(found, status, err.decode())
-            self.assertIn(said, (out + err).decode())
+            out, err, exit_status = await getProcessOutputAndValue(
+                "/bin/bash", ["-o", "pipefail", "-c", line], os.environ
+            )
+            self.assertEqual(exit_status, status, err.decode())
+            self.assertIn(message, (out + err).decode())
             self.assertNotIn("Traceback", err.decode())
             self.assertIn(f"waiting    {waiting}\n", await self.output("info", "jobs"))
 
     def test_every_command_has_help(self) -> None:
-        shown = CliRunner().invoke(cli, ["queue", "--help"])
-        self.assertEqual(shown.exit_code, 0)
+        result = CliRunner().invoke(cli, ["queue", "--help"])
+        self.assertEqual(result.exit_code, 0)
         for name in (
             "enqueue",
             "consume",
@@ -121,4 +125,4 @@ class Queues(TestCase):
             "requeue",
             "remove",
         ):
-            self.assertRegex(shown.output, rf"\n  {name} +\S")
+            self.assertRegex(result.output, rf"\n  {name} +\S")

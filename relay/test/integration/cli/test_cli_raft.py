@@ -96,7 +96,8 @@ class StatusTests(SynchronousTestCase):
     def test_unknown_outcome_has_own_exit_status(self) -> None:
         lost = Unavailable("the link broke", outcome="unknown")
         status, stderr = self.failed_write(lost, as_json=False)
-        self.assertEqual((status, "it may have been done" in stderr), (6, True))
+        self.assertEqual(status, 6)
+        self.assertIn("it may have been done", stderr)
         status, stderr = self.failed_write(lost, as_json=True)
         self.assertEqual((status, json.loads(stderr)["outcome"]), (6, "unknown"))
 
@@ -126,7 +127,7 @@ class ClusterTests(SynchronousTestCase):
         Return its output, or its standard error on failure.
         """
         nodes = (1, 2, 3) if not node else (node,)
-        urls = [word for each in nodes for word in ("--url", self.processes.url(each))]
+        urls = [word for number in nodes for word in ("--url", self.processes.url(number))]
         result = run(*words, *urls, "--timeout", "30", stdin=stdin)
         self.assertEqual(result.exit_code, status, result.output + repr(result.exception))
         return result.stderr if status else result.stdout
@@ -141,20 +142,20 @@ class ClusterTests(SynchronousTestCase):
 
     def check_metrics(self) -> None:
         all_metrics = [self.processes.nodes[node].metrics() for node in (1, 2, 3)]
-        self.assertEqual([found["relay_cluster_begun"] for found in all_metrics], [1, 1, 1])
-        self.assertEqual(sum(found['relay_cluster_group_leading{group="1"}'] for found in all_metrics), 1)
+        self.assertEqual([metrics["relay_cluster_begun"] for metrics in all_metrics], [1, 1, 1])
+        self.assertEqual(sum(metrics['relay_cluster_group_leading{group="1"}'] for metrics in all_metrics), 1)
         links = [
-            found[f'relay_cluster_link_up{{direction="{direction}",peer="{peer}"}}']
-            for node, found in enumerate(all_metrics, 1)
+            metrics[f'relay_cluster_link_up{{direction="{direction}",peer="{peer}"}}']
+            for node, metrics in enumerate(all_metrics, 1)
             for peer in (1, 2, 3, 4)
             for direction in ("in", "out")
             if peer != node
         ]
         self.assertEqual((sum(links), len(links)), (12, 18))  # the fourth node does not run
-        self.assertGreater(sum(found['relay_cluster_proposals_total{outcome="ok"}'] for found in all_metrics), 5)
-        for found in all_metrics:
-            self.assertGreater(found["relay_cluster_log_sync_seconds_count"], 0)
-            self.assertGreater(found["relay_cluster_log_sync_seconds_sum"], 0)
+        self.assertGreater(sum(metrics['relay_cluster_proposals_total{outcome="ok"}'] for metrics in all_metrics), 5)
+        for metrics in all_metrics:
+            self.assertGreater(metrics["relay_cluster_log_sync_seconds_count"], 0)
+            self.assertGreater(metrics["relay_cluster_log_sync_seconds_sum"], 0)
 
     def check_keys(self) -> None:
         self.assertRegex(self.run_raft("put", "k/1", "blue"), r"^k/1 is set at revision \d+\n$")
@@ -199,10 +200,10 @@ class ClusterTests(SynchronousTestCase):
 
     def check_cluster_show(self, leader: int) -> None:
         result = CliRunner().invoke(cluster, ["show", "--url", self.processes.url(2), "--json"])
-        found = json.loads(result.stdout)
-        self.assertEqual([each["node"] for each in found["nodes"]], ["2", "1", "3", "4"])
-        self.assertEqual([each["node"] for each in found["nodes"] if each["leads"]], [str(leader)])
-        self.assertEqual([each["up"] for each in found["nodes"]], [True, True, True, False])
+        view = json.loads(result.stdout)
+        self.assertEqual([node["node"] for node in view["nodes"]], ["2", "1", "3", "4"])
+        self.assertEqual([node["node"] for node in view["nodes"] if node["leads"]], [str(leader)])
+        self.assertEqual([node["up"] for node in view["nodes"]], [True, True, True, False])
 
     def check_group(self) -> None:
         leader = asyncio.run(self.processes.leader(1, 2, 3))
@@ -304,7 +305,7 @@ class ExampleTests(SynchronousTestCase):
         ports: dict[str, str] = {}
         for file in sorted(folder.glob("n*.yaml")):
             text = re.sub(
-                r"\b(?:80|74)\d\d\b", lambda found: ports.setdefault(found[0], str(free_port())), file.read_text()
+                r"\b(?:80|74)\d\d\b", lambda match: ports.setdefault(match[0], str(free_port())), file.read_text()
             )
             file.write_text(text)
         script = str(Path(sys.executable).with_name("relay"))

@@ -61,7 +61,7 @@ class RunTests(SynchronousTestCase):
         self.configure(log={"level": "debug"})
         self.node.send(signal.SIGHUP)
         self.wait_for("applied the changed configuration: log")
-        self.assertEqual({each.name for each in self.directory.iterdir()}, {"relay.yaml", "relay-data", "output"})
+        self.assertEqual({path.name for path in self.directory.iterdir()}, {"relay.yaml", "relay-data", "output"})
         self.stop()
 
     def test_module_runs_with_defaults(self):
@@ -70,8 +70,8 @@ class RunTests(SynchronousTestCase):
         self.wait_for(" publish room.1 hello")
         self.assertIn(f"http://127.0.0.1:{self.web}/", self.node.log)
         (line,) = (line for line in self.node.log.splitlines() if line.endswith(" publish room.1 hello"))
-        done = self.run_to_completion(*shlex.split(line), "--url", f"tcp://127.0.0.1:{self.stream}")
-        self.assertEqual(done.returncode, 0, done.stderr)
+        result = self.run_to_completion(*shlex.split(line), "--url", f"tcp://127.0.0.1:{self.stream}")
+        self.assertEqual(result.returncode, 0, result.stderr)
         self.stop(signal.SIGINT)
 
     def test_named_file_takes_precedence_and_starts_workers(self):
@@ -97,9 +97,11 @@ class RunTests(SynchronousTestCase):
         self.stop()
 
     def assert_fails(self, arguments, message):
-        done = self.run_to_completion(*SCRIPT, "run", *arguments)
-        self.assertEqual((done.returncode, done.stdout, done.stderr.count("\n")), (1, "", 1), done.stderr)
-        self.assertIn(message, done.stderr)
+        result = self.run_to_completion(*SCRIPT, "run", *arguments)
+        self.assertEqual(result.returncode, 1, result.stderr)
+        self.assertEqual(result.stdout, "", result.stderr)
+        self.assertEqual(result.stderr.count("\n"), 1, result.stderr)
+        self.assertIn(message, result.stderr)
 
     def test_bad_input_prints_one_line(self):
         self.assert_fails(["--prot=1"], "relay: option --prot not recognized")

@@ -92,7 +92,9 @@ class NodeTests(SynchronousTestCase):
             for value in ({"a": [1]}, "text", b"\xff\x00", None):
                 published = self.backend.publish("news", value)
                 event = await anext(news)
-                self.assertEqual((event.value, event.offset, published.reached), (value, published.offset, 1))
+                self.assertEqual(event.value, value)
+                self.assertEqual(event.offset, published.offset)
+                self.assertEqual(published.reached, 1)
 
         as_user("ann", scenario)
         repeated = [self.backend.publish("once", 1, idempotency_key="k").repeated for _ in range(2)]
@@ -267,7 +269,9 @@ class InputTests(SynchronousTestCase):
             self.assertIn(words, str(self.assertRaises(errors.RelayError, attempt)))
 
     def test_forged_webhooks(self):
-        body, now, key = b'{"events": [{"id": "1"}]}', int(time.time()), WEBHOOK_SECRET.encode()
+        body = b'{"events": [{"id": "1"}]}'
+        now = int(time.time())
+        key = WEBHOOK_SECRET.encode()
         self.assertEqual(verify_webhook(key, signature(key, now, body), body), [{"id": "1"}])
         for header in (
             None,

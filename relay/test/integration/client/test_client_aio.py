@@ -67,10 +67,14 @@ class AsyncioShell:
                 await client.close()
 
 
-async def _getaddrinfo(host: Any, port: Any, **wanted: Any) -> Any:
+async def _getaddrinfo(host: Any, port: Any, **options: Any) -> Any:
     """Replace ``loop.getaddrinfo`` with one that also resolves ``somewhere.test``."""
     hosts = client_transport_scenarios.PLACES if host == "somewhere.test" else (host,)
-    return [found for each in hosts for found in await asyncio.to_thread(socket.getaddrinfo, each, port, **wanted)]
+    return [
+        address
+        for candidate in hosts
+        for address in await asyncio.to_thread(socket.getaddrinfo, candidate, port, **options)
+    ]
 
 
 class AsyncioClientTests(unittest.TestCase):
@@ -103,7 +107,8 @@ class AsyncioClientTests(unittest.TestCase):
     def test_cancelling_task_cancels_call(self) -> Deferred[None]:
         async def scenario(shell: Any) -> None:
             client = await shell.connect(shell.url(), user="ann")
-            started, stopped = shell.future(), shell.future()
+            started = shell.future()
+            stopped = shell.future()
 
             async def wait(pull: object) -> None:
                 started.succeed(None)
@@ -113,11 +118,11 @@ class AsyncioClientTests(unittest.TestCase):
                     stopped.succeed("stopped")
 
             await client.register("wait", wait)
-            asked = asyncio.create_task(client.pull("wait"))
+            call = asyncio.create_task(client.pull("wait"))
             await started
-            asked.cancel()
-            await asyncio.wait([asked])
-            assert asked.cancelled()
+            call.cancel()
+            await asyncio.wait([call])
+            assert call.cancelled()
             assert await stopped == "stopped"
 
         return self.run_scenario(scenario)
@@ -151,8 +156,8 @@ class AsyncioClientTests(unittest.TestCase):
             "import sys, relay.client.aio, relay.cli.client_run, relay.cli.admin_run, relay.wire.filters\n"
             "print([name for name in sys.modules if name.split('.')[0] in ('twisted', 'zope', 'autobahn')])"
         )
-        done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-        self.assertEqual(done.stdout.strip(), "[]")
+        result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+        self.assertEqual(result.stdout.strip(), "[]")
 
 
 def _add_scenario_test(scenario: Scenario, name: str) -> None:

@@ -107,7 +107,8 @@ class CancelTests(ShellTestCase):
     def test_cancelling_deferred_cancels_call(self) -> Deferred[None]:
         async def scenario(shell: Any) -> None:
             client = await shell.connect(shell.url(), user="ann")
-            started, stopped = shell.future(), shell.future()
+            started = shell.future()
+            stopped = shell.future()
 
             async def wait(pull: object) -> None:
                 started.succeed(None)
@@ -117,10 +118,10 @@ class CancelTests(ShellTestCase):
                     stopped.succeed("stopped")
 
             await client.register("wait", wait)
-            asked = Deferred.fromCoroutine(client.pull("wait"))
+            call = Deferred.fromCoroutine(client.pull("wait"))
             await started
-            asked.cancel()
-            asked.addErrback(lambda failure: failure.trap(CancelledError))
+            call.cancel()
+            call.addErrback(lambda failure: failure.trap(CancelledError))
             self.assertEqual(await stopped, "stopped")
 
         return self.run_scenario(scenario)

@@ -64,7 +64,8 @@ class ConversationChecks:
 
     async def pair(self, set_up: Callable[[Direct], object], options: ClientOptions | None = None) -> list[Direct]:
         """Return Ann's and Bob's ends of a new conversation. ``set_up`` is called with Bob's."""
-        ann, bob = await self.client("ann", options), await self.client("bob", options)
+        ann = await self.client("ann", options)
+        bob = await self.client("bob", options)
         taken: list[Direct] = []
 
         def take(direct: Direct) -> None:
@@ -94,8 +95,8 @@ class ConversationChecks:
 
     async def check_conversation(self) -> None:
         """Pushes stay in order while the path changes, calls are answered, and closing delivers what was sent."""
-        got: list[int] = []
-        ann, bob = await self.pair(lambda direct: direct.on_push("n", lambda event: got.append(event.value)))
+        received: list[int] = []
+        ann, bob = await self.pair(lambda direct: direct.on_push("n", lambda event: received.append(event.value)))
         self.case.assertEqual((ann.user, bob.user, bob.info), ("bob", "ann", {"why": 1}))
         bob.register("double", lambda pull: pull.value * 2)
         sent = 0
@@ -110,22 +111,23 @@ class ConversationChecks:
         await ann.push("n", sent + 5000)
         await ann.close()
         self.case.assertIsNone(await bob.wait_closed())
-        self.case.assertEqual(got, list(range(sent + 5001)))
+        self.case.assertEqual(received, list(range(sent + 5001)))
         with self.case.assertRaises(errors.ConnectionClosed):
             bob.tell("n", 1)
 
     async def check_bulk_transfer(self) -> None:
         """More data than the windows hold arrives intact on both paths. An oversized message is rejected."""
         for options, path in ((RELAYED, "node"), (None, "direct")):
-            sent, got = hashlib.sha256(), hashlib.sha256()
-            ann, _ = await self.pair(lambda to: to.on_push("b", lambda event: got.update(event.value)), options)  # noqa: B023
+            sent = hashlib.sha256()
+            received = hashlib.sha256()
+            ann, _ = await self.pair(lambda to: to.on_push("b", lambda event: received.update(event.value)), options)  # noqa: B023
             await self.until(lambda: ann.path == path)  # noqa: B023
             draw = random.Random(1)
             for size in (1, 1_000_000, *[200_000] * 25):
                 sent.update(data := draw.randbytes(size))
                 await ann.push("b", data, ack=False)
             await ann.push("b", b"")
-            self.case.assertEqual(got.digest(), sent.digest())
+            self.case.assertEqual(received.digest(), sent.digest())
             with self.case.assertRaises(errors.FrameTooLarge):
                 ann.tell("b", bytes(ann.message_bytes_max))
             while self.clients:
@@ -133,8 +135,10 @@ class ConversationChecks:
 
     async def check_backpressure(self) -> None:
         """A paused receiver fills the sender's window and then its queue. Everything arrives after it resumes."""
-        got: list[bytes] = []
-        ann, bob = await self.pair(lambda direct: direct.on_push("b", lambda event: got.append(event.value)), RELAYED)
+        received: list[bytes] = []
+        ann, bob = await self.pair(
+            lambda direct: direct.on_push("b", lambda event: received.append(event.value)), RELAYED
+        )
         bob.pause()
         room = []
         with self.case.assertRaisesRegex(errors.Full, "direct.queue_bytes_max"):
@@ -142,11 +146,11 @@ class ConversationChecks:
                 room.append(ann.tell("b", bytes(100_000)))
         self.case.assertEqual((room[:3], set(room[3:])), ([True] * 3, {False}))
         await bob.push("other.way")
-        self.case.assertEqual(got, [])
+        self.case.assertEqual(received, [])
         bob.resume()
         await ann.room()
         await ann.push("end")
-        self.case.assertEqual(len(got), len(room))
+        self.case.assertEqual(len(received), len(room))
 
     async def check_early_message(self) -> None:
         """The callee's first message waits for the caller's callbacks, and arrives once even if two sessions accept."""
@@ -160,31 +164,33 @@ class ConversationChecks:
 
         for _ in range(2):
             (await self.client("bob")).on_direct(greet)
-        got: list[Any] = []
+        received: list[Any] = []
         direct = await ann.direct("bob")
-        direct.on_push("**", lambda event: got.append((event.value, event.sender_user)))
-        await self.until(lambda: got)
-        self.case.assertEqual(got, [("first", "bob")])
+        direct.on_push("**", lambda event: received.append((event.value, event.sender_user)))
+        await self.until(lambda: received)
+        self.case.assertEqual(received, [("first", "bob")])
 
     async def check_early_message_survives_refusal(self) -> None:
         """A message that overtakes an invitation's response stays buffered when another invitation fails."""
-        ann, bob = await self.client("ann", RELAYED), await self.client("bob", RELAYED)
+        ann = await self.client("ann", RELAYED)
+        bob = await self.client("bob", RELAYED)
         bob.on_direct(lambda direct: direct.tell("hello"))
 
         async def pull(name: str, body: Any, **options: Any) -> Event:
             reply = await ann.pull(name, body, **options)
-            await self.until(lambda: any(b"hello" in each.message.body for each in calls._early_events))
+            await self.until(lambda: any(b"hello" in event.message.body for event in calls._early_events))
             with self.case.assertRaises(errors.NoReceiver):
                 await calls.call({"user": "nobody"}, WAIT_S)
             return reply
 
         calls = manager.ConversationManager(ann._driver, pull)
-        got: list[Event] = []
-        (await calls.call({"user": "bob"}, WAIT_S)).on_push("hello", got.append)
-        await self.until(lambda: got)
+        received: list[Event] = []
+        (await calls.call({"user": "bob"}, WAIT_S)).on_push("hello", received.append)
+        await self.until(lambda: received)
 
     async def check_refusals(self) -> None:
-        ann, bob = await self.client("ann"), await self.client("bob")
+        ann = await self.client("ann")
+        bob = await self.client("bob")
         with self.case.assertRaisesRegex(errors.NoReceiver, "user nobody is not connected"):
             await ann.direct("nobody")
         with self.case.assertRaisesRegex(errors.Refused, "accepts direct connections"):
@@ -201,7 +207,8 @@ class ConversationChecks:
 
     async def check_invalid_signals(self) -> None:
         """An invalid signal closes only its own conversation, with an explanation."""
-        ann, bob = await self.client("ann"), await self.client("bob")
+        ann = await self.client("ann")
+        bob = await self.client("bob")
         taken: list[Direct] = []
         bob.on_direct(taken.append)
         offer = {"generation": 1, "offer": {"key": "", "profile": {}}}
@@ -216,17 +223,17 @@ class ConversationChecks:
             self.case.assertIn(words, str(await direct.wait_closed()))
 
     async def check_disconnect_fails_pending_call(self) -> None:
-        asked: list[object] = []
+        calls: list[object] = []
 
         async def never(pull: object) -> None:
-            asked.append(pull)
+            calls.append(pull)
             await self.clients.pop().close()
             await self.until(lambda: False)
 
         ann, _ = await self.pair(lambda direct: direct.register("never", never))
         with self.case.assertRaises(errors.ConnectionClosed):
             await ann.pull("never")
-        self.case.assertEqual(len(asked), 1)
+        self.case.assertEqual(len(calls), 1)
 
 
 class OnAsyncio(ConversationChecks):
@@ -279,7 +286,9 @@ class WithWorkers(SynchronousTestCase):
         self.assertEqual((await direct.pull("echo", b"\xff")).value, b"\xff")
         for client in (one, other):
             (url,) = (await client.pull("$direct.servers")).value["stun"]
-            given = (await client.pull("$turn.credentials")).value
-            visitor = TurnClient(("127.0.0.1", int(url.rpartition(":")[2])), given["username"], given["credential"])
+            credentials = (await client.pull("$turn.credentials")).value
+            visitor = TurnClient(
+                ("127.0.0.1", int(url.rpartition(":")[2])), credentials["username"], credentials["credential"]
+            )
             self.addCleanup(visitor.socket.close)
             visitor.join(visitor.socket.getsockname())

@@ -58,11 +58,12 @@ class PythonClientTests(TokenCase):
 
     def expiry(self):
         """Return when the token of the subscription to ``chat`` expires, or 0 if there is none."""
-        grants = [each.grants for each in self.node.hub.sessions.values() if each.grants]
+        grants = [session.grants for session in self.node.hub.sessions.values() if session.grants]
         return grants[0]["chat"].token.expires_at if grants else 0
 
     async def assert_renewed(self, *tokens):
-        client, ended = await self.connect("none"), []
+        client = await self.connect("none")
+        ended = []
         subscription = await client.subscribe("chat", token=iter(tokens).__next__, on_end=ended.append)
         await until_twisted(reactor, lambda: ended or self.expiry() > time.time() + 100)
         await (await self.connect("all")).publish("chat", "hello")
@@ -76,7 +77,8 @@ class PythonClientTests(TokenCase):
         await self.assert_renewed("chat 0.1", "chat 600")
 
     async def test_callback_that_returns_expired_tokens_ends_the_subscription(self):
-        client, ended = await self.connect("none"), []
+        client = await self.connect("none")
+        ended = []
         await client.subscribe("chat", token=iter(["chat 0.1", "chat -1"]).__next__, on_end=ended.append)
         await until_twisted(reactor, lambda: ended)
         self.assertIsInstance(ended[0], errors.Expired)
@@ -104,6 +106,6 @@ class BrowserClientTests(TokenCase):
         script = Path(js.__path__[0], "subscription_tokens.mjs")
         modules = Path(relay.client.__file__).with_name("browser")
         command = ["node", "--experimental-websocket", script, modules.as_uri(), self.node.url("ws").partition("?")[0]]
-        done = await deferToThread(subprocess.run, command, capture_output=True, text=True, timeout=50)
-        self.assertEqual(done.returncode, 0, done.stderr)
+        result = await deferToThread(subprocess.run, command, capture_output=True, text=True, timeout=50)
+        self.assertEqual(result.returncode, 0, result.stderr)
         self.assertEqual(self.presented, ["chat 0.1", "chat 4", "chat 600"])

@@ -31,7 +31,7 @@ def readiness(node):
     except urllib.error.HTTPError as error:
         response = error
     with response:
-        return response.status, [each["kind"] for each in json.load(response).get("problems", ())]
+        return response.status, [problem["kind"] for problem in json.load(response).get("problems", ())]
 
 
 def wait_for(node, status, *kinds):
@@ -51,12 +51,12 @@ class ReadinessTests(SynchronousTestCase):
     def test_node_moves_is_removed_and_loses_the_majority(self):
         """The steps share one cluster, because starting it takes most of the time."""
 
-        def add_workers(found):
-            found.nodes[1].config["workers"] = 2
+        def add_workers(processes):
+            processes.nodes[1].config["workers"] = 2
 
         settings = {"unready_after_s": 2}
-        with cluster(before=add_workers, channels=CHANNELS, cluster=settings) as found:
-            first, second, third = found.nodes.values()
+        with cluster(before=add_workers, channels=CHANNELS, cluster=settings) as nodes:
+            first, second, third = nodes.nodes.values()
             self.check_healthy(first)
             self.move(second)
             self.check_healthy(first)
@@ -71,17 +71,18 @@ class ReadinessTests(SynchronousTestCase):
         wait_for(node, 200)
         for _ in range(PROBES):
             views = json.loads(run(node, "cluster", "status", "--json").stdout)["views"]
-            self.assertEqual(sorted(each["node"] for each in views), ["1", "2", "3"])
-            self.assertTrue(all(each["health"]["resident_bytes"] and each["health"]["version"] for each in views))
+            self.assertEqual(sorted(view["node"] for view in views), ["1", "2", "3"])
+            self.assertTrue(all(view["health"]["resident_bytes"] and view["health"]["version"] for view in views))
 
     def move(self, node):
         """Restart a node at another address, without telling the others."""
         node.stop()
-        port, section = free_port(), node.config["cluster"]
+        port = free_port()
+        section = node.config["cluster"]
         section["listen"] = f"tcp:{port}:interface=127.0.0.1"
         section["peers"] = [
-            each | {"address": f"tcp:127.0.0.1:{port}"} if each["node"] == section["node"] else each
-            for each in section["peers"]
+            peer | {"address": f"tcp:127.0.0.1:{port}"} if peer["node"] == section["node"] else peer
+            for peer in section["peers"]
         ]
         node.start()
 

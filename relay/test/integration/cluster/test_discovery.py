@@ -156,14 +156,15 @@ class Finding(ReactorTestCase):
 
     def is_linked_to_exactly(self, node: Mesh, *others: int) -> bool:
         dialers = node.links.dialers
-        return {each for each, dialer in dialers.items() if dialer.link and dialer.link.is_established} == set(others)
+        return {peer for peer, dialer in dialers.items() if dialer.link and dialer.link.is_established} == set(others)
 
     def test_discovered_nodes_link_and_are_forgotten(self):
         """Discovery by one side is enough. The node's own address and a dead address do no harm."""
 
         async def body() -> None:
-            (first, discovery), (second, other) = self.start_node(1), self.start_node(2)
-            here, there = (f"127.0.0.1:{each.port}" for each in (discovery, other))
+            first, discovery = self.start_node(1)
+            second, other = self.start_node(2)
+            here, there = (f"127.0.0.1:{source.port}" for source in (discovery, other))
             discovery.found([here, there, "127.0.0.1:1"])
             await until_twisted(
                 self.reactor, lambda: self.is_linked_to_exactly(first, 2) and self.is_linked_to_exactly(second, 1)
@@ -183,7 +184,8 @@ class Finding(ReactorTestCase):
         """The peer is forgotten once its incoming link is gone, even though the outgoing link is still up."""
 
         async def body() -> None:
-            (first, discovery), (second, other) = self.start_node(1), self.start_node(2)
+            first, discovery = self.start_node(1)
+            second, other = self.start_node(2)
             discovery.found([f"127.0.0.1:{other.port}"])
             await until_twisted(
                 self.reactor, lambda: first.links.connected_nodes() == {2} and second.links.connected_nodes() == {1}
@@ -226,17 +228,15 @@ class Finding(ReactorTestCase):
 
         def reaches_all(routes: MultiHopRouter, others: range) -> bool:
             """Return whether all ``others`` are reachable, and the hub directly."""
-            return all(routes.route(each).hops for each in others) and (not others or 1 in routes.peers[1].hops[:1])
+            return all(routes.route(other).hops for other in others) and (not others or 1 in routes.peers[1].hops[:1])
 
         self.drive(body)
 
     def test_nodes_over_limit_are_not_linked(self):
         async def body() -> None:
-            (first, discovery), (_, second), (third, other) = (
-                self.start_node(1, nodes_max=1),
-                self.start_node(2),
-                self.start_node(3),
-            )
+            first, discovery = self.start_node(1, nodes_max=1)
+            _, second = self.start_node(2)
+            third, other = self.start_node(3)
             discovery.found([f"127.0.0.1:{second.port}"])
             await until_twisted(self.reactor, lambda: self.is_linked_to_exactly(first, 2))
             discovery.found([f"127.0.0.1:{other.port}"])
@@ -250,11 +250,11 @@ class Finding(ReactorTestCase):
         """A name that does not resolve does not stop the lookups."""
 
         async def body() -> None:
-            found: list[str] = []
+            addresses: list[str] = []
             names = DnsDiscovery([("localhost", 7), ("nobody.invalid", 7)], POLL_INTERVAL_S, self.reactor)
             self.addCleanup(names.stop)
-            names.start(1, found.extend)
-            await until_twisted(self.reactor, lambda: found.count("127.0.0.1:7") > 2)
-            self.assertLessEqual(set(found), {"127.0.0.1:7", "[::1]:7"})
+            names.start(1, addresses.extend)
+            await until_twisted(self.reactor, lambda: addresses.count("127.0.0.1:7") > 2)
+            self.assertLessEqual(set(addresses), {"127.0.0.1:7", "[::1]:7"})
 
         self.drive(body)

@@ -46,12 +46,12 @@ class Tokens(SynchronousTestCase):
     def handshake_succeeds(self, key: bytes, ticket: JoinTokenClaims) -> bool:
         """Return whether a member with ``key`` and ``ticket`` can link to a node that has the secret."""
 
-        def secret_for(said: Hello) -> bytes:
-            found = ticket_of(said)
-            return SECRET if found is None else found.key(SECRET, "relay")
+        def secret_for(peer_hello: Hello) -> bytes:
+            claims = ticket_of(peer_hello)
+            return SECRET if claims is None else claims.key(SECRET, "relay")
 
-        member = Handshake(key, b"m" * 32, lambda to: hello(MEMBER, ticket.feature), lambda said: None, 1)
-        voter = Handshake(SECRET, b"v" * 32, lambda to: hello(1), lambda said: None, secret_for=secret_for)
+        member = Handshake(key, b"m" * 32, lambda to: hello(MEMBER, ticket.feature), lambda peer_hello: None, 1)
+        voter = Handshake(SECRET, b"v" * 32, lambda to: hello(1), lambda peer_hello: None, secret_for=secret_for)
         frame: bytes | None = member.begin()
         try:
             for side in (voter, member, voter, member):
@@ -79,7 +79,8 @@ class Door(SynchronousTestCase):
         return DynamicMembers(config, self.raft, self.messages, lambda: 0.0, self.clock.seconds, self.ended.append)
 
     def test_invalid_join_is_refused(self):
-        voter, ticket = self.dynamic_members(node=1, peers=PEERS), read_token(TOKEN)[0].feature
+        voter = self.dynamic_members(node=1, peers=PEERS)
+        ticket = read_token(TOKEN)[0].feature
         self.assertIsNone(voter.check(hello(MEMBER, ticket)))
         self.assertIn("but is not a member", str(voter.check(hello(2, ticket))))
         self.assertIn("names no port", str(voter.check(hello(MEMBER, address="unix:somewhere"))))
@@ -94,7 +95,7 @@ class Door(SynchronousTestCase):
         voter = self.dynamic_members(node=1, peers=PEERS)
         voter.start((), 1)
         self.addCleanup(voter.stop)
-        own, other = (hello(MEMBER, JoinTokenClaims(1000, each * 8).feature) for each in "ab")
+        own, other = (hello(MEMBER, JoinTokenClaims(1000, letter * 8).feature) for letter in "ab")
         self.messages.add(MEMBER, "tcp:member:1")
         voter.hello_received(own)
         self.clock.advance(1)
@@ -117,14 +118,14 @@ class Door(SynchronousTestCase):
     def test_hubs_are_always_dialled(self):
         """Other members are dialled only while there are few of them, and only if neither side uses a token."""
         roles = {1: HUB, 2: HUB, MEMBERS[1]: 0, MEMBERS[2]: LEAF}
-        known = {node: PathAdvertisement(node, 0, 1, role, f"tcp:n{node}:1") for node, role in roles.items()}
-        known[3] = PathAdvertisement(3, 0, 1, HUB, "unix:somewhere")
+        advertisements = {node: PathAdvertisement(node, 0, 1, role, f"tcp:n{node}:1") for node, role in roles.items()}
+        advertisements[3] = PathAdvertisement(3, 0, 1, HUB, "unix:somewhere")
         for settings, more in (
             ({}, [MEMBERS[1]]),
             ({"members": ClusterMembers(direct_max=5)}, []),
             ({"token": TOKEN}, []),
         ):
-            self.dynamic_members(node=MEMBER, **settings).learn(known)
+            self.dynamic_members(node=MEMBER, **settings).learn(advertisements)
             self.assertEqual((sorted(self.raft.dialers), sorted(self.messages.dialers)), ([1, 2], [1, 2, *more]))
 
     def test_invalid_settings_are_reported(self):
@@ -137,8 +138,8 @@ class Door(SynchronousTestCase):
             ({"find": ("multicast",), "token": TOKEN}, "with a token, use HOST:PORT"),
             ({"node": 1, "peers": PEERS, "listen": "tcp:1", "token": TOKEN}, "only for non-voting members"),
         ):
-            (found,) = check_cluster(Config(cluster=Cluster(**settings)))
-            self.assertIn(part, found)
+            (problem,) = check_cluster(Config(cluster=Cluster(**settings)))
+            self.assertIn(part, problem)
 
 
 class Learners(SynchronousTestCase):
@@ -194,20 +195,20 @@ class Nodes(SynchronousTestCase):
 
     def wait_until_healthy(self, count: int) -> Any:
         """Wait until the cluster is healthy with ``count`` nodes, and return its status."""
-        found: Any = None
+        status: Any = None
 
         def is_healthy() -> bool:
-            nonlocal found
+            nonlocal status
             time.sleep(0.2)  # each poll makes work for every node
-            found = self.call_admin("status")
-            learners = {len(each["learners"]) for view in found["views"] for each in view["sees"]["groups"]}
-            return bool(found["well"] and found["answered"] == count and learners == {count - 3})
+            status = self.call_admin("status")
+            learners = {len(group["learners"]) for view in status["views"] for group in view["sees"]["groups"]}
+            return bool(status["well"] and status["answered"] == count and learners == {count - 3})
 
         try:
             self.first.wait_until(is_healthy)
         except AssertionError:
-            self.fail(found)
-        return found
+            self.fail(status)
+        return status
 
     def run_status_command(self, *more: str) -> subprocess.CompletedProcess[str]:
         words = [sys.executable, "-c", "from relay.cli.main import main; main()", "cluster", "status"]
@@ -217,20 +218,21 @@ class Nodes(SynchronousTestCase):
         """One member joins with the secret, and one with a token."""
         self.wait_until_healthy(3)
         asyncio.run(self.publish_backlog())
-        made = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h"])
-        one, other = self.start_member(secret=SECRET.decode()), self.start_member(token=made.output.strip())
+        result = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h"])
+        one = self.start_member(secret=SECRET.decode())
+        other = self.start_member(token=result.output.strip())
         groups = self.call_admin("show", at=other)["groups"]
-        self.assertEqual([bool(each["learners"]) for each in groups], [True] * 4, "it is ready when it has joined")
+        self.assertEqual([bool(group["learners"]) for group in groups], [True] * 4, "it is ready when it has joined")
         self.first.wait_until(lambda: self.behind_hubs() == ["member"] * 2)  # a token holder is reached through a hub
         asyncio.run(self.check_messaging(one, other))
-        shown = self.run_status_command("--wait", "60")
-        self.assertEqual(shown.returncode, 0, shown.stdout + shown.stderr)
-        self.assertRegex(shown.stdout, r"(?s)member.* via [123].*85 slots.*all is well")
+        status = self.run_status_command("--wait", "60")
+        self.assertEqual(status.returncode, 0, status.stdout + status.stderr)
+        self.assertRegex(status.stdout, r"(?s)member.* via [123].*85 slots.*all is well")
         one.signal(signal.SIGKILL)
         self.assertEqual(other.stop(), 0)
         self.wait_until_healthy(3)
-        known = json.loads((self.first.folder / "data" / "cluster" / "identity.json").read_text())["known"]
-        self.assertEqual(sorted(known), ["2", "3"])
+        identities = json.loads((self.first.folder / "data" / "cluster" / "identity.json").read_text())["known"]
+        self.assertEqual(sorted(identities), ["2", "3"])
         self.replace_a_voter()
 
     def behind_hubs(self) -> list[str]:
@@ -238,20 +240,20 @@ class Nodes(SynchronousTestCase):
 
         These briefly include a member that a voter has not dialled back yet.
         """
-        seen = [each for view in self.wait_until_healthy(5)["views"] for each in view["sees"]["nodes"]]
-        return [each["member"] for each in seen if each["via"] and not each["address"]]
+        seen = [peer for view in self.wait_until_healthy(5)["views"] for peer in view["sees"]["nodes"]]
+        return [peer["member"] for peer in seen if peer["via"] and not peer["address"]]
 
     def replace_a_voter(self) -> None:
         """The status reports a failure until every Raft group on every node has dropped the lost voter."""
         self.nodes.nodes[3].signal(signal.SIGKILL)
-        shown = self.run_status_command()
-        self.assertEqual(shown.returncode, 1, shown.stdout + shown.stderr)
-        self.assertIn("node 3 does not answer", shown.stdout)
+        status = self.run_status_command()
+        self.assertEqual(status.returncode, 1, status.stdout + status.stderr)
+        self.assertIn("node 3 does not answer", status.stdout)
         self.nodes.nodes[4].start()
         for change, node, voters in (("add", 4, "123"), ("promote", 4, "1234"), ("remove", 3, "124")):
             self.first.wait_until(partial(self.try_change, change, node, voters))
-        groups = [each for view in self.wait_until_healthy(3)["views"] for each in view["sees"]["groups"]]
-        self.assertEqual([each["voters"] for each in groups], [["1", "2", "4"]] * 12)
+        groups = [group for view in self.wait_until_healthy(3)["views"] for group in view["sees"]["groups"]]
+        self.assertEqual([group["voters"] for group in groups], [["1", "2", "4"]] * 12)
         self.first.wait_until(lambda: self.try_call_admin("transfer", node=4, group=3) == {"leader": "4"})
         with self.assertRaises(NotFound):
             self.first.wait_until(lambda: self.try_call_admin("transfer", node=4, group=9) is not None)
@@ -279,28 +281,28 @@ class Nodes(SynchronousTestCase):
 
     async def check_messaging(self, one: NodeProcess, other: NodeProcess) -> None:
         async with await connect(one.tcp, user="ann") as ann, await connect(other.tcp, user="bob") as bob:
-            got: list[Any] = []
+            received: list[Any] = []
             for channel in CHANNELS:
                 await when_available(partial(ann.publish, channel, "after"))
                 await when_available(partial(bob.publish, channel, "last"))
-                found = await bob.history(channel)
-                self.assertEqual([each.value for each in found.events], ["before", "after", "last"])
-            await bob.subscribe("room", lambda event: got.append(event.value))
-            await publish_until_received(ann, got)
+                page = await bob.history(channel)
+                self.assertEqual([event.value for event in page.events], ["before", "after", "last"])
+            await bob.subscribe("room", lambda event: received.append(event.value))
+            await publish_until_received(ann, received)
             await when_available(partial(ann.enqueue, QUEUES[0], "job"))
             async for delivery in bob.consume(QUEUES[0], ack="explicit", credits=1):
                 self.assertEqual(delivery.value, "job")
                 break
 
 
-async def publish_until_received(client: Any, got: list[Any]) -> None:
+async def publish_until_received(client: Any, received: list[Any]) -> None:
     """Publish until an event arrives, because a busy node may learn of a subscription after its client does."""
 
     async def publish() -> None:
-        while not got:
+        while not received:
             await client.publish("room", "hello")
             await asyncio.sleep(0.05)
 
     publishing = asyncio.ensure_future(publish())
-    await until(lambda: got)
+    await until(lambda: received)
     await publishing

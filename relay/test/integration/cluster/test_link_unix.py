@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from secrets import token_bytes
 
@@ -12,6 +13,7 @@ from relay.cluster.links.handshake import MESSAGES
 from relay.cluster.links.transport import AcceptFactory, TcpTransport
 from relay.test.support.fixtures.links import Receiver, anybody, hello_of
 from relay.test.support.fixtures.reactor import ReactorTestCase
+from relay.test.support.polling import until_twisted
 
 
 class UnixLinks(ReactorTestCase):
@@ -22,7 +24,7 @@ class UnixLinks(ReactorTestCase):
         paths = {node: f"{folder}/{node}" for node in (1, 2)}
 
         def transport(node: int, purpose: int = 1) -> TcpTransport:
-            found = TcpTransport(
+            links = TcpTransport(
                 self.reactor,
                 b"s",
                 hello_of(node, address=f"unix:{paths[node]}"),
@@ -33,9 +35,9 @@ class UnixLinks(ReactorTestCase):
                 token_bytes,
                 purpose=purpose,
             )
-            found.set_receiver(Receiver())
-            self.addCleanup(found.stop)
-            return found
+            links.set_receiver(Receiver())
+            self.addCleanup(links.stop)
+            return links
 
         async def body() -> None:
             nodes = {node: transport(node) for node in paths}
@@ -45,14 +47,13 @@ class UnixLinks(ReactorTestCase):
                 self.addCleanup(port.stopListening)
             for own in (nodes[1], nodes[1].siblings[MESSAGES]):
                 own.add(2, f"unix:{paths[2]}")
-            for each in nodes.values():
-                each.start()
-                each.siblings[MESSAGES].start()
+            for links in nodes.values():
+                links.start()
+                links.siblings[MESSAGES].start()
             pairs = [(nodes[1], nodes[2]), (nodes[1].siblings[MESSAGES], nodes[2].siblings[MESSAGES])]
             for one, two in pairs:
                 for source, target, number in ((one, two, 2), (two, one, 1)):
-                    while not source.send(number, BULK, b"frame"):
-                        await self.later(0.005)
+                    await until_twisted(self.reactor, partial(source.send, number, BULK, b"frame"))
                     receiver = target.receiver
                     assert isinstance(receiver, Receiver)
                     while ("received", 3 - number, b"frame") not in receiver.told:

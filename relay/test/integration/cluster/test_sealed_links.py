@@ -106,7 +106,7 @@ class Sealing(SynchronousTestCase):
             assert pair.outgoing._sealer is not None
             secrets.append(pair.outgoing._sealer._keys.secret)
         self.assertEqual(pair.got, frames)
-        self.assertEqual([secrets.count(each) for each in dict.fromkeys(secrets)], [3, 3, 3, 3, 3, 3, 1])
+        self.assertEqual([secrets.count(secret) for secret in dict.fromkeys(secrets)], [3, 3, 3, 3, 3, 3, 1])
 
     def test_record_limit_is_below_aes_gcm_limits(self):
         """AES-GCM allows 2^32 records, and RFC 8446 allows 2^24.5 records of 16 KiB."""
@@ -124,18 +124,18 @@ class Sealing(SynchronousTestCase):
 
     def test_keys_and_record_match_vector(self):
         """Derives the keys and a record independently, by following the documented format."""
-        ours, theirs = (X25519PrivateKey.from_private_bytes(bytes([each]) * 32) for each in (66, 64))
+        ours, theirs = (X25519PrivateKey.from_private_bytes(bytes([byte]) * 32) for byte in (66, 64))
         hellos = []
         for node, to, private in ((1, 2, ours), (2, 1, theirs)):
             identity = bytes([node]) * 16
             fields = [1, 3, "c", node, identity, 1, to, f"tcp:h{node}:1", [], identity]
             hellos.append(msgspec.msgpack.encode([*fields, private.public_key().public_bytes_raw(), 2, 1, []]))
-        said = b"".join(hashlib.sha256(each).digest() for each in hellos)
+        transcript = b"".join(hashlib.sha256(hello).digest() for hello in hellos)
         proofs = [
-            msgspec.msgpack.encode([2, hmac.new(b"s", name + said, "sha256").digest()])
+            msgspec.msgpack.encode([2, hmac.new(b"s", name + transcript, "sha256").digest()])
             for name in (b"dialler", b"acceptor")
         ]
-        salt = hmac.new(b"s", b"records" + said, "sha256").digest()
+        salt = hmac.new(b"s", b"records" + transcript, "sha256").digest()
         label = b"relay secure channel 1: "
         secret = HKDF(SHA256(), 32, salt, label + b"link dialler").derive(ours.exchange(theirs.public_key()))
         key = HKDFExpand(SHA256(), 32, label + b"key").derive(secret)
@@ -158,8 +158,8 @@ class Tampering(SynchronousTestCase):
         self, pair: Pair, *data: bytes, got: list[bytes], why: str = "was modified in transit"
     ) -> None:
         """Feed ``data`` to the acceptor. Assert that it delivers only ``got``, and closes with a one-line reason."""
-        for each in data:
-            pair.incoming.dataReceived(each)
+        for chunk in data:
+            pair.incoming.dataReceived(chunk)
         self.assertEqual(pair.got, got)
         self.assertTrue(pair.incoming.ended and pair.wires[1].disconnecting)
         self.assertEqual(pair.wires[1].value(), b"")
@@ -211,11 +211,13 @@ class Tampering(SynchronousTestCase):
         self.assert_link_ends(Pair(nodes=(2, 1)), record, got=[])
 
     def test_records_of_other_direction_are_rejected(self):
-        pair, dialler = Pair(), side(b"s", hello_of(1), anybody, 2)
+        pair = Pair()
+        dialler = side(b"s", hello_of(1), anybody, 2)
         acceptor = side(b"s", hello_of(2), anybody)
         proof = dialler.receive(acceptor.receive(dialler.begin()) or b"")
         dialler.receive(acceptor.receive(proof or b"") or b"")
-        ours, theirs = dialler.take_keys(), acceptor.take_keys()
+        ours = dialler.take_keys()
+        theirs = acceptor.take_keys()
         assert ours is not None and theirs is not None
         self.assertEqual((ours.sending, ours.receiving), (theirs.receiving, theirs.sending))
         self.assertNotEqual(ours.sending, ours.receiving)
@@ -310,11 +312,11 @@ class Sockets(TestCase):
 
             self.patch(kind, "dataReceived", capture)
         both: Deferred[None] = Deferred()
-        got: list[bytes] = []
+        received: list[bytes] = []
 
         def on_frame(frame: bytes) -> None:
-            got.append(frame)
-            if len(got) == 2:
+            received.append(frame)
+            if len(received) == 2:
                 both.callback(None)
 
         (one, port_one), (two, port_two) = (self.start_node(node, on_frame) for node in (1, 2))
@@ -323,6 +325,6 @@ class Sockets(TestCase):
         one.start()
         two.start()
         await both
-        self.assertEqual(got, [PROPOSAL, PROPOSAL])
+        self.assertEqual(received, [PROPOSAL, PROPOSAL])
         self.assertGreater(len(wire), 2 * len(PROPOSAL))
         self.assertNotIn(COMMAND[:8], wire)

@@ -7,7 +7,7 @@ import os
 import signal
 import time
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -25,7 +25,6 @@ from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 WAIT_S = 30.0
-T = TypeVar("T")
 
 
 class QueueWorkload:
@@ -106,10 +105,10 @@ class Nodes(SynchronousTestCase):
 
     async def check_old_data(self, eve: Client) -> None:
         """Check that the first node's old data is available through another node, at the same positions."""
-        await until_response(lambda: eve.history("kept.old"), lambda found: found.events)
-        found = await eve.history("kept.old")
-        self.assertEqual([(each.offset, each.value) for each in found.events], [(1, "before")])
-        self.assertEqual((1, found.epoch), self.old_position)
+        await until_response(lambda: eve.history("kept.old"), lambda page: page.events)
+        old_page = await eve.history("kept.old")
+        self.assertEqual([(event.offset, event.value) for event in old_page.events], [(1, "before")])
+        self.assertEqual((1, old_page.epoch), self.old_position)
         await until_response(lambda: eve.queue("old", "info"), lambda info: (info["waiting"], info["dead"]) == (2, 1))
         consumption = eve.consume("old", ack="explicit", credits=1)
         taken = []
@@ -128,11 +127,13 @@ class Nodes(SynchronousTestCase):
         there: list[Event] = []
         await ann.subscribe("kept.0", here.append)
         await eve.subscribe("kept.0", there.append)
-        answers = await asyncio.gather(*[each.publish("kept.0", n) for n in range(50) for each in (ann, eve)])
-        self.assertEqual(sorted(each.offset for each in answers if each), list(range(2, 102)))
+        answers = await asyncio.gather(*[client.publish("kept.0", n) for n in range(50) for client in (ann, eve)])
+        self.assertEqual(sorted(answer.offset for answer in answers if answer), list(range(2, 102)))
         await until(lambda: len(here) == len(there) == 100)
-        self.assertEqual([(each.offset, each.value) for each in here], [(each.offset, each.value) for each in there])
-        self.assertEqual([each.offset for each in here], list(range(2, 102)))
+        self.assertEqual(
+            [(event.offset, event.value) for event in here], [(event.offset, event.value) for event in there]
+        )
+        self.assertEqual([event.offset for event in here], list(range(2, 102)))
         last = await ann.publish("kept.0", "last")
         assert last is not None
         self.assertEqual((await eve.history("kept.0", after=100)).events[-1].value, "last")
@@ -170,12 +171,12 @@ class Nodes(SynchronousTestCase):
             while not ending:
                 number += 2
                 try:
-                    done = await client.publish(channel, number)
+                    published = await client.publish(channel, number)
                 except RelayError as error:
                     refused.append(error)
                 else:
-                    assert done is not None and done.offset is not None
-                    stored[channel].append((done.offset, number))
+                    assert published is not None and published.offset is not None
+                    stored[channel].append((published.offset, number))
 
         publishing = [
             asyncio.ensure_future(publish(client, channel, first))
@@ -186,23 +187,23 @@ class Nodes(SynchronousTestCase):
         publishing.append(asyncio.ensure_future(work.put()))
         taking = [asyncio.ensure_future(work.take(queue)) for queue in QUEUES]
         try:
-            await until(lambda: all(len(each) > 10 for each in stored.values()) and len(work.done) > 50)
+            await until(lambda: all(len(publications) > 10 for publications in stored.values()) and len(work.done) > 50)
             nodes.nodes[2].signal(signal.SIGKILL)
             killed = time.monotonic()
-            before = {channel: len(each) for channel, each in stored.items()}
+            before = {channel: len(publications) for channel, publications in stored.items()}
             await until(lambda: all(len(stored[channel]) > before[channel] + 4 for channel in CHANNELS))
             took_ms = (time.monotonic() - killed) * 1000
             await work.finish()
         finally:
             ending = work.ending = True
         await asyncio.gather(*publishing)
-        await until(lambda: len(work.done) >= len(work.stored) or any(each.done() for each in taking))
-        self.assertEqual([each.result() for each in taking if each.done()], [])  # re-raises errors
+        await until(lambda: len(work.done) >= len(work.stored) or any(task.done() for task in taking))
+        self.assertEqual([task.result() for task in taking if task.done()], [])  # re-raises errors
         self.assertEqual(sorted(work.done), sorted(work.stored))
         print(f"\n{len(work.stored)} messages of queues, {work.redelivered} delivered twice, {work.refused} refused")
         self.assertEqual((work.after_ack, work.refused), (0, 0))
-        for each in taking:
-            each.cancel()
+        for task in taking:
+            task.cancel()
         print(f"\n{took_ms:.0f} ms after the kill every channel had new publications, {len(refused)} were refused")
         self.assertEqual(refused, [])
         async with await connect(nodes.url(3), user="bob") as again_here:
@@ -217,18 +218,18 @@ class Nodes(SynchronousTestCase):
 
     async def check_last_values(self, nodes: ClusterProcesses, ann: Client, eve: Client) -> None:
         """Check that a restarted node learns the last values of channels with and without history."""
-        wanted = {f"pos.{n}": n for n in range(50)} | {"kept.0": "retained"}
-        for name, body in wanted.items():
+        expected = {f"pos.{n}": n for n in range(50)} | {"kept.0": "retained"}
+        for name, body in expected.items():
             await ann.publish(name, body, flags=("retained",))
         await eve.publish("pos.7", b"", flags=("retained",))
-        del wanted["pos.7"]
+        del expected["pos.7"]
         await asyncio.to_thread(nodes.nodes[2].start)
         async with await connect(nodes.url(2), user="bob") as bob:
             end = time.monotonic() + WAIT_S
-            found: dict[str, Any] = {}
-            while found != wanted and time.monotonic() < end:
-                found = {each.name: each.value for each in await bob.last_values("**")}
-            self.assertEqual(found, wanted)
+            values: dict[str, Any] = {}
+            while values != expected and time.monotonic() < end:
+                values = {event.name: event.value for event in await bob.last_values("**")}
+            self.assertEqual(values, expected)
 
 
 def _record(missed: list[tuple[int | None, int]], event: Event) -> None:

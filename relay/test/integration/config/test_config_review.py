@@ -1,4 +1,4 @@
-"""Tests that all configuration errors are reported at once with suggested fixes, and tests for ``relay config check``."""
+"""Tests that all configuration errors are reported at once with suggested fixes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class ReviewCase(ConfigCase):
         """Return the error messages for a file that contains ``text``, without the file's name."""
         path = self.file(text, name)
         messages, _ = examine(path, environ)
-        return [each.removeprefix(path).lstrip(":") for each in messages]
+        return [message.removeprefix(path).lstrip(":") for message in messages]
 
 
 class SentTests(ReviewCase):
@@ -37,10 +37,10 @@ class SentTests(ReviewCase):
             return str(error)
 
     def test_every_error_has_its_line_number(self) -> None:
-        told = self.review_text("limits:\n  frame_byte_max: 1\ntiming:\n  drain_s: soon\n")
-        self.assertEqual([each.split(": ")[0] for each in told.splitlines()], ["configuration:2", "configuration:4"])
-        told = self.review_text('{\n\t"limits": {\n\t\t"frame_byte_max": 1\n\t}\n}')
-        self.assertEqual(told.split(": ")[0], "configuration:3")
+        errors = self.review_text("limits:\n  frame_byte_max: 1\ntiming:\n  drain_s: soon\n")
+        self.assertEqual([line.split(": ")[0] for line in errors.splitlines()], ["configuration:2", "configuration:4"])
+        errors = self.review_text('{\n\t"limits": {\n\t\t"frame_byte_max": 1\n\t}\n}')
+        self.assertEqual(errors.split(": ")[0], "configuration:3")
         self.assertIn("frame_bytes_max", self.review_text("[limits]\nframe_byte_max = 1\n", "toml"))
 
     def test_secrets_are_not_repeated(self) -> None:
@@ -54,9 +54,9 @@ class SentTests(ReviewCase):
             "mesh:\n  secret: a\n  secret: hunter2",
             "redis:\n  password: [hunter2]",
         ):
-            told = self.review_text(text)
-            self.assertTrue(told.startswith("configuration:"), text)
-            self.assertNotIn("hunter2", told, text)
+            errors = self.review_text(text)
+            self.assertTrue(errors.startswith("configuration:"), text)
+            self.assertNotIn("hunter2", errors, text)
 
 
 class CorrectionTests(ReviewCase):
@@ -81,7 +81,7 @@ class CorrectionTests(ReviewCase):
                 " ".join(self.errors_in(f"listeners: [{{address: '{address}'}}]\nauth: {{allow_anonymous: true}}")),
                 address,
             )
-        self.assertEqual([endpoint_for(each) for each in ("example.org:80", "unix:a", True, "")], [""] * 4)
+        self.assertEqual([endpoint_for(text) for text in ("example.org:80", "unix:a", True, "")], [""] * 4)
 
     def test_misplaced_setting_gets_its_section(self) -> None:
         self.assertIn("it belongs to the top level", self.errors_in("limits:\n  listeners: []")[0])
@@ -105,7 +105,7 @@ class AllAtOnceTests(ReviewCase):
             "the variable NOT_SET is not set",
             "there is no reactor 'epol'",
         ):
-            self.assertTrue(any(words in each for each in messages), (words, messages))
+            self.assertTrue(any(words in message for message in messages), (words, messages))
         self.assertLessEqual(len(messages), 9, messages)
 
     def test_tab_indentation_is_reported_and_tolerated(self) -> None:
@@ -144,15 +144,15 @@ class PortTests(ConfigCase):
     def test_listener_port_can_be_changed(self) -> None:
         config = with_port_overrides(Config(), ["8081", "stream=8001"])
         addresses = ["tcp:8081:interface=127.0.0.1", "tcp:8001:interface=127.0.0.1"]
-        self.assertEqual([each.address for each in config.listeners], addresses)
+        self.assertEqual([listener.address for listener in config.listeners], addresses)
         for wrong, words in (("x", "expected a port"), ("wbe=1", "from: web, stream"), ("70000", "65535")):
             self.assertIn(words, str(self.assertRaises(ConfigError, with_port_overrides, Config(), [wrong])))
 
     def test_suggested_ports_are_free(self) -> None:
         with socket.socket() as one, socket.socket() as other:
-            for each in (one, other):
-                each.bind(("127.0.0.1", 0))
-                each.listen()
+            for sock in (one, other):
+                sock.bind(("127.0.0.1", 0))
+                sock.listen()
             config = with_port_overrides(Config(), [str(one.getsockname()[1]), f"stream={other.getsockname()[1]}"])
             (message,) = ports(config)
             free = message.partition("free ones, add ")[2].replace("--port ", "").split()
@@ -183,4 +183,6 @@ class PathTests(ConfigCase):
 
     def test_only_file_settings_are_treated_as_paths(self) -> None:
         loaded = self.load("data: $HERE/data\nlog: {file: '${HERE}/log'}\nchannels: [{pattern: $HERE}]", HERE="/tmp")
-        self.assertEqual((loaded.data, loaded.log.file, loaded.channels[0].pattern), ("/tmp/data", "/tmp/log", "$HERE"))
+        self.assertEqual(loaded.data, "/tmp/data")
+        self.assertEqual(loaded.log.file, "/tmp/log")
+        self.assertEqual(loaded.channels[0].pattern, "$HERE")

@@ -36,12 +36,12 @@ class CallOutTests(SynchronousTestCase):
         self.peer = FakePeer(address="192.0.2.7", transport="tls", certificate="device-7", local=False)
 
     def authenticator(self, **config: Any) -> CallOutAuthenticator:
-        made = CallOut(**{"url": URL, **config})
-        return CallOutAuthenticator(made, agent=self.agent, clock=self.clock, unix_time=lambda: NOW)
+        settings = CallOut(**{"url": URL, **config})
+        return CallOutAuthenticator(settings, agent=self.agent, clock=self.clock, unix_time=lambda: NOW)
 
     def authenticate(self, hello: Hello, **config: Any) -> Deferred[Any]:
-        found: Any = self.authenticator(**config).authenticate(hello, self.peer)
-        return Deferred.fromCoroutine(found)
+        login: Any = self.authenticator(**config).authenticate(hello, self.peer)
+        return Deferred.fromCoroutine(login)
 
     def test_request_has_hello_but_no_resume_secret(self):
         hello = Hello(
@@ -92,8 +92,12 @@ class CallOutTests(SynchronousTestCase):
         }
         self.agent.answer(200, json.dumps(answer).encode())
         identity = self.successResultOf(waiting)
-        self.assertEqual((identity.user, identity.realm, identity.device), ("42", "tenant", "d"))
-        self.assertEqual((identity.expires_at, identity.token_id, identity.method), (NOW + 60, "t-1", "http"))
+        self.assertEqual(identity.user, "42")
+        self.assertEqual(identity.realm, "tenant")
+        self.assertEqual(identity.device, "d")
+        self.assertEqual(identity.expires_at, NOW + 60)
+        self.assertEqual(identity.token_id, "t-1")
+        self.assertEqual(identity.method, "http")
         self.assertEqual(identity.subscriptions, ("n",))
         self.assertTrue(identity.permissions.allows("call", "42.x"))
         self.assertFalse(identity.permissions.allows("publish", "x"))
@@ -104,7 +108,9 @@ class CallOutTests(SynchronousTestCase):
             waiting = self.authenticate(Hello(), permissions=Permit(publish=("a",)))
             self.agent.answer(200, json.dumps({"user": user}).encode())
             identity = self.successResultOf(waiting)
-            self.assertEqual((identity.user, identity.realm, identity.expires_at), (user, "", None))
+            self.assertEqual(identity.user, user)
+            self.assertEqual(identity.realm, "")
+            self.assertEqual(identity.expires_at, None)
             self.assertTrue(identity.permissions.allows("publish", "a"))
 
     def test_refusal_text_is_sanitized(self):
@@ -166,14 +172,14 @@ class CallOutTests(SynchronousTestCase):
         authenticator = self.authenticator(pending_max=2)
         waiting = []
         for _ in range(2):
-            found: Any = authenticator.authenticate(Hello(), self.peer)
-            waiting.append(Deferred.fromCoroutine(found))
+            login: Any = authenticator.authenticate(Hello(), self.peer)
+            waiting.append(Deferred.fromCoroutine(login))
         self.assertRaises(AuthUnavailable, authenticator.authenticate, Hello(), self.peer)
         waiting[0].cancel()
         self.failureResultOf(waiting[0], CancelledError)
         self.assertEqual((self.agent.cancelled, authenticator.pending), (1, 1))
-        found = authenticator.authenticate(Hello(), self.peer)
-        found.close()
+        login = authenticator.authenticate(Hello(), self.peer)
+        login.close()
 
     def test_invalid_settings_abort_startup(self):
         verifyObject(IAuthenticator, self.authenticator())
@@ -248,8 +254,8 @@ class RealServerTests(TestCase):
 
     async def test_keys_are_fetched_once(self) -> None:
         authentication = self.authentication(jwt=(Jwt(algorithms=("ES256",), jwks_url=self.url("/keys")),))
-        found: Any = authentication.identify(Hello(token=sign({"sub": "ann"}, "ES256", kid="k")), FakePeer())
-        identity = await found
+        login: Any = authentication.identify(Hello(token=sign({"sub": "ann"}, "ES256", kid="k")), FakePeer())
+        identity = await login
         self.assertEqual((identity.user, identity.realm), ("ann", "default"))
         again: Any = authentication.identify(Hello(token=sign({"sub": "bob"}, "ES256", kid="k")), FakePeer())
         self.assertEqual(again.user, "bob")
@@ -257,13 +263,13 @@ class RealServerTests(TestCase):
 
     async def test_url_decides_login(self) -> None:
         authentication = self.authentication(http=(CallOut(url=self.url("/auth")),))
-        found: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
-        identity = await found
+        login: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
+        identity = await login
         self.assertEqual(identity.user, "ann")
         self.assertTrue(identity.permissions.allows("publish", "a"))
         self.assertFalse(identity.permissions.allows("publish", "b"))
-        found = authentication.identify(Hello(user="ann", password="wrong"), FakePeer())
-        error = await self.assertFailure(Deferred.fromCoroutine(found), Unauthenticated)
+        login = authentication.identify(Hello(user="ann", password="wrong"), FakePeer())
+        error = await self.assertFailure(Deferred.fromCoroutine(login), Unauthenticated)
         self.assertEqual(str(error), "not with that password")
 
     async def test_request_is_retried_on_new_connection(self) -> None:
@@ -271,11 +277,11 @@ class RealServerTests(TestCase):
         authentication = self.authentication(http=(CallOut(url=self.url("/auth")),))
 
         async def log_in() -> str:
-            found: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
-            return str((await found).user)
+            login: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
+            return str((await login).user)
 
         both = [Deferred.fromCoroutine(log_in()) for _ in range(2)]
-        self.assertEqual([await each for each in both], ["ann", "ann"])
+        self.assertEqual([await login for login in both], ["ann", "ann"])
         self.issuer.closing = True
         self.assertEqual([await log_in() for _ in range(3)], ["ann"] * 3)
         self.assertEqual(self.issuer.closed, 2)
@@ -283,8 +289,8 @@ class RealServerTests(TestCase):
     async def test_unreachable_url_leaves_login_undecided(self) -> None:
         url = self.url("/auth")
         await self.port.stopListening()
-        found: Any = self.authentication(http=(CallOut(url=url),)).identify(Hello(), FakePeer())
-        await self.assertFailure(Deferred.fromCoroutine(found), AuthUnavailable)
+        login: Any = self.authentication(http=(CallOut(url=url),)).identify(Hello(), FakePeer())
+        await self.assertFailure(Deferred.fromCoroutine(login), AuthUnavailable)
 
     async def fetch_path(self, path: str, timeout_s: float = 5.0) -> FetchResponse:
         return await fetch(
@@ -309,8 +315,8 @@ class RealServerTests(TestCase):
         await self.wait_for_disconnect(0)
 
     async def test_refusal_counts_despite_endless_body(self) -> None:
-        found: Any = self.authentication(http=(CallOut(url=self.url("/refusal")),)).identify(Hello(), FakePeer())
-        error = await self.assertFailure(Deferred.fromCoroutine(found), Unauthenticated)
+        login: Any = self.authentication(http=(CallOut(url=self.url("/refusal")),)).identify(Hello(), FakePeer())
+        error = await self.assertFailure(Deferred.fromCoroutine(login), Unauthenticated)
         self.assertEqual(str(error), "x" * REASON_CHARACTERS_MAX)
         await self.wait_for_disconnect(0)
 

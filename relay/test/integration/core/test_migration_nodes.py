@@ -26,9 +26,9 @@ class MovingNodes(MigrationCase):
     async def scenario(self, nodes: ClusterProcesses) -> None:
         ports = {node: urlsplit(nodes.url(node)).port or 0 for node in nodes.nodes}
         balancers = [BadNetwork(("127.0.0.1", ports[node])) for node in (1, 3)]
-        for each in balancers:
-            await each.start()
-        urls = [f"tcp://127.0.0.1:{each.port}" for each in balancers]
+        for network in balancers:
+            await network.start()
+        urls = [f"tcp://127.0.0.1:{balancer.port}" for balancer in balancers]
 
         async def restart(traffic: Traffic) -> str:
             for node, other in ((1, 2), (3, 1)):
@@ -46,5 +46,5 @@ class MovingNodes(MigrationCase):
                 route = [ports[node] for node in (2, 3, 2, 1)]
                 await self.check_migrations(balancers[0], route, ann, bob, restart)
         finally:
-            for each in balancers:
-                await each.stop()
+            for network in balancers:
+                await network.stop()

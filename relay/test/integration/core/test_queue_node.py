@@ -113,9 +113,11 @@ class Killed(SynchronousTestCase):
                 held = await ann.consume("jobs", credits=2)
                 await ann.queue("jobs", "resume")
                 await ann.queue("jobs", "requeue")
-                found = sorted([(each.value, each.deliveries) for each in [await anext(held), await anext(held)]])
-                self.assertEqual(found[1], ("bad", 1))
-                self.assertGreaterEqual(found[0], ("again", 2))
+                deliveries = sorted(
+                    [(delivery.value, delivery.deliveries) for delivery in [await anext(held), await anext(held)]]
+                )
+                self.assertEqual(deliveries[1], ("bad", 1))
+                self.assertGreaterEqual(deliveries[0], ("again", 2))
 
         asyncio.run(asyncio.wait_for(before(), WAIT_S))
         self.kill()

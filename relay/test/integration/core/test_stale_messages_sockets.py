@@ -99,8 +99,8 @@ class Stalled(TestCase):
                 options=options,
                 on_notice=lambda name, error: refused.append(name),
             )
-            told = await client.push("arena.move", b"left", ack=False, flags=("unreliable",), ttl_ms=200)
-            self.assertIs(told, None)
+            result = await client.push("arena.move", b"left", ack=False, flags=("unreliable",), ttl_ms=200)
+            self.assertIs(result, None)
             while len(moves) < 1:
                 await self.node.turn()
             self.assertEqual(moves.pop(), (scheme, b"left"))

@@ -32,7 +32,8 @@ class ImportedListenerTests(SynchronousTestCase):
         routes = {kind: {"enabled": True, "resendType": to} for kind, to in enumerate(("user", "channel", "all"))}
         old = {"auth": {"method": "pass"}, "messageRoute": routes, "listeners": [{"network": "tcp", "autoStart": True}]}
         clients, api, _ = cable.imported(ForeignConfig(old))["listeners"]
-        port, api_port = free_port(), free_port()
+        port = free_port()
+        api_port = free_port()
         node = NodeProcess({"api": {"keys": [{"name": "back", "role": "operate", "hash": hash_of(KEY)}]}})
         node.config["listeners"] += [
             clients | {"address": f"tcp:{port}:interface=127.0.0.1"},
@@ -40,7 +41,8 @@ class ImportedListenerTests(SynchronousTestCase):
         ]
         self.addCleanup(node.close)
         node.start()
-        sender, receiver = self.client(port, "ann"), self.client(port, "u7")
+        sender = self.client(port, "ann")
+        receiver = self.client(port, "u7")
         back_end = http.client.HTTPConnection("127.0.0.1", api_port, timeout=WAIT_S)
         self.addCleanup(back_end.close)
         back_end.request("POST", "/joinChannel", json.dumps({"uid": "u7", "channels": {"c1": ""}}), {"X-API-Key": KEY})

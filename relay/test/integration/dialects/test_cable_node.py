@@ -37,16 +37,16 @@ def node() -> tuple[NodeProcess, int]:
     """Return the shared node, and its port for TCP, UDP and both APIs."""
     roles = {"operate": KEY, "admin": ADMIN_KEY}
     keys = [{"name": role, "role": role, "hash": hash_of(key)} for role, key in roles.items()]
-    found = NodeProcess({"api": {"keys": keys}})
+    server = NodeProcess({"api": {"keys": keys}})
     standby = {"name": "later", "address": f"tcp:{free_port()}:interface=127.0.0.1", "protocols": ["cable"]}
-    found.config["standby_listeners"] = [standby | {"anonymous": {"access": "off"}}]
+    server.config["standby_listeners"] = [standby | {"anonymous": {"access": "off"}}]
     port = free_port()
-    found.config["listeners"] += [
+    server.config["listeners"] += [
         {"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["cable", "http", "grpc"]},
         {"address": f"udp:127.0.0.1:{port}", "transport": "udp", "protocols": ["cable"]},
     ]
-    atexit.register(found.close)
-    return found.start(), port
+    atexit.register(server.close)
+    return server.start(), port
 
 
 class BackEnds(SynchronousTestCase):
@@ -54,7 +54,7 @@ class BackEnds(SynchronousTestCase):
 
     def setUp(self) -> None:
         _, self.port = node()
-        self.clients = [socket.socket(type=each) for each in (socket.SOCK_STREAM, socket.SOCK_DGRAM)]
+        self.clients = [socket.socket(type=kind) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)]
         for number, client in enumerate(self.clients):
             self.addCleanup(client.close)
             client.settimeout(WAIT_S)
@@ -63,7 +63,7 @@ class BackEnds(SynchronousTestCase):
         self.assert_clients_receive(ACCEPTED)
 
     def assert_clients_receive(self, packet: bytes) -> None:
-        self.assertEqual([each.recv(len(packet)) for each in self.clients], [packet] * 2)
+        self.assertEqual([client.recv(len(packet)) for client in self.clients], [packet] * 2)
 
     def request(self, path: str, body: Any = None, key: str = KEY, **headers: str) -> tuple[int, Any]:
         """Return the status and body of an HTTP response."""
@@ -73,13 +73,14 @@ class BackEnds(SynchronousTestCase):
         fields = {"X-API-Key": key} | {name.replace("_", "-"): value for name, value in headers.items()}
         connection.request("GET" if body is None else "POST", path, data, fields)
         answer = connection.getresponse()
-        said = answer.read()
-        return answer.status, json.loads(said) if "json" in answer.headers["content-type"] else said.decode()
+        content = answer.read()
+        return answer.status, json.loads(content) if "json" in answer.headers["content-type"] else content.decode()
 
     def test_http_back_end_paths_work(self) -> None:
-        both, member = (200, {"total": 2, "success": 2}), {"uid": "u7", "channels": {"c1": "owner"}}
+        both = (200, {"total": 2, "success": 2})
+        member = {"uid": "u7", "channels": {"c1": "owner"}}
         self.assertEqual((self.request("/health", key=""), self.request("/inspect")[0]), ((200, "ok"), 200))
-        self.assertEqual([self.request(f"/isOnline?uid={each}")[1]["online"] for each in ("u7", "u8")], [True, False])
+        self.assertEqual([self.request(f"/isOnline?uid={user}")[1]["online"] for user in ("u7", "u8")], [True, False])
         self.assertEqual(self.request("/sendToUser", b"hi", message_uid="u7", message_kind="0"), both)
         self.assert_clients_receive(TO_USER)
         self.assertEqual(self.request("/sendToUser", b"hi", message_uid="u8"), (200, {"total": 0, "success": 0}))
@@ -96,7 +97,7 @@ class BackEnds(SynchronousTestCase):
         self.assert_clients_receive(KICKED)
 
     def test_unauthorized_request_has_no_effect(self) -> None:
-        for status, found in (
+        for status, response in (
             (401, self.request("/kickUser?uid=u7", key="")),
             (400, self.request("/kickUser")),
             (403, self.request("/kickUser?uid=u7", sec_fetch_site="cross-site")),
@@ -107,7 +108,7 @@ class BackEnds(SynchronousTestCase):
             (400, self.request("/joinChannel", b"{")),
             (400, self.request("/joinChannel", {"uid": "u7", "channels": {}})),
         ):
-            self.assertEqual(found[0], status, found)
+            self.assertEqual(response[0], status, response)
         for client in self.clients:
             client.sendall(PING)
         self.assert_clients_receive(PONG)
@@ -117,11 +118,13 @@ class BackEnds(SynchronousTestCase):
         self.addCleanup(channel.close)
 
         def call(method: str, *fields: tuple[int, int | bytes], key: str = KEY) -> bytes:
-            asked = channel.unary_unary(f"/pb.CableService/{method}")
-            said: bytes = asked(flat(*fields), WAIT_S, metadata=[("x-api-key", key)])
-            return said
+            rpc = channel.unary_unary(f"/pb.CableService/{method}")
+            response: bytes = rpc(flat(*fields), WAIT_S, metadata=[("x-api-key", key)])
+            return response
 
-        user, both, role = (1, b"u7"), flat((1, 2), (2, 2)), flat((1, b"c1"), (2, b"owner"))
+        user = (1, b"u7")
+        both = flat((1, 2), (2, 2))
+        role = flat((1, b"c1"), (2, b"owner"))
         with self.assertRaises(grpc.RpcError) as refused:
             call("KickUser", user, key="")
         self.assertEqual(refused.exception.code(), grpc.StatusCode.UNAUTHENTICATED)
@@ -143,11 +146,11 @@ class BackEnds(SynchronousTestCase):
         address = "127.0.0.1", int(node()[0].config["standby_listeners"][0]["address"].split(":")[1])
 
         def call(method: str, network: bytes = b"tcp", key: str = ADMIN_KEY) -> grpc.StatusCode:
-            asked = channel.unary_unary(f"/pb.CableService/{method}")
-            return asked.future(flat((1, network)), WAIT_S, metadata=[("x-api-key", key)]).code()
+            rpc = channel.unary_unary(f"/pb.CableService/{method}")
+            return rpc.future(flat((1, network)), WAIT_S, metadata=[("x-api-key", key)]).code()
 
         self.assertEqual(call("StartListener", key=KEY), grpc.StatusCode.PERMISSION_DENIED)
-        self.assertEqual({call("StartListener", each) for each in (b"wss", b"")}, {grpc.StatusCode.NOT_FOUND})
+        self.assertEqual({call("StartListener", network) for network in (b"wss", b"")}, {grpc.StatusCode.NOT_FOUND})
         for _ in range(2):
             self.assertEqual(call("StopListener"), grpc.StatusCode.OK)
             self.assertRaises(ConnectionRefusedError, socket.create_connection, address)

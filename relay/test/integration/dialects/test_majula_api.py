@@ -40,13 +40,14 @@ def rpc(fun: str, provider: str = "init", node: str = "node1", **args: object) -
 class Requests(WebCase):
     def test_publish_and_subscribe(self) -> None:
         """An HTTP request that uses a connected client's ID does not disturb that client."""
-        eve, ann = self.core.guest("eve"), self.socket("/majula/ws/ann")
+        eve = self.core.guest("eve")
+        ann = self.socket("/majula/ws/ann")
         eve.send(kinds.SUBSCRIBE, "t")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
         stream = self.begin("/majula/sub/ann?topic=t")
         self.assertIn(b"Content-Type: text/event-stream", self.taken(stream))
-        said = {"status": "published", "topic": "t", "client": "ann", "message": '{"a":\n1}'}
-        self.assertEqual(self.ask("/majula/pub/ann?topic=t", {"topic": "lost", "msg": '{"a":\n1}'}), (200, said))
+        expected = {"status": "published", "topic": "t", "client": "ann", "message": '{"a":\n1}'}
+        self.assertEqual(self.ask("/majula/pub/ann?topic=t", {"topic": "lost", "msg": '{"a":\n1}'}), (200, expected))
         form = self.ask("/majula/pub", b"topic=t&msg=hi", Content_Type="application/x-www-form-urlencoded")
         self.assertRegex(form[1]["client"], r"^client-\d+$")
         self.assertEqual([(m.body, m.codec) for m in eve.take(kinds.EVENT)], [(b'{"a":\n1}', 2), (b"hi", 1)])
@@ -56,28 +57,42 @@ class Requests(WebCase):
         self.assertEqual(self.taken(stream), b": ping\n\n")
 
     def test_send_reaches_clients_users_and_nodes(self) -> None:
-        stream, far = self.begin("/majula/h/bob"), self.core.guest("majula:node2")
+        stream = self.begin("/majula/h/bob")
+        far = self.core.guest("majula:node2")
         self.taken(stream)
-        said = {"status": "sent", "source_client": "a", "target_node": "node1", "target_client": "bob", "message": "m"}
-        self.assertEqual(self.ask("/majula/send/a?target_node=node1&target_client=bob&msg=m"), (200, said))
+        expected = {
+            "status": "sent",
+            "source_client": "a",
+            "target_node": "node1",
+            "target_client": "bob",
+            "message": "m",
+        }
+        self.assertEqual(self.ask("/majula/send/a?target_node=node1&target_client=bob&msg=m"), (200, expected))
         private = b'data: {"method":"PRIVATE_MESSAGE","args":{"source_node":"node1","message":"m"}}\n\n'
         self.assertEqual(self.taken(stream), private)
         self.ask("/majula/send?target_node=node2&target_client=bob&msg=m")
-        self.assertEqual([(each.name, each.body) for each in far.take()], [("bob", b'"m"')])
+        self.assertEqual([(push.name, push.body) for push in far.take()], [("bob", b'"m"')])
 
     def test_rpc_replies_match_their_requests(self) -> None:
         eve = self.core.guest("eve")
         eve.send(kinds.REGISTER, "calc.add")
-        first, second = self.begin(f"{RPC}&b=6&api_key=publish", b'{"a":5}'), self.begin(f"{RPC}&args=%7B%7D")
+        first = self.begin(f"{RPC}&b=6&api_key=publish", b'{"a":5}')
+        second = self.begin(f"{RPC}&args=%7B%7D")
         one, other = eve.take(kinds.PULL)
         self.assertEqual((json.loads(one.body), other.body, self.taken(first)), ({"a": 5, "b": "6"}, b"{}", b""))
         eve.send(kinds.REPLY, "", {"sum": 11}, seq=one.seq)
-        said = {"fun": "add", "args": {"a": 5, "b": "6"}, "client": "c1", "provider": "calc", "target_node": "node1"}
-        self.assertEqual(self.said(first), (200, said | {"result": {"sum": 11}, "success": True}))
+        expected = {
+            "fun": "add",
+            "args": {"a": 5, "b": "6"},
+            "client": "c1",
+            "provider": "calc",
+            "target_node": "node1",
+        }
+        self.assertEqual(self.said(first), (200, expected | {"result": {"sum": 11}, "success": True}))
         self.pass_time(10.2)
         failed: dict[str, object] = {"args": {}, "result": None, "success": False, "detail": ANY}
         failed["error"] = "RPC to calc on node1 failed"
-        self.assertEqual(self.said(second), (200, said | failed))
+        self.assertEqual(self.said(second), (200, expected | failed))
 
     def test_init_provider_has_builtin_functions(self) -> None:
         """A registered procedure overrides the built-in function of the same name."""
@@ -125,8 +140,9 @@ class Requests(WebCase):
             ("raft/get?api_key=operate", None, 501, "cluster section"),
             ("elect/join", None, 403, "role operate"),
         ):
-            found = self.ask(f"/majula/{target}", body)
-            self.assertEqual((found[0], error in found[1]["error"]), (status, True), (target, found))
+            response = self.ask(f"/majula/{target}", body)
+            self.assertEqual(response[0], status, (target, response))
+            self.assertIn(error, response[1]["error"], (target, response))
         self.assertEqual(self.answer(self.begin("/majula/nothing")).body, b"404 page not found")
 
 
@@ -185,39 +201,47 @@ class Admitted(WebCase):
         self.assertEqual(eve.take(kinds.EVENT), [])
         for more, body in (({"method": "OPTIONS"}, b'"Options Request!"'), ({"X_API_Key": "publish"}, ANY)):
             headers = {"Origin": "https://app.example", "Sec_Fetch_Site": "cross-site"} | more
-            found = self.answer(self.begin(PUB, None, False, **headers))
-            allowed = found.headers[b"access-control-allow-origin"]
-            self.assertEqual((found.status, found.body, allowed), (200, body, b"https://app.example"))
+            response = self.answer(self.begin(PUB, None, False, **headers))
+            allowed = response.headers[b"access-control-allow-origin"]
+            self.assertEqual(response.status, 200)
+            self.assertEqual(response.body, body)
+            self.assertEqual(allowed, b"https://app.example")
 
 
 class Packages(WebCase):
     def test_captured_call_gives_captured_result(self) -> None:
-        said = b'{"method":"RPC","fun":"add","invokeid":3,'
-        said += b'"args":{"_target_node":"node1","_provider":"init","a":5,"b":6}}'
+        request = b'{"method":"RPC","fun":"add","invokeid":3,'
+        request += b'"args":{"_target_node":"node1","_provider":"init","a":5,"b":6}}'
         result = {"method": "RPC_RESULT", "fun": "add", "invokeid": 3, "result": {"sum": 11}}
-        self.assertEqual(self.socket("/majula/ws").send(said), [result])
+        self.assertEqual(self.socket("/majula/ws").send(request), [result])
 
     def test_publisher_receives_own_publication(self) -> None:
-        ann, said = self.socket("/majula/ws/ann"), {"method": "PUBLISH", "topic": "a.*", "args": {"n": 1}}
+        ann = self.socket("/majula/ws/ann")
+        publication = {"method": "PUBLISH", "topic": "a.*", "args": {"n": 1}}
         for method in ("REGISTER_CLIENT", "HEARTBEAT", "SUBSCRIBE"):
             self.assertEqual(ann.send({"method": method, "topic": "a.*"}), [])
         self.core.guest("eve").send(kinds.PUBLISH, "a.b", {})
-        self.assertEqual(ann.send(said), [said | {"method": "SUB_RESULT"}])
+        self.assertEqual(ann.send(publication), [publication | {"method": "SUB_RESULT"}])
         ann.send({"method": "UNSUBSCRIBE", "topic": "a.*"})
-        self.assertEqual(ann.send(said), [])
+        self.assertEqual(ann.send(publication), [])
 
     def test_private_messages_are_delivered(self) -> None:
-        ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
+        ann = self.socket("/majula/ws/ann")
+        eve = self.core.guest("eve")
         ann.send({"method": "SEND", "args": {"target_node": "node1", "target_client": "eve", "content": {"n": 1}}})
         (push,) = eve.take()
-        self.assertEqual((push.name, push.body, push.get(kinds.FROM_USER)), ("majula.private", b'{"n":1}', "ann"))
+        self.assertEqual(push.name, "majula.private")
+        self.assertEqual(push.body, b'{"n":1}')
+        self.assertEqual(push.get(kinds.FROM_USER), "ann")
         eve.send(kinds.PUSH, "hi", b"text", user="ann")
         self.core.guest("majula:node2").send(kinds.PUSH, "majula.private", [1], user="ann")
         expected = [{"source_node": "node1", "message": "text"}, {"source_node": "node2", "message": [1]}]
-        self.assertEqual(ann.take(), [{"method": "PRIVATE_MESSAGE", "args": each} for each in expected])
+        self.assertEqual(ann.take(), [{"method": "PRIVATE_MESSAGE", "args": args} for args in expected])
 
     def test_client_function_becomes_procedure(self) -> None:
-        calc, ann, eve = self.socket("/majula/ws/calc"), self.socket("/majula/ws/ann"), self.core.guest("eve")
+        calc = self.socket("/majula/ws/calc")
+        ann = self.socket("/majula/ws/ann")
+        eve = self.core.guest("eve")
         calc.send({"method": "REGISTER_RPC", "fun": "add", "args": {"note": "adds"}})
         seq = eve.send(kinds.PULL, "calc.add", {"a": 1})
         ann.send(rpc("add", "calc"))
@@ -235,7 +259,8 @@ class Packages(WebCase):
 
     def test_call_for_other_node_reaches_its_user(self) -> None:
         self.use(limits=Limits(pending_pulls_max=1))
-        ann, far = self.socket("/majula/ws/ann"), self.core.guest("majula:node2")
+        ann = self.socket("/majula/ws/ann")
+        far = self.core.guest("majula:node2")
         ann.send(rpc("whoami", node="node2"))
         self.assertIn("limits.pending_pulls_max", ann.send(rpc("whoami", node="node2"))[0]["detail"])
         far.send(kinds.REPLY, "", {"id": "node2"}, seq=far.take(kinds.PULL)[0].seq)
@@ -243,17 +268,19 @@ class Packages(WebCase):
 
     def test_deep_json_does_not_harm_receivers(self) -> None:
         """The JSON is nested to just below the depth at which parsing fails."""
-        ann, eve = self.socket("/majula/ws/ann"), self.core.guest("eve")
+        ann = self.socket("/majula/ws/ann")
+        eve = self.core.guest("eve")
         ann.send({"method": "SUBSCRIBE", "topic": "t"})
         for depth in (99, 100, *range(sys.getrecursionlimit() - 150, sys.getrecursionlimit())):
             body = b'{"a":%b%b}' % (b"[" * depth, b"]" * depth)
             eve.send(kinds.PUBLISH, "t", body, codec=kinds.JSON)
-            self.assertEqual(["args" in each for each in ann.take()], [depth < 100])
-        said = ann.send(b'{"method":"PUBLISH","topic":"t","args":{"a":%b%b}}' % (b"[" * 100, b"]" * 100))
-        self.assertIn("at most 100 levels", said[0]["result"]["error"])
+            self.assertEqual(["args" in message for message in ann.take()], [depth < 100])
+        replies = ann.send(b'{"method":"PUBLISH","topic":"t","args":{"a":%b%b}}' % (b"[" * 100, b"]" * 100))
+        self.assertIn("at most 100 levels", replies[0]["result"]["error"])
 
     def test_duplicate_id_or_quit_closes_connection(self) -> None:
-        first, second = self.socket("/majula/ws/ann"), self.socket("/majula/ws/ann")
+        first = self.socket("/majula/ws/ann")
+        second = self.socket("/majula/ws/ann")
         self.assertEqual((first.take(), first.closed), ([], (4000 + kinds.REPLACED, ANY)))
         second.send({"method": "QUIT"})
         self.assertEqual((second.take(), second.closed, self.core.hub.sessions), ([], (1000, ANY), {}))
@@ -271,7 +298,7 @@ class Packages(WebCase):
             "fun": texts,
             "invokeid": st.integers(),
             "result": values,
-            "args": st.dictionaries(st.sampled_from(keys), values).map(lambda found: usual | found),
+            "args": st.dictionaries(st.sampled_from(keys), values).map(lambda extra: usual | extra),
         }
 
         @given(st.fixed_dictionaries(fields) | st.text().map(str.encode) | st.just(b'{"args":{"a":' + b"[" * 5000))
@@ -305,21 +332,25 @@ class Groups(WebCase):
         return self.said(transport)
 
     def test_write_at_follower_is_acknowledged(self) -> None:
-        said = {"status": "ok", "group": "g", "key": "k"}
-        written = (200, said | {"result": {"success": True, "message": ANY}})
+        expected = {"status": "ok", "group": "g", "key": "k"}
+        written = (200, expected | {"result": {"success": True, "message": ANY}})
         self.assertEqual(self.cluster_request("raft/put", key="k", value={"n": 1}), written)
         pair = self.cluster.keys[1].state.keys.get("majula/g/k")
         self.assertEqual(pair and pair.value, b'{"n":1}')
         self.assertEqual(
-            self.cluster_request("raft/get", key="k"), (200, said | {"result": {"success": True, "value": {"n": 1}}})
+            self.cluster_request("raft/get", key="k"),
+            (200, expected | {"result": {"success": True, "value": {"n": 1}}}),
         )
         self.assertEqual(self.cluster_request("raft/delete", key="k"), written)
         self.assertEqual(self.cluster_request("raft/get", key="k"), (500, {"error": "leveldb: not found"}))
 
     def test_groups_work_over_websocket(self) -> None:
-        ann, said = self.socket("/majula/ws/ann"), {"invokeid": 7, "args": {"group": "g", "key": "k", "value": 1}}
-        ann.send(said | {"method": "PUT_IN_GROUP"})
-        self.assertIn("limits.pending_pulls_max", ann.send(said | {"method": "GET_FROM_GROUP"})[0]["result"]["error"])
+        ann = self.socket("/majula/ws/ann")
+        request = {"invokeid": 7, "args": {"group": "g", "key": "k", "value": 1}}
+        ann.send(request | {"method": "PUT_IN_GROUP"})
+        self.assertIn(
+            "limits.pending_pulls_max", ann.send(request | {"method": "GET_FROM_GROUP"})[0]["result"]["error"]
+        )
         self.cluster.run(0.2)
         result = {"success": True, "message": ANY}
         self.assertEqual(ann.take(), [{"method": "PUT_IN_GROUP_RESPONSE", "invokeid": 7, "result": result}])
@@ -343,7 +374,8 @@ class Groups(WebCase):
 
 class Running(SynchronousTestCase):
     def test_node_serves_api_and_signaling(self) -> None:
-        port, link = free_port(), free_port()
+        port = free_port()
+        link = free_port()
         peers = [{"node": 1, "address": f"tcp:127.0.0.1:{link}"}]
         cluster = {"name": "one", "node": 1, "listen": f"tcp:{link}:interface=127.0.0.1", "peers": peers}
         node = NodeProcess({"api": {"this_machine": "operate"}, "cluster": cluster})

@@ -90,7 +90,7 @@ class InProcess(TestCase):
         await until(condition, interval_s=0.02, sleep=sleep_and_tick)
 
     async def wait_until_linked(self, one: NodeServices, other: NodeServices) -> None:
-        first, second = (each[MajulaService].network for each in (one, other))
+        first, second = (node[MajulaService].network for node in (one, other))
         pairs = ((first, second), (second, first))
         await self.until(lambda: all(far.options.node in near.neighbours.newest for near, far in pairs), one, other)
 
@@ -136,8 +136,9 @@ class DynamicProxy(InProcess):
         return f"127.0.0.1:{port.getHost().port}"
 
     async def link(self, servers: list[str], *protocols: str, **options: Any) -> NodeServices:
-        link, self.web = free_port(), free_port()
-        c = self.start("c", listener(link, "majula"), targets=tuple(MajulaTarget(address=each) for each in servers))
+        link = free_port()
+        self.web = free_port()
+        c = self.start("c", listener(link, "majula"), targets=tuple(MajulaTarget(address=server) for server in servers))
         b = self.start("b", listener(self.web, *protocols), peers=(f"tcp://127.0.0.1:{link}",), **options)
         await self.wait_until_linked(b, c)
         return b
@@ -147,7 +148,8 @@ class DynamicProxy(InProcess):
         return status, json.loads(body)
 
     async def test_longest_path_and_most_conditions_win(self) -> None:
-        one, two = self.serve("one"), self.serve("two")
+        one = self.serve("one")
+        two = self.serve("two")
         await self.link([one, two], "majula", "http")
         self.assertEqual(await self.map("list", ""), (200, None))
         for url in (f"http://{one}/app", f"http://{two}/app&v=2&user=~root", f"http://{two}/app/new/"):
@@ -170,7 +172,9 @@ class DynamicProxy(InProcess):
 
     async def test_api_keys_are_not_forwarded(self) -> None:
         """A map of the root also covers relay's own API, whose callers must not reveal their keys to its server."""
-        server, key, path = self.serve("one"), "relay_" + "K" * 43, "/api/v1/status"
+        server = self.serve("one")
+        key = "relay_" + "K" * 43
+        path = "/api/v1/status"
         await self.link([server], "majula", "http")
         await self.map("start", f"http://{server}")
         self.assertEqual(await self.get(self.web, path, "Authorization: Bearer own\r\n"), (200, f"one {path} {server}"))
@@ -216,8 +220,9 @@ class DynamicProxy(InProcess):
             self.assertIn(words, (await self.map("start", url))[1]["error"])
 
     async def test_https_backend_is_verified(self) -> None:
-        trusted, unknown = self.certificate(), self.certificate()
-        good, bad = (self.serve("secure", DefaultOpenSSLContextFactory(*each[::-1])) for each in (trusted, unknown))
+        trusted = self.certificate()
+        unknown = self.certificate()
+        good, bad = (self.serve("secure", DefaultOpenSSLContextFactory(*files[::-1])) for files in (trusted, unknown))
         await self.link([good, bad], "majula", "http", tls=MajulaTls(ca=trusted[0]))
         await self.map("start", f"https://{good}/good")
         await self.map("start", f"https://{bad}/bad")
@@ -235,13 +240,14 @@ class DynamicProxy(InProcess):
 
 class Links(InProcess):
     async def test_tls_peer_is_verified(self) -> None:
-        port, (certificate, key) = free_port(), self.certificate()
+        port = free_port()
+        certificate, key = self.certificate()
         peers = (f"tls://127.0.0.1:{port}",)
         with capturedLogs() as logged:
             a = self.start("a", listener(port, "majula", tls=Tls(certificate=certificate, key=key)))
             self.start("c", peers=peers, tls=MajulaTls(ca=self.certificate()[0]))
             await self.wait_until_linked(a, self.start("b", peers=peers, tls=MajulaTls(ca=certificate)))
-            await self.until(lambda: any("certificate verify failed" in formatEvent(each) for each in logged))
+            await self.until(lambda: any("certificate verify failed" in formatEvent(event) for event in logged))
         self.assertEqual(list(a[MajulaService].network.members), ["b"])
 
     def test_unusable_certificate_stops_start_up(self) -> None:
@@ -251,11 +257,12 @@ class Links(InProcess):
 
     async def test_signaling_sets_up_links(self) -> None:
         """``b`` links to ``a`` because it is configured to, and to ``c`` on request."""
-        port, web = free_port(), free_port()
+        port = free_port()
+        web = free_port()
         echo = Listener(address=f"udp:127.0.0.1:{port}", transport="stun", protocols=("majula-signaling",))
         self.start("server", listener(port, "majula-signaling", "http"), echo)
         options = {"url": f"ws://127.0.0.1:{port}/ws", "udp_port": port, "listen": "127.0.0.1:0", "reconnect_s": 0.1}
-        a, c = (self.start(each, signaling=MajulaSignalingClient(**options)) for each in "ac")
+        a, c = (self.start(name, signaling=MajulaSignalingClient(**options)) for name in "ac")
         b = self.start("b", listener(web, "majula", "http"), signaling=MajulaSignalingClient(peers=("a",), **options))
         await self.wait_until_linked(a, b)
         self.assertIn('"connecting"', (await self.get(web, "/majula/connect_to_node?target_node_id=c"))[1])
@@ -288,27 +295,28 @@ class ThreeNodes(InProcess):
         )
         b = self.start("b", peers=(f"kcp://127.0.0.1:{kcp}",), forwards=forwards)
         c = self.start("c", peers=(f"tcp://127.0.0.1:{tcp}",), targets=(MajulaTarget(address=target, code="echo"),))
-        await self.until(lambda: all(len(each[CoreService].hub.sessions) >= 3 for each in (b, c)), a, b, c)
+        await self.until(lambda: all(len(node[CoreService].hub.sessions) >= 3 for node in (b, c)), a, b, c)
         visitors: list[Any] = [
-            await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", each), Visitor())
-            for each in (good, good, bad)
+            await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", port), Visitor())
+            for port in (good, good, bad)
         ]
         sent = [Random(1).randbytes(400_000), b"the other's"]
         for visitor, data in zip(visitors, sent, strict=False):
             visitor.transport.write(data)
         await self.until(
-            lambda: [len(each.received) for each in visitors[:2]] == [*map(len, sent)] and visitors[2].is_closed
+            lambda: [len(visitor.received) for visitor in visitors[:2]] == [*map(len, sent)] and visitors[2].is_closed
         )
-        self.assertEqual([each.received for each in visitors], [*sent, b""])
+        self.assertEqual([visitor.received for visitor in visitors], [*sent, b""])
         for visitor in visitors:
             visitor.transport.loseConnection()
-        await self.until(lambda: not any(each[MajulaService].network.streams.stubs for each in (b, c)))
+        await self.until(lambda: not any(node[MajulaService].network.streams.stubs for node in (b, c)))
 
     async def test_api_opens_tunnel_and_transfers_files(self) -> None:
         link, web, port, other = (free_port() for _ in range(4))
         service = REACTOR.listenTCP(0, Factory.forProtocol(Echo), interface="127.0.0.1")
         self.addCleanup(service.stopListening)
-        target, data = f"127.0.0.1:{service.getHost().port}", Random(1).randbytes(300_000)
+        target = f"127.0.0.1:{service.getHost().port}"
+        data = Random(1).randbytes(300_000)
         here, there = (Path(self.mktemp()) for _ in range(2))
         c = self.start(
             "c",
@@ -323,7 +331,7 @@ class ThreeNodes(InProcess):
             peers=(f"tcp://127.0.0.1:{link}",),
             files=MajulaFiles(folder=str(here), write=True),
         )
-        await self.until(lambda: all(len(each[CoreService].hub.sessions) >= 2 for each in (b, c)), b, c)
+        await self.until(lambda: all(len(node[CoreService].hub.sessions) >= 2 for node in (b, c)), b, c)
 
         async def visit(at: int, sent: bytes) -> Any:
             visitor: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", at), Visitor())
@@ -353,13 +361,14 @@ class ThreeNodes(InProcess):
             (f"frp?local_addr=127.0.0.1:{other}&remote_addr={target}", "majula.started_max"),
         ):
             await ask(query, words)
-        starts, said = b[MajulaService].starts, {"local_addr": f"127.0.0.1:{port}", "remote_addr": target}
-        await starts.execute("frp/register", said | {"remote_node": "c", "code": "echo"})
+        starts = b[MajulaService].starts
+        addresses = {"local_addr": f"127.0.0.1:{port}", "remote_addr": target}
+        await starts.execute("frp/register", addresses | {"remote_node": "c", "code": "echo"})
         self.assertEqual((await starts.execute("frp/start", {"code": "echo"}))["status"], "ok")
         visitor = await visit(port, b"hello")
         await self.until(lambda: visitor.received == b"hello")
         visitor.transport.loseConnection()
-        await self.until(lambda: not any(each[MajulaService].network.streams.stubs for each in (b, c)))
+        await self.until(lambda: not any(node[MajulaService].network.streams.stubs for node in (b, c)))
 
 
 class FakeMajulaNode:
@@ -372,7 +381,9 @@ class FakeMajulaNode:
         writer.write(frames.write(frames.register("n1", TOKEN, int(time()), id(self)), 4096))
 
     def send(self, frame: Frame) -> None:
-        frame.source, frame.to, frame.version_seq = "n1", "relay", next(self._numbers)
+        frame.source = "n1"
+        frame.to = "relay"
+        frame.version_seq = next(self._numbers)
         self.writer.write(frames.write(frame, 4096))
 
     async def next(self, type_: int) -> Any:
@@ -415,9 +426,9 @@ class Process(Scene):
         stub = await far.open("_frp_dynamic_connect", tcp_target="tunnel:demo")
         self.assertEqual(b64decode((await far.next(frames.DATA))["data"]), b"!")
         far.send_first_chunk(stub, b"?")
-        while (got := await far.next(frames.DATA))["seq"] != 2:
+        while (chunk := await far.next(frames.DATA))["seq"] != 2:
             pass
-        self.assertEqual(b64decode(got["data"]), b"?")
+        self.assertEqual(b64decode(chunk["data"]), b"?")
         far.send_first_chunk(await far.open("_open_file_dynamic", filename="a.txt", mode="w"), b"hello")
         far.send(Frame(frames.CLOSE, "s"))
         file = self.node.folder / "exchange" / "a.txt"

@@ -58,8 +58,8 @@ class Backend(SynchronousTestCase):
     def check_logins(self) -> None:
         joe = self.client()
         self.assertEqual(joe.with_ticket("joe", "secret!!!")[0], 2)
-        found = [joe.details[key] for key in ("authid", "authrole", "authmethod", "authextra")]
-        self.assertEqual(found, ["joe", "frontend", "ticket", {"plan": "free"}])
+        identity = [joe.details[key] for key in ("authid", "authrole", "authmethod", "authextra")]
+        self.assertEqual(identity, ["joe", "frontend", "ticket", {"plan": "free"}])
         self.assertEqual(self.client().with_ticket("ann", "open sesame")[2]["authrole"], "frontend")
         for user, ticket, why in (
             ("joe", "wrong", "wrong ticket"),
@@ -67,7 +67,9 @@ class Backend(SynchronousTestCase):
             ("eve", "secret!!!", "there is no role 'nosuch' (auth.procedures.roles)"),
         ):
             code, details, reason = self.client().with_ticket(user, ticket)
-            self.assertEqual((code, details["message"], reason), (3, why, "wamp.error.authentication_failed"))
+            self.assertEqual(code, 3)
+            self.assertEqual(details["message"], why)
+            self.assertEqual(reason, "wamp.error.authentication_failed")
         peter = self.client()
         _, _, extra = peter.join(authid="peter", authmethods=["wampcra"])
         peter.say(5, challenge_auth.cra_signature("secret1", extra["challenge"]), {})
@@ -92,9 +94,9 @@ class Backend(SynchronousTestCase):
             self.assertEqual(joe.ask(16, {"acknowledge": True}, "com.cached")[0], 17)
             self.assertEqual(joe.ask(16, {"acknowledge": True}, "com.fresh")[0], 17)
         self.assertEqual(joe.ask(32, {"match": "prefix"}, "com.fre")[0], 33)
-        asked = [each for each in joe.ask(48, {}, "com.example.asked")[3][0] if each.startswith("joe ")]
+        authorizations = [line for line in joe.ask(48, {}, "com.example.asked")[3][0] if line.startswith("joe ")]
         self.assertEqual(
-            asked,
+            authorizations,
             [
                 "joe publish com.secret.x",
                 "joe subscribe com.secret.x",

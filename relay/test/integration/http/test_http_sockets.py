@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 
 from twisted.internet import reactor as installed
 from twisted.internet.defer import Deferred
-from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import WrappingFactory
 from twisted.trial.unittest import TestCase
@@ -18,6 +17,7 @@ from twisted.trial.unittest import TestCase
 from relay.http.connection import HttpFactory
 from relay.http.message import Request, Response, RouteLimits
 from relay.http.site import Route, Site
+from relay.test.support.polling import until_twisted
 from relay.util.timer_wheel import TimerWheel
 
 reactor: Any = installed
@@ -64,8 +64,7 @@ class SocketTests(TestCase):
         self.addCleanup(lambda: Deferred.fromCoroutine(self.wait_for_disconnects()))
 
     async def wait_for_disconnects(self) -> None:
-        while self.factory.protocols:
-            await deferLater(reactor, 0.001)
+        await until_twisted(reactor, lambda: not self.factory.protocols)
 
     async def call(self, function: Callable[[http.client.HTTPConnection], T]) -> T:
         """Call ``function`` with an HTTP connection in a thread, and return its result."""
@@ -82,13 +81,13 @@ class SocketTests(TestCase):
     async def test_large_bodies_stream_both_ways(self):
         def exchange(connection: http.client.HTTPConnection) -> tuple[bytes, int]:
             connection.request("PUT", "/", (b"x" * MIB for _ in range(LARGE // MIB)), encode_chunked=True)
-            told = connection.getresponse().read()
+            uploaded = connection.getresponse().read()
             connection.request("GET", f"/?{LARGE}")
             answer = connection.getresponse()
             size = 0
             while piece := answer.read(MIB):
                 size += len(piece)
-            return told, size
+            return uploaded, size
 
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         self.assertEqual(await self.call(exchange), (b"%d" % LARGE, LARGE))

@@ -37,8 +37,8 @@ class BetweenClients(Transfers):
     @scene
     async def test_files_of_any_size_transfer(self) -> None:
         """Sending the same file again succeeds at once, but a different file never replaces it."""
-        asked: list[Incoming] = []
-        await self.receiver("r1", lambda incoming: not asked.append(incoming))  # type: ignore[func-returns-value]
+        offers: list[Incoming] = []
+        await self.receiver("r1", lambda incoming: not offers.append(incoming))  # type: ignore[func-returns-value]
         ann = await self.client("ann")
         for name, content in {"empty": b"", "one": CONTENT[:CHUNK_BYTES], "größe 3.bin": CONTENT}.items():
             for _ in range(2):
@@ -47,7 +47,7 @@ class BetweenClients(Transfers):
         await self.refused(errors.Conflict, "has another one", send(ann, self.file("one", b"other"), "r1"))
         self.assert_received("one", CONTENT[:CHUNK_BYTES])
         self.assertEqual(self.inbox_names(), ["empty", "größe 3.bin", "one"])
-        self.assertEqual(asked[0], Incoming("ann", "empty", 0, False))
+        self.assertEqual(offers[0], Incoming("ann", "empty", 0, False))
 
     @scene
     async def test_declined_or_away(self) -> None:
@@ -64,10 +64,11 @@ class BetweenClients(Transfers):
         await self.client("r3")
         directs: list[Any] = []
         ann = await self.client("ann")
-        call, offered = ann.direct, receiver.offered
+        call = ann.direct
+        offered = receiver.offered
 
-        async def record_conversation(*given: Any, **more: Any) -> Any:
-            directs.append(await call(*given, **more))
+        async def record_conversation(*arguments: Any, **more: Any) -> Any:
+            directs.append(await call(*arguments, **more))
             return directs[-1]
 
         async def accept_once_direct(user: str, offer: Offer) -> Any:
@@ -85,7 +86,9 @@ class BetweenClients(Transfers):
     async def test_transfer_resumes_after_breaks(self) -> None:
         """The two sides are restarted ten times in turn. Only the chunks in flight are sent again."""
         content = random.Random(2).randbytes(24 * CHUNK_BYTES)
-        path, line, done = self.file(content=content), Line(self.node.stream), [0]
+        path = self.file(content=content)
+        line = Line(self.node.stream)
+        breaks = [0]
         url = f"tcp://127.0.0.1:{await self.service(line.serve)}"
 
         async def receive() -> None:
@@ -97,14 +100,14 @@ class BetweenClients(Transfers):
                 await send(client, path, "r4", direct=False, wait=True, on_progress=progressed)
 
         def progressed(progress: Progress) -> None:
-            if progress.done >= (done[0] + 1) * 2 * CHUNK_BYTES + CHUNK_BYTES // 2 and done[0] < 10:
-                side = done[0] % 2
-                done[0] += 1
+            if progress.done >= (breaks[0] + 1) * 2 * CHUNK_BYTES + CHUNK_BYTES // 2 and breaks[0] < 10:
+                side = breaks[0] % 2
+                breaks[0] += 1
                 sides[side].cancel()
                 sides[side] = asyncio.create_task((receive, sending)[side]())
 
         sides = [asyncio.create_task(receive()), asyncio.create_task(sending())]
-        await until(lambda: done[0] == 10)
+        await until(lambda: breaks[0] == 10)
         await sides[1]
         sides[0].cancel()
         self.assert_received(content=content)
@@ -118,7 +121,7 @@ class BetweenClients(Transfers):
         await self.refused(errors.Refused, "declined", send(await self.client("eve"), self.file(), "r5"))
         sender = await self.command("send", str(self.file()), "--to", "r5", "--user", "ann")
         await sender.event("sent")
-        self.assertEqual([await each.process.wait() for each in (sender, receiver)], [0, 0])
+        self.assertEqual([await command.process.wait() for command in (sender, receiver)], [0, 0])
         self.assert_received()
         self.assert_received("stored.txt", b"kept")
 
@@ -187,7 +190,8 @@ class Liars(Transfers):
 
     @scene
     async def test_symlinks_are_not_followed(self) -> None:
-        target, ann = self.file("target", b"untouched"), await self.client("ann")
+        target = self.file("target", b"untouched")
+        ann = await self.client("ann")
         offer = Offer("a.bin", 5, root_of(sha(b"12345")))
         async with Receiver(await self.client("l4"), self.inbox, lambda _: True) as receiver:
             await receiver.offered("ann", offer)
@@ -203,7 +207,9 @@ class Liars(Transfers):
     async def test_a_disk_that_fills_up(self) -> None:
         """The sender gets an error. Once there is space again, verified chunks are not resent."""
         await self.receiver("l5")
-        ann, write, seen = await self.client("ann"), os.pwrite, list[Progress]()
+        ann = await self.client("ann")
+        write = os.pwrite
+        seen = list[Progress]()
 
         def full(descriptor: int, data: bytes, at: int) -> int:
             if 2 * CHUNK_BYTES <= at < len(CONTENT):
@@ -242,12 +248,12 @@ class Liars(Transfers):
         receiver = Receiver(await self.client("l8"), self.inbox, lambda incoming: incoming.user == "ann" or verdict)
         await self.stack.enter_async_context(receiver)
         offers = [Offer(f"f{number}", 1, root_of(b"")) for number in range(receiving.TRANSFERS_MAX)]
-        waiting = [asyncio.create_task(receiver.offered("eve", each)) for each in offers]
+        waiting = [asyncio.create_task(receiver.offered("eve", offer)) for offer in offers]
         await self.refused(errors.LimitExceeded, "8 files from one sender", waiting[-1])
         await receiver.offered("ann", offers[0])
         verdict.set_result(False)
         ends = await asyncio.gather(*waiting, return_exceptions=True)
-        self.assertEqual([type(each) for each in ends], [errors.Refused] * 8 + [errors.LimitExceeded] * 8)
+        self.assertEqual([type(error) for error in ends], [errors.Refused] * 8 + [errors.LimitExceeded] * 8)
         await self.refused(errors.Refused, "declined", receiver.offered("eve", offers[-1]))
 
 
@@ -255,12 +261,14 @@ class InTheStore(Transfers):
     @scene
     async def test_stored_and_fetched(self) -> None:
         """Only the recipient is notified and can read the file. Fetching deletes it."""
-        ann, eve, told = await self.client("ann"), await self.client("eve"), list[Any]()
-        (await self.client("s1")).on_push("$files.stored", lambda event: told.append(event.value["id"]))
+        ann = await self.client("ann")
+        eve = await self.client("eve")
+        notified = list[Any]()
+        (await self.client("s1")).on_push("$files.stored", lambda event: notified.append(event.value["id"]))
         stored = await send(ann, self.file(), "s1", store="away", keep_s=3600)
         assert stored is not None
         self.assertEqual(await send(ann, self.file(), "s1", store="always"), stored)
-        await until(lambda: told == [stored.id])
+        await until(lambda: notified == [stored.id])
         self.assertEqual((await eve.pull("$files.waiting")).value, [])
         read = {"id": stored.id, "offset": 0, "size": 1}
         for name, body in (("read", read), ("remove", stored.id), ("cancel", stored.id)):
@@ -284,7 +292,8 @@ class Shelves(SynchronousTestCase):
     """Tests the file store alone, with a clock that the test sets."""
 
     def setUp(self) -> None:
-        self.folder, self.now = temporary(self), 1000.0
+        self.folder = temporary(self)
+        self.now = 1000.0
 
     def load_repository(self, **settings: Any) -> FileRepository:
         """Return a repository that has just loaded the directory, as after a restart."""
@@ -338,20 +347,20 @@ class Shelves(SynchronousTestCase):
     def test_no_descriptor_at_the_end(self) -> None:
         """If finishing fails for lack of descriptors, it can be retried. A file with a wrong root hash is deleted."""
         repository = self.load_repository()
-        kept = self.successResultOf(self.begin_upload(repository, "ann", "a", 5))
-        self.successResultOf(repository.write(kept, lambda part: part.append(b"12345")))
+        upload = self.successResultOf(self.begin_upload(repository, "ann", "a", 5))
+        self.successResultOf(repository.write(upload, lambda part: part.append(b"12345")))
 
         def fail(*_: object) -> None:
             raise OSError(errno.EMFILE, "Too many open files")
 
         patch = self.patch(os, "open", fail)
-        refused = Deferred.fromCoroutine(repository.finish(kept))
+        refused = Deferred.fromCoroutine(repository.finish(upload))
         patch.restore()
         self.failureResultOf(refused, errors.Refused)
-        self.successResultOf(repository.finish(kept))
+        self.successResultOf(repository.finish(upload))
         corrupt = self.successResultOf(self.begin_upload(repository, "ann", "b", 0, root="0" * 64))
         self.failureResultOf(repository.finish(corrupt), errors.Refused)
-        self.assertEqual(list(repository.files.values()), [kept])
+        self.assertEqual(list(repository.files.values()), [upload])
 
     def test_room_for_the_rest_of_the_node(self) -> None:
         """A file that would leave less than ``free_bytes_min`` is rejected."""
@@ -369,24 +378,25 @@ class Shelves(SynchronousTestCase):
         for now, left in ((1099, {"short", "long", "unfinished"}), (1100, {"long", "unfinished"}), (1200, {"long"})):
             self.now, repository = now, self.load_repository()
             self.successResultOf(repository.sweep())
-            self.assertEqual({each.record.name for each in repository.files.values()}, left)
+            self.assertEqual({file.record.name for file in repository.files.values()}, left)
         self.now = 1500
         self.successResultOf(repository.sweep())
         self.assertEqual(os.listdir(self.folder), [])
 
     def test_an_upload_outlives_the_node(self) -> None:
         """After a restart, the upload continues at the confirmed offset."""
-        repository, at = self.load_repository(), CHUNK_BYTES + 7
-        kept: StoredFile = self.successResultOf(self.begin_upload(repository, "ann", "a", len(CONTENT)))
-        self.successResultOf(repository.write(kept, lambda part: part.append(CONTENT[:at])))
-        self.assertEqual(self.successResultOf(repository.sync_upload(kept)), at)
         repository = self.load_repository()
-        [kept] = repository.files.values()
-        self.assertEqual(self.successResultOf(repository.write(kept, lambda part: part.offset)), at)
-        self.successResultOf(repository.write(kept, lambda part: part.append(CONTENT[at:])))
-        self.successResultOf(repository.finish(kept))
+        at = CHUNK_BYTES + 7
+        upload: StoredFile = self.successResultOf(self.begin_upload(repository, "ann", "a", len(CONTENT)))
+        self.successResultOf(repository.write(upload, lambda part: part.append(CONTENT[:at])))
+        self.assertEqual(self.successResultOf(repository.sync_upload(upload)), at)
+        repository = self.load_repository()
+        [upload] = repository.files.values()
+        self.assertEqual(self.successResultOf(repository.write(upload, lambda part: part.offset)), at)
+        self.successResultOf(repository.write(upload, lambda part: part.append(CONTENT[at:])))
+        self.successResultOf(repository.finish(upload))
         hashes = b"".join(sha(CONTENT[n : n + CHUNK_BYTES]) for n in range(0, len(CONTENT), CHUNK_BYTES))
-        self.assertEqual(kept.record.root, sha(hashes).hex())
+        self.assertEqual(upload.record.root, sha(hashes).hex())
 
 
 class Parts(SynchronousTestCase):
@@ -414,4 +424,6 @@ class Parts(SynchronousTestCase):
         line = line_of(Progress("a.bin", 500_000_000, 2_000_000_000, "direct"), 20e6, 100)
         self.assertEqual(line, "a.bin  [###---------]  25% of 2.0 GB  20.0 MB/s  1:15 left  directly")
         line = line_of(Progress("n" * 200, 0, 1, "waiting", "\x1b[2J"), 0, 80)
-        self.assertEqual((len(line) < 80, "\x1b" in line, "waiting" in line), (True, False, True))
+        self.assertEqual(len(line) < 80, True)
+        self.assertNotIn("\x1b", line)
+        self.assertIn("waiting", line)

@@ -57,7 +57,8 @@ class Tcp(Scene):
         secure = f"tcp://127.0.0.1:{node.secure}?key=first-use"
         for url in (node.tcp, f"tls://127.0.0.1:{node.tls}", secure, node.websocket):
             tunnels = await self.tunnels("ann", url)
-            echoing, hashing = await self.expose(tunnels), await self.expose(tunnels, digest)
+            echoing = await self.expose(tunnels)
+            hashing = await self.expose(tunnels, digest)
             self.assertEqual(echoing.url, f"tcp://127.0.0.1:{echoing.wanted.port}")
             self.assertTrue(await exchange(*await self.visit(echoing), DATA) == DATA, url)
             self.assertEqual(await exchange(*await self.visit(hashing), DATA), hashlib.sha256(DATA).digest())
@@ -66,17 +67,17 @@ class Tcp(Scene):
     @scene
     async def test_the_service_ends_first(self) -> None:
         """After it has half-closed, the service still receives what the visitor sends."""
-        got: asyncio.Future[bytes] = asyncio.Future()
+        received: asyncio.Future[bytes] = asyncio.Future()
 
         async def ends(reader: Reader, writer: Writer) -> None:
             writer.write(DATA)
             writer.write_eof()
-            got.set_result(await reader.read())
+            received.set_result(await reader.read())
 
         reader, writer = await self.visit(await self.expose(await self.tunnels("ann"), ends))
         self.assertTrue(await reader.read() == DATA)
         await exchange(reader, writer, b"afterwards")
-        self.assertEqual(await got, b"afterwards")
+        self.assertEqual(await received, b"afterwards")
 
     @scene
     async def test_a_visitor_that_reads_nothing(self) -> None:
@@ -87,15 +88,20 @@ class Tcp(Scene):
                 writer.write(DATA)
                 await writer.drain()
 
-        tunnels, admin = await self.tunnels("ann"), await self.client("admin")
-        flooding, echoing = await self.expose(tunnels, floods, name="flood"), await self.expose(tunnels, name="beside")
+        tunnels = await self.tunnels("ann")
+        admin = await self.client("admin")
+        flooding = await self.expose(tunnels, floods, name="flood")
+        echoing = await self.expose(tunnels, name="beside")
         await (await self.visit(flooding))[0].read(1)
         visitors = [await self.visit(echoing) for _ in range(50)]
-        answers = await asyncio.gather(*(exchange(*each, DATA[n : n + 50_000]) for n, each in enumerate(visitors)))
+        answers = await asyncio.gather(
+            *(exchange(*visitor, DATA[n : n + 50_000]) for n, visitor in enumerate(visitors))
+        )
         self.assertTrue(answers == [DATA[n : n + 50_000] for n in range(50)])
-        [flood], [beside] = await listed(admin, "flood"), await listed(admin, "beside")
+        [flood] = await listed(admin, "flood")
+        [beside] = await listed(admin, "beside")
         self.assertLess(flood["bytes_out"], 50_000_000)
-        self.assertEqual([beside[each] for each in ("opened", "bytes_in", "bytes_out")], [50, 2_500_000, 2_500_000])
+        self.assertEqual([beside[field] for field in ("opened", "bytes_in", "bytes_out")], [50, 2_500_000, 2_500_000])
         self.assertEqual(self.node.metrics()['relay_tunnel_bytes_total{direction="in",tunnel="beside"}'], 2_500_000)
 
     @scene
@@ -121,8 +127,8 @@ class Tcp(Scene):
     async def test_address_lists(self) -> None:
         tunnels = await self.tunnels("ann")
         tunnel = await self.expose(tunnels, saying(b"!"), allow=("127.0.1.0/24",), deny=("127.0.1.2",))
-        found = [await self.first(tunnel, host) for host in ("127.0.1.1", "127.0.1.2", "127.0.2.1")]
-        self.assertEqual(found, [b"!", b"", b""])
+        responses = [await self.first(tunnel, host) for host in ("127.0.1.1", "127.0.1.2", "127.0.2.1")]
+        self.assertEqual(responses, [b"!", b"", b""])
         await self.refused(errors.BadBody, "expected a network", self.expose(tunnels, allow=("everybody",)))
 
 
@@ -148,11 +154,12 @@ class Away(Scene):
     @scene
     async def test_a_session_that_is_ended(self) -> None:
         """Its streams are closed, and its ticket stops working for every user."""
-        client, admin = await self.client("ann"), await self.client("admin")
+        client = await self.client("ann")
+        admin = await self.client("admin")
         lease = (await client.pull("$tunnel.carrier")).value
         hello = frames.HELLO.pack(frames.PREFACE, lease["ticket"].encode(), 0)
-        wanted = {"number": 1, "wanted": {"kind": "tcp"}}
-        port = (await client.pull("$tunnel.open", wanted)).value["port"]
+        request = {"number": 1, "wanted": {"kind": "tcp"}}
+        port = (await client.pull("$tunnel.open", request)).value["port"]
         reader, writer = await self.visit(self.node.stream)
         writer.write(hello)
         self.assertEqual(await reader.readexactly(9), frames.WELCOME.pack(True, 0))
@@ -165,7 +172,7 @@ class Away(Scene):
         # The same user gets the port back in a new session.
         again = await self.client("ann")
         self.assertEqual((await again.pull("$tunnel.carrier", lease["ticket"])).value, {**lease, "tunnels": [1]})
-        self.assertEqual((await again.pull("$tunnel.open", wanted)).value["port"], port)
+        self.assertEqual((await again.pull("$tunnel.open", request)).value["port"], port)
 
     @scene
     async def test_a_client_that_breaks_the_rules(self) -> None:
@@ -235,7 +242,8 @@ class Names(Scene):
     @scene
     async def test_not_anothers(self) -> None:
         """A user cannot take or share the name or port of another user's tunnel until it is closed."""
-        ann, eve = await self.tunnels("ann"), await self.tunnels("eve")
+        ann = await self.tunnels("ann")
+        eve = await self.tunnels("eve")
         tunnel = await self.expose(ann, saying(b"a"), name="anns", balance="round_robin")
         for balance in ("alone", "round_robin"):
             await self.refused(errors.Conflict, "another user's", self.expose(eve, name="anns", balance=balance))
@@ -255,7 +263,8 @@ class Names(Scene):
     @scene
     async def test_ports_of_users_and_tokens(self) -> None:
         """A port range that is reserved for a user or a token is denied to all others."""
-        owner, ann = await self.tunnels("owner"), await self.tunnels("ann")
+        owner = await self.tunnels("owner")
+        ann = await self.tunnels("ann")
         special = await self.tunnels("", token=token("ann", jti="special", permissions={"expose": ["**"]}))
         self.assertIn((await self.expose(owner)).wanted.port, range(21000, 21100))
         self.assertIn((await self.expose(special)).wanted.port, range(21100, 21200))
@@ -278,16 +287,17 @@ class Names(Scene):
 
     @scene
     async def test_operator_opens_only_allowed_tunnels(self) -> None:
-        target, admin = await self.service(saying(b"!")), await self.client("admin")
+        target = await self.service(saying(b"!"))
+        admin = await self.client("admin")
         client = await self.client("device")
         tunnels = await self.stack.enter_async_context(Tunnels(client, allow=[target]))
-        wanted = {"tunnel": "remote", "user": "device", "kind": "tcp"}
-        other = {**wanted, "target": str(await self.service(echo))}
+        request = {"tunnel": "remote", "user": "device", "kind": "tcp"}
+        other = {**request, "target": str(await self.service(echo))}
         await self.refused(errors.Denied, f"it allows 127.0.0.1:{target}", admin.pull("$admin.tunnel.open", other))
-        asked = {"wanted": {"kind": "tcp"}, "target": str(target)}
-        await self.refused(errors.RelayError, "", admin.pull("$tunnel.asked", asked, user="device"))
+        forged = {"wanted": {"kind": "tcp"}, "target": str(target)}
+        await self.refused(errors.RelayError, "", admin.pull("$tunnel.asked", forged, user="device"))
         self.assertEqual(tunnels.tunnels, {})
-        await admin.pull("$admin.tunnel.open", {**wanted, "target": str(target)})
+        await admin.pull("$admin.tunnel.open", {**request, "target": str(target)})
         [tunnel] = tunnels.tunnels.values()
         self.assertEqual(await self.first(tunnel), b"!")
         await admin.pull("$admin.tunnel.close", {"tunnel": "remote"})
@@ -302,10 +312,8 @@ class Balancing(Scene):
 
     @scene
     async def test_each_balancing_policy_works(self) -> None:
-        turns, weighted = (
-            await self.expose_two("turns", "round_robin", 3),
-            await self.expose_two("weights", "weighted", 3),
-        )
+        turns = await self.expose_two("turns", "round_robin", 3)
+        weighted = await self.expose_two("weights", "weighted", 3)
         self.assertEqual(b"".join([await self.first(turns) for _ in range(4)]), b"abab")
         self.assertEqual(Counter([await self.first(weighted) for _ in range(8)]), {b"a": 6, b"b": 2})
         sticky = await self.expose_two("sticky", "sticky")
@@ -336,7 +344,8 @@ class Balancing(Scene):
 
 class Udp(Scene):
     async def expose_udp_echo(self) -> Tunnel:
-        service, loop = self.udp_socket(), asyncio.get_running_loop()
+        service = self.udp_socket()
+        loop = asyncio.get_running_loop()
         loop.add_reader(service, lambda: service.sendto(*service.recvfrom(65_535)))
         self.stack.callback(loop.remove_reader, service)
         self.line = Line(self.node.stream)
@@ -344,10 +353,10 @@ class Udp(Scene):
         return await tunnels.expose(Exposure(kind="udp", target=service.getsockname()[1]))
 
     def udp_socket(self) -> socket.socket:
-        made = self.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-        made.bind(("127.0.0.1", 0))
-        made.setblocking(False)
-        return made
+        sock = self.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        sock.bind(("127.0.0.1", 0))
+        sock.setblocking(False)
+        return sock
 
     async def send_until_echoed(self, visitor: socket.socket, tunnel: Tunnel, data: bytes) -> None:
         """Send ``data`` repeatedly until it is echoed, because datagrams can be lost."""
@@ -368,7 +377,7 @@ class Udp(Scene):
         self.line.cut()
         for size in (0, 1, 1500, 65_507):
             await asyncio.gather(
-                *(self.send_until_echoed(each, tunnel, DATA[n : n + size]) for n, each in enumerate(visitors))
+                *(self.send_until_echoed(visitor, tunnel, DATA[n : n + size]) for n, visitor in enumerate(visitors))
             )
         self.line.up = True
 
@@ -384,13 +393,14 @@ class Udp(Scene):
     @scene
     async def test_flows_max(self) -> None:
         """Datagrams from one more address are dropped and counted."""
-        tunnel, admin = await self.expose_udp_echo(), await self.client("admin")
+        tunnel = await self.expose_udp_echo()
+        admin = await self.client("admin")
         visitors = [self.udp_socket() for _ in range(5)]
         for visitor in visitors[:4]:
             await self.send_until_echoed(visitor, tunnel, b"hello")
-        while not (shown := (await listed(admin, tunnel.wanted.name))[0])["refused"]:
+        while not (entry := (await listed(admin, tunnel.wanted.name))[0])["refused"]:
             visitors[4].sendto(b"hello", ("127.0.0.1", tunnel.wanted.port))
-        self.assertEqual(shown["opened"], 4)
+        self.assertEqual(entry["opened"], 4)
 
 
 class Forwarding(Scene):
@@ -414,14 +424,15 @@ class Forwarding(Scene):
 
     @scene
     async def test_only_named_users_reach_service(self) -> None:
-        target, port = await self.service(digest), free_port()
+        target = await self.service(digest)
+        port = free_port()
         file = Path(self.mktemp() + ".yaml")
         file.write_text(f"expose:\n  - {{kind: tcp, target: {target}, name: hash, to: [joe]}}\n")  # noqa: ASYNC240 - a small file
         await (await self.command("expose", "--config", str(file), "--user", "sue")).event("offered")
         for user, name in (("eve", "hash"), ("joe", target)):
             forwards = await self.stack.enter_async_context(Forwards(await self.client(user)))
-            asked = forwards.forward(Forward(listen=port, user="sue", name=name))
-            await self.refused(errors.Refused, f"sue must run: relay expose tcp {name} --to {user}", asked)
+            forwarding = forwards.forward(Forward(listen=port, user="sue", name=name))
+            await self.refused(errors.Refused, f"sue must run: relay expose tcp {name} --to {user}", forwarding)
         self.assertEqual(await listed(await self.client("admin"), "hash"), [])
         joe = await self.command("forward", str(port), "sue:hash", "--user", "joe")
         await joe.event("forwarding")
@@ -435,13 +446,13 @@ class Settings(SynchronousTestCase):
 
     def test_of_the_node(self) -> None:
         tunnels = {"interface": "here", "quota": {"ports": ["9-1"]}, "quotas": [{"ports": [22]}]}
-        found = "\n".join(problems(msgspec.convert({"tunnels": tunnels, "workers": 2}, Config)))
+        messages = "\n".join(problems(msgspec.convert({"tunnels": tunnels, "workers": 2}, Config)))
         expected = "use workers: 1", "tunnels.interface", "tunnels.quota.ports", "tunnels.quotas[0]: matches no client"
         for words in expected:
-            self.assertIn(words, found)
+            self.assertIn(words, messages)
 
     def test_of_the_client(self) -> None:
-        self.assertEqual([str(target_of(each)) for each in (22, "[::1]:22")], ["127.0.0.1:22", "[::1]:22"])
+        self.assertEqual([str(target_of(target)) for target in (22, "[::1]:22")], ["127.0.0.1:22", "[::1]:22"])
         for wrong in ("", "https://x", "70000", "host:"):
             self.assertRaises(errors.ConfigError, target_of, wrong)
         mistakes: list[dict[str, Any]] = [{"name": "Demo"}, {"name": "a\n"}, {"path": "/a/../b"}, {"to": ("ann",)}]

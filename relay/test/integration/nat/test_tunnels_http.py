@@ -64,7 +64,9 @@ class Web(Scene):
             status, body = await self.get("demo.localhost", path)
             self.assertEqual((status, b"x-forwarded-for: 127.0.0.7" in body.lower()), (200, True))
             visit = await command.event("visit")
-            self.assertEqual([visit[each] for each in ("what", "status", "visitor")], [f"GET {path}", 200, "127.0.0.7"])
+            self.assertEqual(
+                [visit[field] for field in ("what", "status", "visitor")], [f"GET {path}", 200, "127.0.0.7"]
+            )
         command.process.terminate()
         self.assertEqual(await command.process.wait(), 0)
         self.assertEqual((await self.get("demo.localhost"))[0], 404)
@@ -83,13 +85,14 @@ class Web(Scene):
     @scene
     async def test_hosts_and_paths(self) -> None:
         """One user's tunnels can share a host by path. Other users can claim no part of it."""
-        owner, eve = await self.tunnels("owner"), await self.tunnels("eve")
+        owner = await self.tunnels("owner")
+        eve = await self.tunnels("eve")
         await self.expose_site(owner, b"s", name="shop")
         api = await self.expose_site(owner, b"a", name="shop-api", host="shop.localhost", path="/api/")
         await self.expose_site(owner, b"o", host="www.owner.test")
         self.assertEqual(api.url, f"http://shop.localhost:{self.node.edge}/api")
         places = [("shop.localhost", "/apis"), ("shop.localhost", "/api/x"), ("www.owner.test", "/")]
-        self.assertEqual([(await self.get(*each))[1][:1] for each in places], [b"s", b"a", b"o"])
+        self.assertEqual([(await self.get(*place))[1][:1] for place in places], [b"s", b"a", b"o"])
         await self.refused(
             errors.Conflict, "another user's", self.expose_site(eve, b"", host="shop.localhost", path="/login")
         )
@@ -112,9 +115,10 @@ class Web(Scene):
         for weight, (site_name, tunnels) in zip((3, 1), clients.items(), strict=True):
             await self.expose_site(tunnels, site_name, name="shared", balance="weighted", weight=weight)
             await self.expose_site(tunnels, site_name, name="cookie", balance="sticky")
-        found = Counter([(await self.get("shared.localhost"))[1][:1] for _ in range(8)])
-        self.assertEqual(found, {b"a": 6, b"b": 2})
-        first, cookie = (await self.get("cookie.localhost"))[1][:1], self.cookie
+        counts = Counter([(await self.get("shared.localhost"))[1][:1] for _ in range(8)])
+        self.assertEqual(counts, {b"a": 6, b"b": 2})
+        first = (await self.get("cookie.localhost"))[1][:1]
+        cookie = self.cookie
         self.assertEqual({(await self.get("cookie.localhost", Cookie=cookie))[1][:1] for _ in range(4)}, {first})
 
     @scene

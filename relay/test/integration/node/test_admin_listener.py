@@ -28,7 +28,7 @@ class AdminListenerTests(SynchronousTestCase):
         self.node = NodeProcess({"api": {"keys": KEYS, "request_bytes_max": 4096}})
         self.addCleanup(self.node.close)
         listeners = self.node.config["listeners"]
-        public = next(each for each in listeners if "http" in each["protocols"])
+        public = next(listener for listener in listeners if "http" in listener["protocols"])
         public["http"] = {"demo": False, "console": False, "openapi": False}
         listeners.append(
             {
@@ -63,15 +63,15 @@ class AdminListenerTests(SynchronousTestCase):
             "/readyz": (200, 200),
             "/metrics": (200, 200),
         }
-        found = {path: (self.status(self.node.web, path), self.status(self.admin, path)) for path in expected}
-        self.assertEqual(found, expected)
+        statuses = {path: (self.status(self.node.web, path), self.status(self.admin, path)) for path in expected}
+        self.assertEqual(statuses, expected)
         self.assertEqual(self.status(self.admin, "/api/v1/publish/news", b"hi", "publisher"), 200)
         self.assertEqual(self.status(self.admin, "/api/v1/publish/news", b"hi", "reader"), 403)
 
     def test_access_to_metrics(self):
         expected = {"": 403, "reader": 200, "publisher": 403, "tenant": 403, "wrong": 401}
-        found = {key: self.status(self.admin, "/metrics", key=key, client="203.0.113.1") for key in expected}
-        self.assertEqual(found, expected)
+        statuses = {key: self.status(self.admin, "/metrics", key=key, client="203.0.113.1") for key in expected}
+        self.assertEqual(statuses, expected)
         self.assertEqual(self.status(self.admin, "/metrics", client="192.0.2.9"), 200)
         self.assertEqual(self.status(self.admin, "/metrics", key="reader", client="198.51.100.1"), 403)
 

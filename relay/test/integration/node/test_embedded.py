@@ -39,7 +39,7 @@ LOOPBACK = "tcp:0:interface=127.0.0.1"
 
 def process_state():
     return (
-        [signal.getsignal(each) for each in (signal.SIGHUP, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)],
+        [signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)],
         list(globalLogPublisher._observers),
         (gc.get_threshold(), gc.get_freeze_count()),
         reactor.seconds,
@@ -95,7 +95,8 @@ class EmbeddedTests(TestCase):
 
     async def test_a_service_stops_once_and_for_good(self):
         service = self.service()
-        routing, stops = service.getServiceNamed("routing"), []
+        routing = service.getServiceNamed("routing")
+        stops = []
         stop = routing.stopService
         routing.stopService = lambda: stops.append(stop())
         service.stopService()
@@ -125,7 +126,7 @@ class EmbeddedTests(TestCase):
         service = self.service()
         for name in ("routing", "signaling", "admin", "listeners", "clients"):
             self.assertEqual(service.getServiceNamed(name).name, name)
-        self.assertEqual([each for each in service.parts if not each.name], [])
+        self.assertEqual([part for part in service.parts if not part.name], [])
         self.assertRaises(KeyError, service.getServiceNamed, "cluster")
 
     def test_invalid_configuration_is_rejected(self):

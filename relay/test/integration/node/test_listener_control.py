@@ -97,8 +97,8 @@ class DrainTests(ApiCase):
         self.json("drain.start", b'{"over_s":2}')
         self.send("drain.follow", method="GET")
         self.core.pass_time(3)
-        said = self.talk.transport.take().decode()
-        states = [json.loads(line[6:])["state"] for line in said.splitlines() if line.startswith("data: ")]
+        stream = self.talk.transport.take().decode()
+        states = [json.loads(line[6:])["state"] for line in stream.splitlines() if line.startswith("data: ")]
         self.assertEqual((states[0], states[-1]), ("draining", "drained"))
 
     def test_invalid_address_is_refused(self):
@@ -117,9 +117,9 @@ class LoggerTests(ApiCase):
     def test_log_level_applies_until_reset(self):
         """A level also applies to child loggers, survives a reload, and can expire."""
         self.levels({"log_namespace": "relay.core.gate", "log_level": LogLevel.info})
-        found = self.json("logger.set", b'{"logger":"relay.core.gate","level":"debug","for_s":60}')
-        self.assertEqual(found["names"], ["relay.core.gate"] if self.levels.names() else [])
-        rows = {each["logger"]: each for each in found["loggers"]}
+        response = self.json("logger.set", b'{"logger":"relay.core.gate","level":"debug","for_s":60}')
+        self.assertEqual(response["names"], ["relay.core.gate"] if self.levels.names() else [])
+        rows = {row["logger"]: row for row in response["loggers"]}
         self.assertEqual(rows["relay.core.gate"]["until_at_ms"], 1_060_000)
         self.assertEqual((rows[""]["level"], rows["relay.core"]["configured"]), ("info", "warn"))
         self.levels.set(Log())
@@ -140,9 +140,9 @@ class LoggerTests(ApiCase):
 
 class DeclaredTests(SynchronousTestCase):
     def test_listener_is_given_as_object_or_yaml(self):
-        wanted = Listener(name="extra", address="tcp:9000", protocols=("relay",))
+        expected = Listener(name="extra", address="tcp:9000", protocols=("relay",))
         for settings in ({"address": "tcp:9000", "protocols": ["relay"]}, "{address: tcp:9000, protocols: [relay]}"):
-            self.assertEqual(read_listener("extra", settings, {}), wanted)
+            self.assertEqual(read_listener("extra", settings, {}), expected)
 
     def test_errors_suggest_a_fix(self):
         for settings, words in (
@@ -158,8 +158,8 @@ class DeclaredTests(SynchronousTestCase):
 
     def test_log_omits_listener_secrets(self):
         settings = {"address": "udp:9000", "kcp": {"key": "hidden"}}
-        shown = StartListener(listener="a", settings=settings).redacted()
-        self.assertEqual(shown, StartListener(listener="a", settings={"address": "udp:9000", "kcp": "…"}))
+        redacted = StartListener(listener="a", settings=settings).redacted()
+        self.assertEqual(redacted, StartListener(listener="a", settings={"address": "udp:9000", "kcp": "…"}))
         self.assertNotIn("hidden", repr(StartListener(settings="{kcp: {key: hidden}}").redacted()))
         for text in ("{kcp: {key: hidden}", "{kcp: {key: *hidden}}", "{kcp: {key: !hidden a}}"):
             error = self.assertRaises(RelayError, read_listener, "a", text, {})
@@ -172,7 +172,7 @@ class DeclaredTests(SynchronousTestCase):
         overrides = ListenerOverrides()
         overrides.started["extra"], overrides.stopped["web"] = extra, web
         config = Config(listeners=(web, stream))
-        self.assertEqual([each.label for each in overrides.apply_to(config).listeners], ["stream", "extra"])
+        self.assertEqual([listener.label for listener in overrides.apply_to(config).listeners], ["stream", "extra"])
         overrides.prune(config)
         self.assertEqual((list(overrides.started), list(overrides.stopped)), (["extra"], ["web"]))
         changed = msgspec.structs.replace(extra, address="tcp:1")
@@ -182,7 +182,8 @@ class DeclaredTests(SynchronousTestCase):
 
     def test_started_standby_listener_follows_the_file(self):
         """It stays open over a reload, and takes the file's new settings whether it is open or stopped."""
-        web, later = Listener(name="web", address="tcp:0"), Listener(name="later", address="tcp:1")
+        web = Listener(name="web", address="tcp:0")
+        later = Listener(name="later", address="tcp:1")
         changed = msgspec.structs.replace(later, address="tcp:2")
         config = Config(listeners=(web,), standby_listeners=(changed,))
         overrides = ListenerOverrides()
@@ -207,26 +208,26 @@ class NodeTests(SynchronousTestCase):
         return str(json.load(error)["detail"])
 
     def listener_states(self) -> dict[str, str]:
-        return {each["listener"]: each["state"] for each in operate(self.node, "listener.list", {})["listeners"]}
+        return {row["listener"]: row["state"] for row in operate(self.node, "listener.list", {})["listeners"]}
 
     def test_listeners_start_and_stop_at_run_time(self) -> None:
         settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["relay"]}
-        made = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})
-        self.assertEqual((made["state"], made["started_by"]), ("listening", "operator"))
-        client = Talker(made["port"], "ann")
-        self.assertEqual(operate(self.node, "listener.start", {"listener": "extra"})["port"], made["port"])
+        started = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})
+        self.assertEqual((started["state"], started["started_by"]), ("listening", "operator"))
+        client = Talker(started["port"], "ann")
+        self.assertEqual(operate(self.node, "listener.start", {"listener": "extra"})["port"], started["port"])
         operate(self.node, "node.reload", {})
         self.assertEqual(operate(self.node, "listener.stop", {"listener": "extra", "over_s": 0})["state"], "stopping")
         goodbye = client.hear("goodbye")["body"]
         self.assertEqual((goodbye["name"], goodbye["reconnect"]), ("drain", True))
         self.assertIn("extra was stopped", goodbye["text"])
         client.close()
-        self.assertRaises(OSError, socket.create_connection, ("127.0.0.1", made["port"]), 1)
+        self.assertRaises(OSError, socket.create_connection, ("127.0.0.1", started["port"]), 1)
 
         operate(self.node, "listener.stop", {"listener": "stream"})
         operate(self.node, "node.reload", {})
-        wanted = {"web": "listening", "stream": "stopped", "extra": "stopped"}
-        self.node.wait_until(lambda: self.listener_states() == wanted)
+        expected = {"web": "listening", "stream": "stopped", "extra": "stopped"}
+        self.node.wait_until(lambda: self.listener_states() == expected)
         self.assertIn("only listener with the HTTP API", self.error_of(409, "listener.stop", {"listener": "web"}))
         operate(self.node, "listener.start", {"listener": "stream"})
         Talker(self.node.stream, "ann").close()
@@ -242,8 +243,8 @@ class NodeTests(SynchronousTestCase):
         self.check_unsaved_configuration()
         self.node.config |= {"limits": {"frame_byte_max": 1}, "timing": {"drain_s": "soon"}}
         self.node.write_config()
-        told = self.error_of(422, "node.check", {})
-        self.assertTrue("frame_bytes_max" in told and "drain_s" in told, told)
+        message = self.error_of(422, "node.check", {})
+        self.assertTrue("frame_bytes_max" in message and "drain_s" in message, message)
         log = self.node.log
         self.assertIn("listener.stop", log)
         self.assertIn("ops from 127.0.0.1: listener.start", log)
@@ -253,9 +254,9 @@ class NodeTests(SynchronousTestCase):
         text = self.node.file.read_text()
         self.assertEqual(operate(self.node, "node.check", {"text": text}), operate(self.node, "node.check", {}))
         wrong = "limits:\n  frame_byte_max: 1\nlisteners:\n- {address: 'tcp:0', protocols: [relay]}\n"
-        told = self.error_of(409, "node.check", {"text": wrong})
-        self.assertIn("configuration:2: limits.frame_byte_max", told)
-        self.assertIn("configuration:4: listeners[0].address: other machines can reach", told)
+        message = self.error_of(409, "node.check", {"text": wrong})
+        self.assertIn("configuration:2: limits.frame_byte_max", message)
+        self.assertIn("configuration:4: listeners[0].address: other machines can reach", message)
         with self.assertRaises(urllib.error.HTTPError) as caught:
             operate(self.node, "node.check", {"text": text}, VIEWER)
         self.assertEqual(caught.exception.code, 403)
@@ -264,12 +265,12 @@ class NodeTests(SynchronousTestCase):
         """A client that stops its own listener gets the response before the connection closes."""
         settings = {"address": "tcp:0:interface=127.0.0.1", "protocols": ["http"]}
         port = operate(self.node, "listener.start", {"listener": "extra", "settings": settings})["port"]
-        asked = urllib.request.Request(
+        request = urllib.request.Request(
             f"http://127.0.0.1:{port}/api/v1/listener.stop",
             b'{"listener":"extra"}',
             {"Authorization": f"Bearer {BOSS}", "Content-Type": "application/json"},
         )
-        with urllib.request.urlopen(asked, timeout=10) as answer:
+        with urllib.request.urlopen(request, timeout=10) as answer:
             self.assertEqual(answer.headers["Connection"], "close")
             self.assertEqual(json.load(answer)["listener"], "extra")
 
@@ -282,22 +283,22 @@ class CommandTests(SynchronousTestCase):
         clients = [Talker(node.stream, user) for user in ("ann", "bob")]
 
         def relay(*words: str) -> str:
-            done = CliRunner().invoke(cli, [*words, "--url", node.tcp])
-            self.assertEqual(done.exit_code, 0, done.output)
-            return done.output
+            result = CliRunner().invoke(cli, [*words, "--url", node.tcp])
+            self.assertEqual(result.exit_code, 0, result.output)
+            return result.output
 
         self.assertIn("draining", relay("drain", "start", "--over-s", "2"))
         self.assertIn("state drained", relay("drain", "follow"))
-        self.assertEqual([each.hear("goodbye")["body"]["name"] for each in clients], ["drain", "drain"])
-        for each in clients:
-            each.close()
+        self.assertEqual([client.hear("goodbye")["body"]["name"] for client in clients], ["drain", "drain"])
+        for client in clients:
+            client.close()
         with self.assertRaises(urllib.error.HTTPError), urllib.request.urlopen(f"{node.page}readyz", timeout=10):
             self.fail("the node says that it is ready")
         self.assertIn("open", relay("drain", "cancel"))
         Talker(node.stream, "ann").close()
         self.assertIn("debug", relay("logger", "set", "relay.core", "--level", "debug"))
-        made = relay("listener", "start", "extra", "--settings", "{address: 'tcp:0:interface=127.0.0.1'}", "--json")
-        Talker(json.loads(made)["port"], "bob").close()
+        output = relay("listener", "start", "extra", "--settings", "{address: 'tcp:0:interface=127.0.0.1'}", "--json")
+        Talker(json.loads(output)["port"], "bob").close()
 
 
 class WorkerTests(SynchronousTestCase):
@@ -307,13 +308,13 @@ class WorkerTests(SynchronousTestCase):
         node.start()
         clients = [Talker(node.stream, f"u{number}") for number in range(12)]
         self.assertEqual(operate(node, "drain.start", {"over_s": 1})["total"], 12)
-        self.assertEqual({each.hear("goodbye")["body"]["name"] for each in clients}, {"drain"})
+        self.assertEqual({client.hear("goodbye")["body"]["name"] for client in clients}, {"drain"})
         node.wait_until(lambda: operate(node, "drain.show", {})["state"] == "drained")
         operate(node, "drain.cancel", {})
         again = [Talker(node.stream, f"u{number}") for number in range(12)]
         operate(node, "logger.set", {"logger": "relay.core", "level": "debug"})
         operate(node, "listener.stop", {"listener": "stream", "over_s": 0})
-        self.assertEqual({each.hear("goodbye")["body"]["name"] for each in again}, {"drain"})
-        for each in (*clients, *again):
-            each.close()
+        self.assertEqual({client.hear("goodbye")["body"]["name"] for client in again}, {"drain"})
+        for client in (*clients, *again):
+            client.close()
         self.assertRaises(OSError, socket.create_connection, ("127.0.0.1", node.stream), 1)

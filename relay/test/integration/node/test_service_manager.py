@@ -83,7 +83,8 @@ class LogTests(SynchronousTestCase):
     def test_sigusr1_reopens_log_file(self) -> None:
         node = NodeProcess()
         self.addCleanup(node.close)
-        file, old = node.folder / "relay.log", node.folder / "relay.log.1"
+        file = node.folder / "relay.log"
+        old = node.folder / "relay.log.1"
         node.config["log"] = {"file": str(file)}
         node.start()
         file.rename(old)
@@ -98,7 +99,8 @@ class FailedStartTests(SynchronousTestCase):
         """If the second address is in use, one line reports it, and the first listener's socket file is removed."""
         node = NodeProcess(reactor=reactor)
         self.addCleanup(node.close)
-        path, other = node.folder / "relay.sock", node.folder / "other.sock"
+        path = node.folder / "relay.sock"
+        other = node.folder / "other.sock"
         # TCP ports are checked in advance, but a Unix socket fails only after the first listener has opened.
         with socket.socket(socket.AF_UNIX) as taken:
             taken.bind(str(other))

@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -41,7 +40,8 @@ class StartCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-start-"))
         self.addCleanup(shutil.rmtree, self.folder, True)
-        self.web, self.stream = free_port(), free_port()
+        self.web = free_port()
+        self.stream = free_port()
 
     def configure(self, **settings: Any) -> str:
         """Write a configuration file, and return its name."""
@@ -117,7 +117,7 @@ class BannerTests(SynchronousTestCase):
     def test_banner_addresses_reach_the_node(self) -> None:
         self.assertNotIn("export", banner(Config()))
         web = Listener(address="tcp6:81", protocols=("http", "websocket"))
-        shown = banner(Config(listeners=(Listener(address="tcp:8001", protocols=("relay", "wamp")), web)))
+        text = banner(Config(listeners=(Listener(address="tcp:8001", protocols=("relay", "wamp")), web)))
         for line in (
             "clients      tcp://127.0.0.1:8001",
             "demo app     http://[::1]:81/",
@@ -125,9 +125,9 @@ class BannerTests(SynchronousTestCase):
             "try          export RELAY_URL=tcp://127.0.0.1:8001",
             "protocols    wamp tcp://127.0.0.1:8001",
         ):
-            self.assertIn(f"\n  {line}\n", shown)
-        shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
-        self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
+            self.assertIn(f"\n  {line}\n", text)
+        text = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
+        self.assertRegex(text, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
 
     def test_banner_explains_console_key_without_terminal(self) -> None:
         backend, operator = (
@@ -175,13 +175,11 @@ class RunningTests(StartCase):
         for words, name in ((["-n"], ""), (["-n", "--pidfile=my.pid"], "my.pid"), ([], "twistd.pid")):
             process = self.twistd(*words, "relay", f"--config={file}")
             self.wait_until_ready(self.web)
-            self.assertEqual([each.name for each in self.folder.glob("*.pid")], [name] if name else [])
+            self.assertEqual([path.name for path in self.folder.glob("*.pid")], [name] if name else [])
             pid = int((self.folder / name).read_text()) if name else process.pid
             os.kill(pid, signal.SIGTERM)
             process.wait(WAIT_S)
-            deadline = time.monotonic() + WAIT_S
-            while list(self.folder.glob("*.pid")) and time.monotonic() < deadline:
-                time.sleep(0.02)
+            wait_until(lambda: not list(self.folder.glob("*.pid")), "the pid file to be removed")
 
     def test_node_owns_its_data_after_switching_user(self) -> None:
         """The node also warns about certificates that the new user could not reload."""
@@ -201,7 +199,7 @@ class RunningTests(StartCase):
         process.terminate()
         output, _ = process.communicate(timeout=WAIT_S)
         self.assertIn("may not read key.pem: when the certificate is renewed, the old one stays in use", output)
-        self.assertEqual({each.stat().st_uid for each in (self.folder / "data").iterdir()}, {nobody.pw_uid})
+        self.assertEqual({path.stat().st_uid for path in (self.folder / "data").iterdir()}, {nobody.pw_uid})
 
     def test_node_stops_within_docker_grace_period(self) -> None:
         timing = Timing()

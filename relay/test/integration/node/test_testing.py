@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from unittest import mock
 
@@ -15,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.client import connect
+from relay.test.support.polling import wait_until
 from relay.testing import RelayServer, StartupError
 
 CONFIG = """
@@ -103,10 +103,7 @@ class RelayServerTests(ServerCase):
             pid, directory = test.stdout.readline().split()
             os.kill(int(pid), signal.SIGSTOP)
             test.kill()
-        deadline = time.monotonic() + WAIT_S
-        while is_running(pid) or os.path.exists(directory):
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.02)
+        wait_until(lambda: not is_running(pid) and not os.path.exists(directory), "the watchdog to clean up")
 
 
 def is_running(pid):

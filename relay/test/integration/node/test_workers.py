@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from queue import Queue
-from typing import Any, TypeVar
+from typing import Any
 
 import paho.mqtt.client as mqtt
 from paho.mqtt.enums import CallbackAPIVersion
@@ -36,7 +36,7 @@ from relay.node.workers import identity
 from relay.node.workers.connection_counts import STEP_S
 from relay.node.workers.identity import count_of
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
-from relay.test.support.polling import until
+from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.migration import MigrationCase
 from relay.test.support.scenarios.workers import WORKERS, Values, connect_to_each_worker, worker_of
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -49,39 +49,39 @@ PER_ADDRESS_MAX = 6
 VERSION2 = CallbackAPIVersion.VERSION2
 KCP_KEY = "a-key-for-the-workers"
 
-T = TypeVar("T")
-
 
 @functools.cache
 def node() -> NodeProcess:
     """Return the node that the tests share."""
-    kept = {"pattern": "kept.**", "history": {"kind": "durable"}}
+    durable = {"pattern": "kept.**", "history": {"kind": "durable"}}
     hook = {"name": "hook", "url": f"http://127.0.0.1:{PORTS['hook']}/", "secret": "s" * 16}
-    made = NodeProcess(
+    server = NodeProcess(
         {
             "workers": WORKERS,
             "limits": {"connections_per_address_max": PER_ADDRESS_MAX},
             "timing": {"handshake_timeout_s": 2 * WAIT_S},  # test_limit_of_an_address never logs in
-            "channels": [kept, {"pattern": "lobby.**", "history": {}}],
+            "channels": [durable, {"pattern": "lobby.**", "history": {}}],
             "webhooks": [hook | {"events": ["session_started"], "retry_s_min": 0.1, "retry_s_max": 0.2}],
         }
     )
-    certificate, key = make_certificate(str(made.folder))
+    certificate, key = make_certificate(str(server.folder))
     more: dict[str, dict[str, Any]] = {
         "udp": {"address": f"udp:127.0.0.1:{PORTS['udp']}"},
         "kcp": {"address": f"udp:127.0.0.1:{PORTS['kcp']}", "kcp": {"cipher": "aes-256-gcm", "key": KCP_KEY}},
         "quic": {"address": f"udp:127.0.0.1:{PORTS['quic']}", "tls": {"certificate": certificate, "key": key}},
-        "stream": {"address": f"unix:{made.folder}/socket"},
+        "stream": {"address": f"unix:{server.folder}/socket"},
     }
     proxied = {"name": "proxied", "address": f"tcp:{PORTS['proxied']}:interface=127.0.0.1", "proxy_protocol": True}
-    made.config["listeners"] += [{"name": f"by {name}", "transport": name, **each} for name, each in more.items()]
-    made.config["listeners"].append(proxied)
-    atexit.register(made.close)
-    return made.start()
+    server.config["listeners"] += [
+        {"name": f"by {name}", "transport": name, **settings} for name, settings in more.items()
+    ]
+    server.config["listeners"].append(proxied)
+    atexit.register(server.close)
+    return server.start()
 
 
 def all_disconnected(clients: list[Client]) -> bool:
-    return all(each.state != "ready" for each in clients)
+    return all(client.state != "ready" for client in clients)
 
 
 async def publish_number(channel: str, number: int) -> None:
@@ -95,17 +95,12 @@ def first_worker() -> str:
     return base64.urlsafe_b64encode(bytes.fromhex(own) + b"\0").decode()
 
 
-async def asked(ask: Callable[[], Awaitable[T]], condition: Callable[[T], Any]) -> None:
-    end = time.monotonic() + WAIT_S
-    while not condition(await ask()):
-        assert time.monotonic() < end, node().log
-        await asyncio.sleep(0.01)
-
-
 async def wait_for_workers_to_sync() -> None:
     """Wait until the workers have exchanged their state, even if one of them stalls."""
     for _ in range(4):
-        await asked(partial(asyncio.to_thread, node().metrics), lambda found: found["relay_workers"] == WORKERS)
+        await until_response(
+            partial(asyncio.to_thread, node().metrics), lambda metrics: metrics["relay_workers"] == WORKERS
+        )
         await asyncio.sleep(STEP_S)
 
 
@@ -121,16 +116,16 @@ class WorkerTests(SynchronousTestCase):
     def test_messages_cross_workers(self):
         async def body(stack: AsyncExitStack) -> None:
             one, two = await connect_to_each_worker(stack, node().tcp, node().websocket)
-            got: list[Any] = []
-            await two.subscribe("room.a", lambda event: got.append(event.value))
+            received: list[Any] = []
+            await two.subscribe("room.a", lambda event: received.append(event.value))
             await wait_for_workers_to_sync()  # the reply waits 0.2 s at most for the other worker
             published = await one.publish("room.a", "to the channel")
             self.assertEqual(published and published.reached, 1)
-            two.on_push("note", lambda push: got.append(push.value))
+            two.on_push("note", lambda push: received.append(push.value))
             pushed = await one.push("note", "to the session", session=two.welcome.session)
             self.assertEqual((pushed.addressed, pushed.reached), (1, 1))
-            await until(lambda: len(got) == 2)
-            self.assertEqual(got, ["to the channel", "to the session"])
+            await until(lambda: len(received) == 2)
+            self.assertEqual(received, ["to the channel", "to the session"])
 
             async def double(call: Any) -> int:
                 return 2 * int(call.value)
@@ -155,15 +150,15 @@ class WorkerTests(SynchronousTestCase):
                 client.ws_set_options(path="/mqtt")
                 client.manual_ack_set(True)  # or the goodbye may overtake the acknowledgement
                 present: Queue[bool] = Queue()
-                got: Queue[mqtt.MQTTMessage] = Queue()
-                client.on_connect = lambda *given, to=present: to.put(given[2].session_present)
-                client.on_subscribe = lambda *given, to=present: to.put(True)
-                client.on_message = lambda *given, to=got: to.put(given[2])
+                received: Queue[mqtt.MQTTMessage] = Queue()
+                client.on_connect = lambda *args, to=present: to.put(args[2].session_present)
+                client.on_subscribe = lambda *args, to=present: to.put(True)
+                client.on_message = lambda *args, to=received: to.put(args[2])
                 client.connect("127.0.0.1", port)
                 client.loop_start()
                 self.assertEqual(present.get(timeout=WAIT_S), number > 0, (transport, number))
                 if number:
-                    message = got.get(timeout=WAIT_S)
+                    message = received.get(timeout=WAIT_S)
                     client.ack(message.mid, message.qos)
                     self.assertEqual(message.payload, b"%d" % number)
                 else:
@@ -175,34 +170,36 @@ class WorkerTests(SynchronousTestCase):
 
     def test_webhooks_cover_all_workers(self):
         async def body(stack: AsyncExitStack) -> None:
-            told = b""
+            requests = b""
 
             async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                nonlocal told
+                nonlocal requests
                 with contextlib.suppress(asyncio.CancelledError):  # a connection may be open at the end
                     while data := await reader.read(65536):
-                        told += data
+                        requests += data
                         if data.endswith(b"]}"):
                             writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
 
             server = await asyncio.start_server(take, "127.0.0.1", PORTS["hook"])
             stack.callback(server.close)
             clients = await connect_to_each_worker(stack, node().tcp)
-            await until(lambda: all(each.welcome.session.encode() in told for each in clients))
+            await until(lambda: all(client.welcome.session.encode() in requests for client in clients))
 
         run_with_exit_stack(body)
 
     def test_metrics_cover_all_workers(self):
         def counts() -> list[float | None]:
-            found = own.metrics()
-            return [found.get(each) for each in (SESSIONS, CHANNELS, "relay_workers")]
+            metrics = own.metrics()
+            return [metrics.get(name) for name in (SESSIONS, CHANNELS, "relay_workers")]
 
         async def body(stack: AsyncExitStack) -> None:
             clients = [*await connect_to_each_worker(stack, own.tcp), *await connect_to_each_worker(stack, own.tcp)]
-            for each in clients:
-                await each.subscribe("counted")
-                await each.subscribe(f"counted.{worker_of(each)}")
-            await asked(partial(asyncio.to_thread, counts), lambda found: found == [len(clients), 3, WORKERS])
+            for client in clients:
+                await client.subscribe("counted")
+                await client.subscribe(f"counted.{worker_of(client)}")
+            await until_response(
+                partial(asyncio.to_thread, counts), lambda values: values == [len(clients), 3, WORKERS]
+            )
 
         with running({"workers": WORKERS}) as own:  # on the shared node, other tests' sessions end at any time
             run_with_exit_stack(body)
@@ -212,29 +209,29 @@ class WorkerTests(SynchronousTestCase):
 
         async def body(stack: AsyncExitStack) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
-            for each in await connect_to_each_worker(stack, node().tcp, options=operate):
-                sessions = (await each.pull("$admin.session.list", {})).value["sessions"]
-                found = {one["session"] for one in sessions}
-                self.assertLessEqual({one.welcome.session for one in clients}, found)
-                shown = (await each.pull("$admin.node.show", {})).value
-                self.assertGreaterEqual(shown["sessions"], len(sessions))
-                await each.pull("$admin.logger.set", {"logger": "relay.core", "level": "warn"})
-                await each.pull("$admin.logger.reset", {"logger": "relay.core"})
-                name = f"late by {worker_of(each)}"
+            for operator in await connect_to_each_worker(stack, node().tcp, options=operate):
+                sessions = (await operator.pull("$admin.session.list", {})).value["sessions"]
+                session_ids = {one["session"] for one in sessions}
+                self.assertLessEqual({one.welcome.session for one in clients}, session_ids)
+                summary = (await operator.pull("$admin.node.show", {})).value
+                self.assertGreaterEqual(summary["sessions"], len(sessions))
+                await operator.pull("$admin.logger.set", {"logger": "relay.core", "level": "warn"})
+                await operator.pull("$admin.logger.reset", {"logger": "relay.core"})
+                name = f"late by {worker_of(operator)}"
                 settings = {"address": f"unix:{node().folder}/{name}", "protocols": ["relay"]}
-                await each.pull("$admin.listener.start", {"listener": name, "settings": settings})
+                await operator.pull("$admin.listener.start", {"listener": name, "settings": settings})
                 late = await connect_to_each_worker(stack, f"unix:{node().folder}/{name}")
-                await each.pull("$admin.listener.stop", {"listener": name, "over_s": 0})
+                await operator.pull("$admin.listener.stop", {"listener": name, "over_s": 0})
                 await until(partial(all_disconnected, late))
                 count = len(
                     [*await connect_to_each_worker(stack, node().tcp), *await connect_to_each_worker(stack, node().tcp)]
                 )
-                drain = (await each.pull("$admin.drain.start", {"over_s": 3600})).value
+                drain = (await operator.pull("$admin.drain.start", {"over_s": 3600})).value
                 self.assertEqual(drain["state"], "draining")
                 self.assertGreaterEqual(drain["total"], count)
                 with self.assertRaises(RelayError):
                     await connect(node().tcp, options=ClientOptions(connect_timeout_s=1))
-                self.assertEqual((await each.pull("$admin.drain.cancel", {})).value["state"], "open")
+                self.assertEqual((await operator.pull("$admin.drain.cancel", {})).value["state"], "open")
 
         run_with_exit_stack(body)
 
@@ -250,8 +247,8 @@ class WorkerTests(SynchronousTestCase):
 
         async def body(stack: AsyncExitStack) -> None:
             self.assertEqual([await connected() for _ in range(10)], [number < PER_ADDRESS_MAX for number in range(10)])
-            for each in writers:
-                each.close()
+            for writer in writers:
+                writer.close()
             writers.clear()
             await wait_for_workers_to_sync()
             self.assertTrue(await connected())
@@ -264,18 +261,18 @@ class WorkerTests(SynchronousTestCase):
     def test_histories_are_shared_by_workers(self):
         async def body(stack: AsyncExitStack, channel: str) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
-            got = [Values(), Values()]
-            for each, values in zip(clients, got, strict=True):
-                await each.subscribe(channel, values)
+            received = [Values(), Values()]
+            for client, values in zip(clients, received, strict=True):
+                await client.subscribe(channel, values)
             places = [await clients[number % 2].publish(channel, number) for number in range(20)]
-            self.assertEqual([each and each.offset for each in places], list(range(1, 21)))
-            await until(lambda: len(got[0]) == len(got[1]) == 20)
-            self.assertEqual(got, [list(range(20))] * 2)
-            for each in await connect_to_each_worker(stack, node().tcp):
-                found = await each.history(channel, limit=5)
-                self.assertEqual([event.value for event in found.events], [0, 1, 2, 3, 4])
+            self.assertEqual([published and published.offset for published in places], list(range(1, 21)))
+            await until(lambda: len(received[0]) == len(received[1]) == 20)
+            self.assertEqual(received, [list(range(20))] * 2)
+            for client in await connect_to_each_worker(stack, node().tcp):
+                page = await client.history(channel, limit=5)
+                self.assertEqual([event.value for event in page.events], [0, 1, 2, 3, 4])
                 late = Values()
-                await each.subscribe(channel, late, last=3)
+                await client.subscribe(channel, late, last=3)
                 await until(lambda late=late: len(late) == 3)  # type: ignore[misc]  # mypy finds no type for it
                 self.assertEqual(late, [17, 18, 19])
 
@@ -286,13 +283,13 @@ class WorkerTests(SynchronousTestCase):
         async def body(stack: AsyncExitStack) -> None:
             one, two = await connect_to_each_worker(stack, node().tcp)
             for producer, consumer, queue in ((one, two, "jobs.a"), (two, one, "jobs.b")):
-                got = Values()
-                await consumer.consume(queue, got)
+                received = Values()
+                await consumer.consume(queue, received)
                 stored = [await producer.enqueue(queue, number) for number in range(5)]
-                self.assertEqual([each.offset for each in stored], [1, 2, 3, 4, 5])
-                await until(lambda got=got: len(got) == 5)  # type: ignore[misc]  # mypy finds no type for it
-                self.assertEqual(got, [0, 1, 2, 3, 4])
-                await asked(partial(producer.queue, queue, "info"), lambda info: not info["waiting"])
+                self.assertEqual([receipt.offset for receipt in stored], [1, 2, 3, 4, 5])
+                await until(lambda received=received: len(received) == 5)  # type: ignore[misc]  # mypy finds no type for it
+                self.assertEqual(received, [0, 1, 2, 3, 4])
+                await until_response(partial(producer.queue, queue, "info"), lambda info: not info["waiting"])
 
         run_with_exit_stack(body)
 
@@ -302,9 +299,9 @@ class WorkerTests(SynchronousTestCase):
         async def body(stack: AsyncExitStack) -> None:
             one, two = await connect_to_each_worker(stack, node().tcp)
             await one.publish("state.a", "on", flags=("retained",))
-            got: list[Any] = []
-            await two.subscribe("state.*", lambda event: got.append(event.value), retained=True)
-            await until(lambda: got == ["on"])
+            received: list[Any] = []
+            await two.subscribe("state.*", lambda event: received.append(event.value), retained=True)
+            await until(lambda: received == ["on"])
 
         run_with_exit_stack(body)
 
@@ -313,15 +310,18 @@ class WorkerTests(SynchronousTestCase):
 
         async def body(stack: AsyncExitStack) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
-            before = [each.welcome.session for each in clients]
-            got: list[Any] = []
-            for each in clients:
-                await each.subscribe("room.b", lambda event: got.append(event.value))
+            before = [client.welcome.session for client in clients]
+            received: list[Any] = []
+            for client in clients:
+                await client.subscribe("room.b", lambda event: received.append(event.value))
             (killed,) = node().child_pids()
             os.kill(killed, signal.SIGKILL)
             await until(lambda: node().child_pids() not in ([], [killed]))
-            await until(lambda: sum(each.welcome.session in before for each in clients) == 1)
-            await asked(lambda: clients[0].publish("room.b", "here"), lambda found: found and found.reached == WORKERS)
+            await until(lambda: sum(client.welcome.session in before for client in clients) == 1)
+            await until_response(
+                lambda: clients[0].publish("room.b", "here"),
+                lambda published: published and published.reached == WORKERS,
+            )
             self.assertIn("ended (signal 9); its clients reconnect", node().log)
             await connect_to_each_worker(stack, node().tcp)
 
@@ -333,18 +333,20 @@ class WorkerTests(SynchronousTestCase):
         async def body(stack: AsyncExitStack) -> None:
             clients = await connect_to_each_worker(stack, node().tcp)
             (victim,) = node().child_pids()
-            got = [Values(), Values()]
-            for each, values in zip(clients, got, strict=True):
-                await each.subscribe("kept.b", values)
+            received = [Values(), Values()]
+            for client, values in zip(clients, received, strict=True):
+                await client.subscribe("kept.b", values)
             publisher = next(
-                each for each in await connect_to_each_worker(stack, node().tcp) if worker_of(each) == first_worker()
+                client
+                for client in await connect_to_each_worker(stack, node().tcp)
+                if worker_of(client) == first_worker()
             )
             for number in range(60):
                 if number == 20:
                     os.kill(victim, signal.SIGKILL)
                 await publisher.publish("kept.b", number)
-            await until(lambda: len(got[0]) >= 60 and len(got[1]) >= 60)
-            self.assertEqual(got, [list(range(60))] * 2)
+            await until(lambda: len(received[0]) >= 60 and len(received[1]) >= 60)
+            self.assertEqual(received, [list(range(60))] * 2)
 
         run_with_exit_stack(body)
 
@@ -357,8 +359,8 @@ class WorkerTests(SynchronousTestCase):
             del clients
             end = time.monotonic() + WAIT_S
             while True:
-                found = await connect_to_each_worker(stack, node().tcp)
-                if {each.welcome.limits.subscriptions_max for each in found} == {4321}:
+                new_clients = await connect_to_each_worker(stack, node().tcp)
+                if {client.welcome.limits.subscriptions_max for client in new_clients} == {4321}:
                     return
                 self.assertLess(time.monotonic(), end, node().log)
 
@@ -473,20 +475,20 @@ class DatagramTests(SynchronousTestCase):
 
 class StopTests(SynchronousTestCase):
     def test_sigterm_stops_all_workers(self):
-        made = NodeProcess({"workers": WORKERS})
-        self.addCleanup(made.close)
-        made.start()
-        (other,) = made.child_pids()
-        self.assertEqual(made.stop(), 0, made.log)
+        server = NodeProcess({"workers": WORKERS})
+        self.addCleanup(server.close)
+        server.start()
+        (other,) = server.child_pids()
+        self.assertEqual(server.stop(), 0, server.log)
         self.assertFalse(Path(f"/proc/{other}").exists())
-        self.assertNotIn("Traceback", made.log)
+        self.assertNotIn("Traceback", server.log)
 
     def test_workers_exit_when_first_is_killed(self):
-        made = NodeProcess({"workers": WORKERS})
-        self.addCleanup(made.close)
-        made.start()
-        (other,) = made.child_pids()
-        made.signal(signal.SIGKILL)
+        server = NodeProcess({"workers": WORKERS})
+        self.addCleanup(server.close)
+        server.start()
+        (other,) = server.child_pids()
+        server.signal(signal.SIGKILL)
         asyncio.run(until(lambda: not Path(f"/proc/{other}").exists()))
 
 

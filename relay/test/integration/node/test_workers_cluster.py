@@ -26,8 +26,8 @@ T = TypeVar("T")
 
 
 def with_workers(nodes: ClusterProcesses) -> None:
-    for number, each in nodes.nodes.items():
-        each.config["workers"] = 1 if number == 3 else 2
+    for number, node in nodes.nodes.items():
+        node.config["workers"] = 1 if number == 3 else 2
 
 
 async def retry_during_elections(request: Callable[[], Awaitable[T]]) -> T:
@@ -43,7 +43,9 @@ class WorkerNodes(SynchronousTestCase):
 
     async def run_checks(self) -> None:
         async with AsyncExitStack() as stack:
-            clients = [each for node in (1, 2) for each in await connect_to_each_worker(stack, self.nodes.url(node))]
+            clients = [
+                client for node in (1, 2) for client in await connect_to_each_worker(stack, self.nodes.url(node))
+            ]
             clients.append(await stack.enter_async_context(await connect(self.nodes.url(3))))
             await self.check_messages(clients)
             await self.check_histories(clients)
@@ -53,35 +55,37 @@ class WorkerNodes(SynchronousTestCase):
             await self.check_will(clients[-1])
 
     async def check_messages(self, clients: list[Client]) -> None:
-        heard = [Values() for _ in clients]
-        for number, each in enumerate(clients):
-            await each.subscribe("plain", heard[number])
-            await each.register(f"who.{number}", partial(lambda number, call: number, number))
-        for number, each in enumerate(clients):
-            await until_response(partial(each.publish, "plain", number), lambda found: found and found.reached == 5)
-        await until(lambda: all(set(each) == set(range(len(clients))) for each in heard))
-        for each in clients:
-            self.assertEqual([(await each.pull(f"who.{at}")).value for at in range(5)], list(range(5)))
+        received = [Values() for _ in clients]
+        for number, client in enumerate(clients):
+            await client.subscribe("plain", received[number])
+            await client.register(f"who.{number}", partial(lambda number, call: number, number))
+        for number, client in enumerate(clients):
+            await until_response(
+                partial(client.publish, "plain", number), lambda published: published and published.reached == 5
+            )
+        await until(lambda: all(set(values) == set(range(len(clients))) for values in received))
+        for client in clients:
+            self.assertEqual([(await client.pull(f"who.{at}")).value for at in range(5)], list(range(5)))
 
     async def check_histories(self, clients: list[Client]) -> None:
         for name in ("kept.a", "lobby.a"):
-            heard: list[list[Any]] = [[] for _ in clients]
-            for number, each in enumerate(clients):
-                await retry_during_elections(partial(each.publish, f"{name}.first", 0))
-                await retry_during_elections(partial(each.subscribe, name, heard[number].append))
+            received: list[list[Any]] = [[] for _ in clients]
+            for number, client in enumerate(clients):
+                await retry_during_elections(partial(client.publish, f"{name}.first", 0))
+                await retry_during_elections(partial(client.subscribe, name, received[number].append))
             await asyncio.gather(
                 *(
-                    retry_during_elections(partial(each.publish, name, at, idempotency_key=f"k{at}"))
-                    for at, each in enumerate(clients)
+                    retry_during_elections(partial(client.publish, name, at, idempotency_key=f"k{at}"))
+                    for at, client in enumerate(clients)
                 )
             )
-            await until(partial(_all_have_same_events, heard))
+            await until(partial(_all_have_same_events, received))
 
     async def check_queues(self, clients: list[Client]) -> None:
-        for number, each in enumerate(clients):
-            await retry_during_elections(partial(each.enqueue, "jobs", number, idempotency_key=f"k{number}"))
+        for number, client in enumerate(clients):
+            await retry_during_elections(partial(client.enqueue, "jobs", number, idempotency_key=f"k{number}"))
         taken: set[int] = set()
-        at_second_worker = next(each for each in clients if not _is_on_first_worker(each))
+        at_second_worker = next(client for client in clients if not _is_on_first_worker(client))
         async for job in at_second_worker.consume("jobs", ack="explicit"):
             taken.add(job.value)
             await job.ack()
@@ -89,23 +93,23 @@ class WorkerNodes(SynchronousTestCase):
                 break
 
     async def check_keys(self, clients: list[Client]) -> None:
-        for number, each in enumerate(clients):
-            await retry_during_elections(partial(each.pull, "$raft.put", {"key": "k", "value": str(number)}))
-            found = await retry_during_elections(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
-            self.assertEqual(found.value["value"], str(number))
+        for number, client in enumerate(clients):
+            await retry_during_elections(partial(client.pull, "$raft.put", {"key": "k", "value": str(number)}))
+            reply = await retry_during_elections(partial(clients[number - 1].pull, "$raft.get", {"key": "k"}))
+            self.assertEqual(reply.value["value"], str(number))
             await retry_during_elections(
-                partial(each.pull, "$config.put", {"name": "app", "text": f"[{number}]", "format": "json"})
+                partial(client.pull, "$config.put", {"name": "app", "text": f"[{number}]", "format": "json"})
             )
-            found = await retry_during_elections(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
-            self.assertEqual(found.value["value"], [number])
+            reply = await retry_during_elections(partial(clients[number - 1].pull, "$config.get", {"name": "app"}))
+            self.assertEqual(reply.value["value"], [number])
 
     async def check_admin_operations(self, clients: list[Client]) -> None:
         """Check that every process reports three nodes."""
-        for each in clients:
-            shown = (await each.pull("$admin.cluster.show", {})).value
-            self.assertEqual(sorted(node["node"] for node in shown["nodes"]), ["1", "2", "3"])
-            for wanted, nodes in (({}, ["1", "1", "2", "2", "3"]), ({"node": "2"}, ["2", "2"])):
-                ask = partial(each.pull, "$admin.session.list", wanted)
+        for client in clients:
+            view = (await client.pull("$admin.cluster.show", {})).value
+            self.assertEqual(sorted(node["node"] for node in view["nodes"]), ["1", "2", "3"])
+            for query, nodes in (({}, ["1", "1", "2", "2", "3"]), ({"node": "2"}, ["2", "2"])):
+                ask = partial(client.pull, "$admin.session.list", query)
                 await until_response(ask, partial(_lists_sessions_on, nodes))
         figures = await asyncio.to_thread(self.nodes.nodes[1].metrics)
         peers = {name: value for name, value in figures.items() if name.startswith("relay_cluster_messages_up")}
@@ -113,8 +117,8 @@ class WorkerNodes(SynchronousTestCase):
 
     async def check_will(self, subscriber: Client) -> None:
         """Check that a client's will is published when its worker dies."""
-        heard = Values()
-        await subscriber.subscribe("status", heard)
+        received = Values()
+        await subscriber.subscribe("status", received)
         address = "127.0.0.1", int(self.nodes.url(1).rpartition(":")[2])
         async with AsyncExitStack() as stack:
             for number in range(40):  # the kernel chooses the worker
@@ -122,23 +126,27 @@ class WorkerNodes(SynchronousTestCase):
                 device.sendall(mqtt.connect(f"d{number}", will=("status", b"%d" % number, 0, False)))
                 self.assertEqual(device.recv(4), b"\x20\x02\x00\x00")
             at_second_worker = next(
-                each for each in await connect_to_each_worker(stack, self.nodes.url(1)) if not _is_on_first_worker(each)
+                client
+                for client in await connect_to_each_worker(stack, self.nodes.url(1))
+                if not _is_on_first_worker(client)
             )
             for name in range(24):  # these follow the wills, in every Raft group
                 await retry_during_elections(partial(at_second_worker.publish, f"kept.behind.{name}", 0))
             os.kill(self.nodes.nodes[1].child_pids()[0], signal.SIGKILL)
-            await until(lambda: heard)
+            await until(lambda: received)
 
 
 def _is_on_first_worker(client: Client) -> bool:
     return base64.urlsafe_b64decode(worker_of(client))[-1] == 0
 
 
-def _all_have_same_events(heard: list[list[Any]]) -> bool:
-    places = [[(each.epoch, each.offset, each.value) for each in events] for events in heard]
-    return {value for *_, value in places[0]} == set(range(len(heard))) and places == [places[0]] * len(heard)
+def _all_have_same_events(received: list[list[Any]]) -> bool:
+    places = [[(event.epoch, event.offset, event.value) for event in events] for events in received]
+    return {value for *_, value in places[0]} == set(range(len(received))) and places == [places[0]] * len(received)
 
 
 def _lists_sessions_on(nodes: list[str], answer: Any) -> bool:
-    found = answer.value
-    return sorted(each["node"] for each in found["sessions"]) == nodes and found["answered"] == len(set(nodes))
+    listing = answer.value
+    return sorted(session["node"] for session in listing["sessions"]) == nodes and listing["answered"] == len(
+        set(nodes)
+    )

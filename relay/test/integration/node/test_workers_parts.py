@@ -51,8 +51,8 @@ from relay.wire import kinds
 class Outcomes(list[Any]):
     """Collects the result of each request, or its error's type and outcome."""
 
-    def __call__(self, found: object, error: RelayError | None) -> None:
-        self.append(found if error is None else (type(error), error.outcome))
+    def __call__(self, result: object, error: RelayError | None) -> None:
+        self.append(result if error is None else (type(error), error.outcome))
 
 
 class WorkTests(SynchronousTestCase):
@@ -122,30 +122,29 @@ class TellingTests(SynchronousTestCase):
 
     def forward(self, offset: int, size: int = 10) -> list[int]:
         """Forward one publication. Return a list that gets its offset once the publisher is acknowledged."""
-        heard: list[int] = []
+        acknowledged: list[int] = []
         append = HistoryAppend("default", "room", b"x" * size, 1, Retention(), offset=offset, epoch="e")
-        self.fanout.send_batch([append], lambda: heard.append(offset))
-        return heard
+        self.fanout.send_batch([append], lambda: acknowledged.append(offset))
+        return acknowledged
 
     def test_publications_reach_workers_in_order(self) -> None:
         self.assertEqual([self.forward(offset) for offset in (1, 2, 3)], [[1], [2], [3]])
         self.cluster.settle()
-        self.assertEqual(
-            (self.remote_offsets, [row[3].offset for row in self.local_deliveries]), ([1, 2, 3], [1, 2, 3])
-        )
+        self.assertEqual(self.remote_offsets, [1, 2, 3])
+        self.assertEqual([row[3].offset for row in self.local_deliveries], [1, 2, 3])
 
     def test_slow_worker_slows_publishers_without_loss(self) -> None:
         self.patch(history_fanout, "CONGESTED_BYTES", 1000)
         self.cluster.transports[1].held.add(2)
         self.forward(1, 2000)
         self.cluster.settle()
-        heard = self.forward(2)
+        acknowledged = self.forward(2)
         self.cluster.settle(0.2)
-        self.assertEqual((heard, self.remote_offsets), ([], []))
+        self.assertEqual((acknowledged, self.remote_offsets), ([], []))
         self.cluster.transports[1].held.clear()
         self.cluster.transports[1].carry(2)
         self.cluster.settle(0.2)
-        self.assertEqual((heard, self.remote_offsets), ([2], [1, 2]))
+        self.assertEqual((acknowledged, self.remote_offsets), ([2], [1, 2]))
 
     def test_silent_worker_is_notified_of_gap(self) -> None:
         self.fanout.worker_ready(1)
@@ -157,24 +156,24 @@ class TellingTests(SynchronousTestCase):
         self.assertEqual(self.remote_offsets, [0])
 
     def test_read_waits_until_worker_state_is_known(self) -> None:
-        known: list[int] = []
+        synced: list[int] = []
         version = self.cluster.messages[2].interest.version
-        self.fanout.when_synced(1, version, lambda: known.append(1))
-        self.fanout.when_synced(1, version + 1, lambda: known.append(2))
+        self.fanout.when_synced(1, version, lambda: synced.append(1))
+        self.fanout.when_synced(1, version + 1, lambda: synced.append(2))
         self.cluster.settle(0.1)
-        self.assertEqual(known, [1])
+        self.assertEqual(synced, [1])
         self.cluster.guest(2, "bob")
         self.cluster.settle(0.1)
-        self.assertEqual(known, [1, 2])
+        self.assertEqual(synced, [1, 2])
 
     def test_restarted_worker_is_not_waited_for(self) -> None:
-        known: list[int] = []
-        self.fanout.when_synced(1, 1_000_000, lambda: known.append(1))
+        synced: list[int] = []
+        self.fanout.when_synced(1, 1_000_000, lambda: synced.append(1))
         self.cluster.settle(0.1)
-        self.assertEqual(known, [])
+        self.assertEqual(synced, [])
         self.fanout._peers.by_node[2].interest.boot += 1
         self.cluster.settle(0.1)
-        self.assertEqual(known, [1])
+        self.assertEqual(synced, [1])
 
 
 class TableTests(SynchronousTestCase):
@@ -182,28 +181,28 @@ class TableTests(SynchronousTestCase):
 
     def test_changes_reach_every_worker(self) -> None:
         cluster = MessageCluster(2)
-        heard: tuple[list[Any], list[Any]] = ([], [])
+        received: tuple[list[Any], list[Any]] = ([], [])
         rpcs = [InternalRpc(cluster.messages[node]) for node in (1, 2)]
-        first = WorkerTables(0, 2, {"t": lambda *change: heard[0].append(change)}, lambda: rpcs[0])
-        other = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: rpcs[1])
+        first = WorkerTables(0, 2, {"t": lambda *change: received[0].append(change)}, lambda: rpcs[0])
+        other = WorkerTables(1, 2, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
         first.serve(rpcs[0])
         other.serve(rpcs[1])
-        done = Deferred.fromCoroutine(other.put("t", "a", b"1"))
-        self.assertNoResult(done)
+        stored = Deferred.fromCoroutine(other.put("t", "a", b"1"))
+        self.assertNoResult(stored)
         cluster.settle()
-        self.successResultOf(done)
+        self.successResultOf(stored)
         first.want("t", "a", b"2")
         first.want("t", "b", b"3")
         other.want("t", "b", None)
         cluster.settle()
         changes = [(b"1", None), (b"2", b"1"), (b"3", None), (None, b"3")]
-        self.assertEqual(heard, (changes, changes))
-        heard[1].clear()
-        late = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: rpcs[1])
+        self.assertEqual(received, (changes, changes))
+        received[1].clear()
+        late = WorkerTables(1, 2, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
         late.serve(rpcs[1])
         first.send_all_rows(1)
         cluster.settle()
-        self.assertEqual(heard[1], [(b"2", None)])
+        self.assertEqual(received[1], [(b"2", None)])
 
 
 class LineTests(SynchronousTestCase):
@@ -218,10 +217,12 @@ class LineTests(SynchronousTestCase):
         file = control_channel.config_to_fd(config)
         control_channel.send(one, ControlMessage("configure", 3, listeners=(("web", "tcp:1"),)), [file])
         os.close(file)
-        found = control_channel.receive(other)
-        assert found is not None
-        note, files = found
-        self.assertEqual((note.what, note.number, note.listeners), ("configure", 3, (("web", "tcp:1"),)))
+        message = control_channel.receive(other)
+        assert message is not None
+        note, files = message
+        self.assertEqual(note.what, "configure")
+        self.assertEqual(note.number, 3)
+        self.assertEqual(note.listeners, (("web", "tcp:1"),))
         read = control_channel.read(files[0])
         self.assertEqual(read, config)
         self.assertNotIn(key, repr(read))
@@ -237,12 +238,12 @@ class SocketTests(SynchronousTestCase):
             self.addCleanup(sockets.retain, ())
             own = sockets.local_socket(listener)
             assert own is not None
-            others = [found for number in (1, 2) for found in sockets.for_worker(number, [listener]).values()]
-            self.assertEqual(len({each.getsockname() for each in (own, *others)}), 1)
+            others = [sock for number in (1, 2) for sock in sockets.for_worker(number, [listener]).values()]
+            self.assertEqual(len({sock.getsockname() for sock in (own, *others)}), 1)
             sockets.retain([listener])
             self.assertGreater(own.fileno(), 0)
             sockets.retain([])
-            self.assertEqual({each.fileno() for each in (own, *others)}, {-1})
+            self.assertEqual({sock.fileno() for sock in (own, *others)}, {-1})
 
     def test_absent_workers_port_goes_to_others(self) -> None:
         sockets = SharedSockets(2)
@@ -313,7 +314,8 @@ class PageTests(SynchronousTestCase):
 
     def test_worker_0_is_not_reached(self) -> None:
         """The clients are disconnected, and the cause is logged once."""
-        door, reactor = Door(), MemoryReactorClock()
+        door = Door()
+        reactor = MemoryReactorClock()
         pages = HttpHandoff(door.listener_context, reactor, "folder")
         with capturedLogs() as lines:
             for _ in range(3):
@@ -323,11 +325,13 @@ class PageTests(SynchronousTestCase):
                 address, factory, *_ = reactor.unixClients.pop()
                 factory.clientConnectionFailed(None, Failure(FileNotFoundError("no such socket")))
                 self.assertEqual((address, near.ended), ("folder/pages", "lost"))
-        self.assertEqual([each["error"] for each in lines], ["no such socket"])
+        self.assertEqual([line["error"] for line in lines], ["no such socket"])
 
     def test_stalled_client_is_aborted_after_close(self) -> None:
         door = Door()
-        passage, near, far = ClientEnd(b"head", door.listener_context), WireTransport(), WireTransport()
+        passage = ClientEnd(b"head", door.listener_context)
+        near = WireTransport()
+        far = WireTransport()
         passage.makeConnection(near)
         passage.primary_end.makeConnection(far)
         passage.primary_end.connectionLost()

@@ -27,6 +27,7 @@ from relay.test.support.fakes import FakeGate
 from relay.test.support.fixtures.http import saying
 from relay.test.support.fixtures.listener import binary_stream, echo, publication
 from relay.test.support.fixtures.tls import Authority
+from relay.test.support.polling import until_twisted
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import encode_frame, encode_stream
@@ -113,8 +114,7 @@ class ListenCase(TestCase):
         await service.stop_accepting()
         for connection in self.gate.connections:
             connection.peer.close(kinds.DRAIN)
-        while service.listener_context.open:
-            await deferLater(reactor, 0.001)
+        await until_twisted(reactor, lambda: not service.listener_context.open)
 
     async def connect(self, address: str) -> StreamClient:
         caller: StreamClient = await connectProtocol(clientFromString(reactor, address), StreamClient())

@@ -213,7 +213,8 @@ def _connect(address: Any) -> socket.socket:
 
 def _connect_tls(address: Any) -> socket.socket:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context.wrap_socket(_connect(address))
 
 

@@ -118,10 +118,12 @@ class TlsTests(ReactorTestCase):
         certificate = private_certificate()
 
         async def body() -> None:
-            servers, clients = Recorders(), Recorders(lambda: Producer(20))
+            servers = Recorders()
+            clients = Recorders(lambda: Producer(20))
             port = self.reactor.listenSSL(0, servers, certificate.options(), interface="127.0.0.1")
             self.reactor.connectSSL("127.0.0.1", port.getHost().port, clients, CertificateOptions())
-            client, server = await clients.next(), await servers.next()
+            client = await clients.next()
+            server = await servers.next()
             assert isinstance(client, Producer)
             server.wire.write(b"hello")
             await client.received(5)

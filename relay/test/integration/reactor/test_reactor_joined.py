@@ -61,7 +61,8 @@ class FakeLoop:
         self._calls.append(function)
 
     def end(self) -> None:
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
         for call in calls:
             call()
 
@@ -90,7 +91,8 @@ class JoinedOutputTests(SynchronousTestCase):
     @settings(max_examples=150, deadline=None)
     @given(st.lists(steps, max_size=30))
     def test_bytes_match_plain_writes(self, script: list[tuple[str, Any]]) -> None:
-        kernel, loop = FakeKernel(), FakeLoop()
+        kernel = FakeKernel()
+        loop = FakeLoop()
         output = output_over(kernel, loop)
         plain = b""
         for step, argument in script:
@@ -114,7 +116,8 @@ class JoinedOutputTests(SynchronousTestCase):
     @settings(max_examples=50, deadline=None)
     @given(st.lists(st.binary(min_size=1, max_size=64), min_size=1, max_size=50))
     def test_small_writes_become_one_send_per_iteration(self, written: list[bytes]) -> None:
-        kernel, loop = FakeKernel(), FakeLoop()
+        kernel = FakeKernel()
+        loop = FakeLoop()
         output = output_over(kernel, loop)
         for piece in written:
             output.write(piece)
@@ -123,7 +126,8 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(kernel.sends, [b"".join(written)])
 
     def test_large_output_is_sent_immediately(self) -> None:
-        kernel, loop = FakeKernel(), FakeLoop()
+        kernel = FakeKernel()
+        loop = FakeLoop()
         output = output_over(kernel, loop)
         output.write(b"a" * FLUSH_BYTES)
         self.assertEqual(kernel.sends, [])
@@ -131,7 +135,8 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(kernel.sends, [b"a" * FLUSH_BYTES + b"b"])
 
     def test_output_is_coalesced_while_kernel_is_full(self) -> None:
-        kernel, loop = FakeKernel(), FakeLoop()
+        kernel = FakeKernel()
+        loop = FakeLoop()
         output = output_over(kernel, loop)
         kernel.full = True
         output.write(b"first")
@@ -146,7 +151,8 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(output.unsent, 0)
 
     def test_only_bytes_can_be_written(self) -> None:
-        kernel, loop = FakeKernel(), FakeLoop()
+        kernel = FakeKernel()
+        loop = FakeLoop()
         output = output_over(kernel, loop)
         self.assertRaises(TypeError, output.write, "text")
         self.assertRaises(TypeError, output.write, bytearray(b"mutable"))

@@ -59,7 +59,8 @@ class PortTests(ReactorTestCase):
 
     def test_paused_port_accepts_after_resume(self) -> None:
         async def body() -> None:
-            servers, clients = Recorders(), Recorders()
+            servers = Recorders()
+            clients = Recorders()
             port = self.reactor.listenTCP(0, servers, interface="127.0.0.1")
             port.pauseProducing()
             self.reactor.connectTCP("127.0.0.1", port.getHost().port, clients)
@@ -102,7 +103,8 @@ class PortTests(ReactorTestCase):
                 pass
 
         async def body() -> None:
-            servers, clients = Recorders(), Recorders()
+            servers = Recorders()
+            clients = Recorders()
             port = self.reactor.listenTCP(0, servers, interface="127.0.0.1")
             port._server.close()
             port._server = GivenUp()
@@ -278,7 +280,8 @@ class ConnectorTests(ReactorTestCase):
                 return succeed({"somewhere.test": "127.0.0.1"}[name])
 
         async def body() -> None:
-            servers, clients = Recorders(), Recorders()
+            servers = Recorders()
+            clients = Recorders()
             port = self.reactor.listenTCP(0, servers, interface="127.0.0.1").getHost().port
             self.reactor.installResolver(Resolver())
             self.reactor.connectTCP("somewhere.test", port, clients)
@@ -292,7 +295,8 @@ class ConnectorTests(ReactorTestCase):
 
     def test_ipv6_listen_and_connect(self) -> None:
         async def body() -> None:
-            servers, clients = Recorders(Echo), Recorders()
+            servers = Recorders(Echo)
+            clients = Recorders()
             port = self.reactor.listenTCP(0, servers, interface="::1").getHost().port
             self.reactor.connectTCP("::1", port, clients)
             client = await clients.next()

@@ -13,7 +13,8 @@ from relay.test.support.fixtures.reactor import Datagrams, ReactorTestCase, free
 
 class UdpTests(ReactorTestCase):
     async def udp_pair(self, **options: Any) -> tuple[Datagrams, Datagrams]:
-        first, second = Datagrams(), Datagrams()
+        first = Datagrams()
+        second = Datagrams()
         self.reactor.listenUDP(0, first, interface="127.0.0.1", **options)
         self.reactor.listenUDP(0, second, interface="127.0.0.1")
         return first, second
@@ -71,7 +72,8 @@ class UdpTests(ReactorTestCase):
                 raise ZeroDivisionError("mine")
 
         async def body() -> None:
-            failing, asking = Fails(), Datagrams()
+            failing = Fails()
+            asking = Datagrams()
             self.reactor.listenUDP(0, failing, interface="127.0.0.1")
             self.reactor.listenUDP(0, asking, interface="127.0.0.1")
             for sent in (b"first", b"second"):

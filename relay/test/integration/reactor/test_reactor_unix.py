@@ -42,7 +42,8 @@ class UnixTests(ReactorTestCase):
 
     async def unix_pair(self, server: Any = Recorder, client: Any = Recorder) -> tuple[Any, Any]:
         """Return two connected protocols, the server's first."""
-        servers, clients = Recorders(server), Recorders(client)
+        servers = Recorders(server)
+        clients = Recorders(client)
         self.reactor.listenUNIX(self.path, servers)
         self.reactor.connectUNIX(self.path, clients)
         return await servers.next(), await clients.next()
@@ -128,13 +129,13 @@ class UnixTests(ReactorTestCase):
     def test_unwanted_descriptor_is_closed(self) -> None:
         async def body() -> None:
             server, client = await self.unix_pair()
-            kept, sent = socket.socketpair()
-            with kept:
+            ours, sent = socket.socketpair()
+            with ours:
                 client.wire.sendFileDescriptor(sent.fileno())
                 client.wire.write(b"x")
                 await server.received(1)
                 sent.close()
-                kept.settimeout(1)
-                self.assertEqual(kept.recv(1), b"")
+                ours.settimeout(1)
+                self.assertEqual(ours.recv(1), b"")
 
         self.drive(body)

@@ -327,8 +327,8 @@ class PluginTests(SynchronousTestCase):
             "assert 'uv' in [one.shortName for one in r.getReactorTypes()]\n"
             "assert not {'uvloop', 'relay', 'twisted.internet.reactor'} & set(sys.modules)\n"
         )
-        done = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True)
-        self.assertEqual((done.returncode, done.stderr), (0, ""))
+        result = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True)
+        self.assertEqual((result.returncode, result.stderr), (0, ""))
 
     def test_install_sets_reactor_and_event_loop(self) -> None:
         script = (
@@ -339,5 +339,5 @@ class PluginTests(SynchronousTestCase):
             "assert type(reactor) is uv.UvReactor\n"
             "assert asyncio.get_event_loop_policy().get_event_loop() is reactor.turn.loop\n"
         )
-        done = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True)
-        self.assertEqual((done.returncode, done.stderr), (0, ""))
+        result = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True)
+        self.assertEqual((result.returncode, result.stderr), (0, ""))

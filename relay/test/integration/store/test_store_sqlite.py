@@ -118,8 +118,8 @@ class FullTests(FileCase):
         while not refused:
             batch = [self.message(bytes(5000)) for _ in range(20)]
             await self.ask(store, store.queues.put, batch)
-            refused = [each for each in batch if each.error is not None]
-            numbers += [each.number for each in batch if each.error is None]
+            refused = [record for record in batch if record.error is not None]
+            numbers += [record.number for record in batch if record.error is None]
         self.assertEqual(numbers, list(range(1, len(numbers) + 1)))
         self.assertIsInstance(refused[0].error, Full)
         self.assertTrue(0.9 < store.writer.room.used_bytes / 1_048_576 < 1.1, store.writer.room.used_bytes)
@@ -128,7 +128,7 @@ class FullTests(FileCase):
         self.assertIsInstance(publication.error, Full)
         settled = [QueueSettlement("r", "q", number, ACKED) for number in numbers[:50]]
         await self.ask(store, store.queues.settle, settled)
-        self.assertEqual({each.error for each in settled}, {None})
+        self.assertEqual({settlement.error for settlement in settled}, {None})
         self.assertEqual(await self.put(store, self.message(bytes(5000))), [len(numbers) + 1])
 
     async def test_full_disk_assigns_no_offsets(self) -> None:
@@ -148,10 +148,10 @@ class FullTests(FileCase):
         store.history.append(batch, answers.append)
         store.queues.settle([QueueSettlement("r", "q", 1, ACKED)], answers.append)
         store.run_once()
-        self.assertEqual([type(each.error) for each in batch], [Full, Full])
-        told = [(each.error.temporary, each.error.outcome) for each in batch if each.error is not None]
-        self.assertEqual(told, [(True, "not_done")] * 2)
-        self.assertEqual([each.offset for each in batch], [0, 0])
+        self.assertEqual([type(record.error) for record in batch], [Full, Full])
+        outcomes = [(record.error.temporary, record.error.outcome) for record in batch if record.error is not None]
+        self.assertEqual(outcomes, [(True, "not_done")] * 2)
+        self.assertEqual([record.offset for record in batch], [0, 0])
         self.assertEqual(answers[1][0].error, None)
         self.assertEqual(await self.numbers(store), [])
         self.assertEqual([store.statistics()[name] for name in ("refusals", "full", "waiting_bytes")], [1, 1, 0])
@@ -159,7 +159,7 @@ class FullTests(FileCase):
         Faulty.fault = None
         again = [self.publication(), self.publication(channel="new", key="k", key_until_ms=self.now_ms + 99)]
         self.assertEqual(await self.append(store, *again), [2, 1])
-        self.assertEqual([each.repeated for each in again], [False, False])
+        self.assertEqual([record.repeated for record in again], [False, False])
         self.assertEqual([store.statistics()[name] for name in ("full", "messages")], [0, 7])
         held = dict(store.writer.budget.realms)
         self.assertEqual(self.restarted(store).writer.budget.realms, held)
@@ -174,14 +174,16 @@ class FullTests(FileCase):
                 raise error_with(sqlite3.SQLITE_FULL, "database or disk is full")
 
         Faulty.fault = full
-        append, put, settle = self.publication(), self.message(), QueueSettlement("r", "q", 1, ACKED)
+        append = self.publication()
+        put = self.message()
+        settle = QueueSettlement("r", "q", 1, ACKED)
         store.history.append([append], lambda _: None)
         store.queues.put([put], lambda _: None)
         store.queues.settle([settle], None)
         purged: list[Any] = []
         store.history.purge("r", "c", purged.append)
         store.run_once()
-        self.assertEqual([type(each) for each in (append.error, put.error, settle.error, *purged)], [Full] * 4)
+        self.assertEqual([type(error) for error in (append.error, put.error, settle.error, *purged)], [Full] * 4)
         Faulty.fault = None
         self.assertEqual(await self.append(store, self.publication()), [2])
 
@@ -212,7 +214,7 @@ class FullTests(FileCase):
         settle = QueueSettlement("r", "q", 2**64, ACKED)
         await self.put(store, self.message())
         await self.ask(store, store.queues.settle, [settle])
-        self.assertEqual([each.offset for batch in batches for each in batch], [1, 0, 0, 2])
+        self.assertEqual([record.offset for batch in batches for record in batch], [1, 0, 0, 2])
         error = batches[1][0].error
         self.assertIsInstance(error, InternalError)
         assert error is not None
@@ -236,11 +238,11 @@ class FullTests(FileCase):
 class FatalTests(FileCase):
     def test_failed_sync_exits_with_status_70(self) -> None:
         path = os.path.join(self.mktemp(), "relay.db")
-        found = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", CHILD, path], capture_output=True, text=True, timeout=60, check=False
         )
-        self.assertEqual((found.returncode, found.stdout), (EXIT_STATUS_FATAL, ""))
-        self.assertRegex(found.stderr, r"\Arelay: fatal: store: .*disk I/O error\n\Z")
+        self.assertEqual((result.returncode, result.stdout), (EXIT_STATUS_FATAL, ""))
+        self.assertRegex(result.stderr, r"\Arelay: fatal: store: .*disk I/O error\n\Z")
 
     def test_survived_fatal_error_fails_all_operations(self) -> None:
         """If the process is kept alive, writes in flight have an unknown outcome, and later ones are rejected."""
@@ -251,8 +253,8 @@ class FatalTests(FileCase):
         store.open()
         store.start(reactor.callFromThread)  # type: ignore[attr-defined]  # the reactor is a module to mypy
         Faulty.fault = io_error
-        told: Deferred[Any] = Deferred()
-        store.history.append([self.publication()], told.callback)
+        completed: Deferred[Any] = Deferred()
+        store.history.append([self.publication()], completed.callback)
 
         def check(batch: list[HistoryAppend]) -> Deferred[None]:
             error = batch[0].error
@@ -266,7 +268,7 @@ class FatalTests(FileCase):
             self.assertEqual(later.error.outcome, "not_done")
             return store.stop()
 
-        return told.addCallback(check)  # type: ignore[return-value]  # trial waits for it
+        return completed.addCallback(check)  # type: ignore[return-value]  # trial waits for it
 
 
 class TrimmingTests(FileCase):
@@ -305,8 +307,8 @@ class TrimmingTests(FileCase):
     async def test_expired_rows_do_not_count_as_trimmed(self) -> None:
         store = self.store()
         batch = self.publications_for("c", 800)
-        for each in batch[1:400]:
-            each.expires_ms = self.now_ms + 5
+        for publication in batch[1:400]:
+            publication.expires_ms = self.now_ms + 5
         await self.append(store, *batch)
         self.now_ms += 1000
         await self.trimmed(store)
@@ -319,7 +321,9 @@ class TrimmingTests(FileCase):
         store = self.store()
         statements: list[str] = []
         Faulty.fault = statements.append
-        await self.append(store, *[each for n in range(20) for each in self.publications_for(f"c{n}", 21, 1)])
+        await self.append(
+            store, *[publication for n in range(20) for publication in self.publications_for(f"c{n}", 21, 1)]
+        )
         self.assertEqual(sum("FROM publications" in sql for sql in statements), 2)
         self.assertEqual(self.row_counts(store), [1] * 20)
 

@@ -51,7 +51,9 @@ class ThreadTests(Contract, TestCase):
 
     async def test_concurrent_operations_lose_nothing(self) -> None:
         stores = self.create_stores(wal_bytes=65_536, trim_interval_s=0.01)
-        history, queues, presence = stores.history_durable, stores.queue_store, stores.presence
+        history = stores.history_durable
+        queues = stores.queue_store
+        presence = stores.presence
         stores.start()
         ends: list[Deferred[Any]] = []
 
@@ -61,8 +63,8 @@ class ThreadTests(Contract, TestCase):
             return answer
 
         def settle(batch: Any) -> Deferred[Any]:
-            presence.seen([("r", f"u{each.number}", each.number) for each in batch])
-            return submit(queues.settle, [QueueSettlement("r", each.queue, each.number, ACKED) for each in batch])
+            presence.seen([("r", f"u{put.number}", put.number) for put in batch])
+            return submit(queues.settle, [QueueSettlement("r", put.queue, put.number, ACKED) for put in batch])
 
         for n in range(200):
             ends.append(submit(history.append, [self.publication(bytes(500), f"c{n % 7}") for _ in range(10)]))
@@ -72,9 +74,9 @@ class ThreadTests(Contract, TestCase):
             ends.append(submit(history.read, HistoryQuery("r", f"c{n % 7}", limit=1000)))
         results = await gatherResults(ends)
         for page in results[2::3]:
-            offsets = [each.offset for each in page.publications]
+            offsets = [publication.offset for publication in page.publications]
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
-        self.assertEqual([each.error for batch in results[1::3] for each in batch], [None] * 2000)
+        self.assertEqual([settlement.error for batch in results[1::3] for settlement in batch], [None] * 2000)
         pages = await gatherResults([submit(history.read, HistoryQuery("r", f"c{n}", limit=1000)) for n in range(7)])
         self.assertEqual(sum(len(page.publications) for page in pages), 2000)
         self.assertEqual(await submit(queues.states), [])
@@ -83,7 +85,9 @@ class ThreadTests(Contract, TestCase):
 
     async def test_stop_stores_earlier_writes_and_rejects_later_ones(self) -> None:
         stores = self.create_stores()
-        history, queues, presence = stores.history_durable, stores.queue_store, stores.presence
+        history = stores.history_durable
+        queues = stores.queue_store
+        presence = stores.presence
         stores.start()
         answers: list[Any] = []
         for _ in range(100):
@@ -106,9 +110,9 @@ class ThreadTests(Contract, TestCase):
 
     async def test_full_disk_is_logged_once(self) -> None:
         """Small writes may succeed while the disk is nearly full, so recovery is logged only once it lasts."""
-        told: list[str] = []
-        self.patch(sqlite.log, "error", lambda text, **_: told.append("full"))
-        self.patch(sqlite.log, "info", lambda text, **_: told.append("room"))
+        logged: list[str] = []
+        self.patch(sqlite.log, "error", lambda text, **_: logged.append("full"))
+        self.patch(sqlite.log, "info", lambda text, **_: logged.append("room"))
         store = SqliteStore(os.path.join(self.mktemp(), "relay.db"), Store(), lambda: self.now_ms, os.urandom)
         store.open()
         self.addCleanup(store.stop)
@@ -119,10 +123,10 @@ class ThreadTests(Contract, TestCase):
             store.writer.full = ""
             store.complete([])
             store.tick()
-        self.assertEqual(told, ["full"])
+        self.assertEqual(logged, ["full"])
         store.tick()
         store.tick()
-        self.assertEqual(told, ["full", "room"])
+        self.assertEqual(logged, ["full", "room"])
 
     def log_bytes(self) -> int:
         return os.path.getsize(os.path.join(self.directory, "relay.db-wal"))
@@ -157,7 +161,8 @@ class ThreadTests(Contract, TestCase):
         real = sqlite3.connect
         self.patch(sqlite3, "connect", lambda *args, **named: real(*args, factory=Watched, **named))
         stores = self.create_stores(wal_bytes=65_536)
-        history, queues = stores.history_durable, stores.queue_store
+        history = stores.history_durable
+        queues = stores.queue_store
         stores.start()
         index = os.open(os.path.join(self.directory, "relay.db-shm"), os.O_RDONLY)
         self.addCleanup(os.close, index)
@@ -173,12 +178,12 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual((any(copied), bool(copied)), (False, True))
 
     async def test_log_shrinks_after_reader_ends(self) -> None:
-        told: list[dict[str, Any]] = []
-        self.patch(sqlite.log, "warn", lambda text, **fields: told.append(fields))
+        warnings: list[dict[str, Any]] = []
+        self.patch(sqlite.log, "warn", lambda text, **fields: warnings.append(fields))
         stores = self.create_stores(wal_bytes=65_536)
         history = stores.history_durable
         stores.start()
-        told.clear()
+        warnings.clear()
 
         async def write(times: int) -> None:
             for _ in range(times):
@@ -196,7 +201,7 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual(stores.statistics()["log_bytes"], self.log_bytes())
         stores._tick()
         stores._tick()
-        self.assertEqual([each["size"] for each in told], [self.log_bytes()])
+        self.assertEqual([warning["size"] for warning in warnings], [self.log_bytes()])
         reader.execute("COMMIT")
         await write(20)
         self.assertTrue(self.log_bytes() < 1_000_000, self.log_bytes())

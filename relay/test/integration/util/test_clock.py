@@ -78,11 +78,11 @@ class TimerTests(SynchronousTestCase):
             self.assertEqual(process.stdout.readline(), "runs\n")
             clock.set(ahead_s)
             try:
-                said, _ = process.communicate("\n", timeout=20)
+                output, _ = process.communicate("\n", timeout=20)
             except subprocess.TimeoutExpired:
                 process.kill()
                 self.fail("the timer did not fire")
-        waited, difference = said.split()
+        waited, difference = output.split()
         self.assertGreaterEqual(float(waited), 0.299)
         self.assertApproximates(float(difference), ahead_s, 1)
 

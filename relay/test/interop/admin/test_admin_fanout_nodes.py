@@ -74,13 +74,15 @@ world = functools.cache(SharedCluster)
 class NodesTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.world = world()
-        for each in self.world.clients.values():
-            each.tell(kind="ping")  # keeps the idle clients connected
+        for client in self.world.clients.values():
+            client.tell(kind="ping")  # keeps the idle clients connected
 
     def test_all_front_ends_give_same_list(self):
-        found = self.world.ask(1, "session.list")
-        listed = {each["node"]: each["user"] for each in found["sessions"]}
-        self.assertEqual((listed, found["answered"], found["missing"]), ({"1": "ann", "2": "bob", "3": "eve"}, 3, []))
+        listing = self.world.ask(1, "session.list")
+        listed = {session["node"]: session["user"] for session in listing["sessions"]}
+        self.assertEqual(listed, {"1": "ann", "2": "bob", "3": "eve"})
+        self.assertEqual(listing["answered"], 3)
+        self.assertEqual(listing["missing"], [])
         command = [os.path.join(os.path.dirname(sys.executable), "relay"), "user", "list"]
         text = subprocess.run(
             [*command, "--url", self.world.nodes.url(2)], capture_output=True, text=True, check=True
@@ -105,28 +107,28 @@ class NodesTests(SynchronousTestCase):
             wait_until(partial(self.is_tracing_everywhere, traces))
             for channel in ("room", "kept.1"):
                 self.world.clients[1].ask(kind="publish", name=channel, body="hi")
-                shown = traces.take(lambda each: each["kind"] == "publish" and each["name"] != "probe", 30)
-                self.assertEqual((shown["name"], shown["node"], deliveries_by_node(shown)), (channel, "1", ON_ALL))
+                trace = traces.take(lambda trace: trace["kind"] == "publish" and trace["name"] != "probe", 30)
+                self.assertEqual((trace["name"], trace["node"], deliveries_by_node(trace)), (channel, "1", ON_ALL))
 
     def is_tracing_everywhere(self, traces: Traces) -> bool:
         """Return whether all nodes are tracing yet."""
         self.world.clients[1].ask(kind="publish", name="probe", body="hi")
         try:
-            return deliveries_by_node(traces.take(lambda each: each["kind"] == "publish", 3)) == ON_ALL
+            return deliveries_by_node(traces.take(lambda trace: trace["kind"] == "publish", 3)) == ON_ALL
         except queue.Empty:
             return False
 
-    def follow(self, node: int, **wanted: str) -> Traces:
-        return Traces(self.world.nodes.nodes[node].page, wanted)
+    def follow(self, node: int, **query: str) -> Traces:
+        return Traces(self.world.nodes.nodes[node].page, query)
 
     def test_unresponsive_node_is_reported_in_time(self):
         os.kill(self.world.nodes.nodes[3].pid, signal.SIGSTOP)
         try:
             began = time.monotonic()
-            found = self.world.ask(1, "user.list")
+            listing = self.world.ask(1, "user.list")
             self.assertLess(time.monotonic() - began, TIMEOUT_S + 2)
-            self.assertEqual([each["user"] for each in found["users"]], ["ann", "bob"])
-            self.assertEqual((found["answered"], [each["node"] for each in found["missing"]]), (2, ["3"]))
+            self.assertEqual([row["user"] for row in listing["users"]], ["ann", "bob"])
+            self.assertEqual((listing["answered"], [row["node"] for row in listing["missing"]]), (2, ["3"]))
             self.check_console_reports_missing_node()
         finally:
             os.kill(self.world.nodes.nodes[3].pid, signal.SIGCONT)
@@ -139,7 +141,7 @@ class NodesTests(SynchronousTestCase):
         self.addCleanup(world.cache_clear)
         self.addCleanup(self.world.nodes.close)
         nodes = self.world.nodes.nodes
-        leader = wait_until(lambda: next((int(each["node"]) for each in self.members() if each["leads"]), 0))
+        leader = wait_until(lambda: next((int(row["node"]) for row in self.members() if row["leads"]), 0))
         follower = leader % 3 + 1
         for change, why in (("add", "is a member already"), ("promote", "is not a learner")):
             self.assertIn(why, self.error_of(follower, f"cluster.{change}", leader))
@@ -155,19 +157,19 @@ class NodesTests(SynchronousTestCase):
         # A learner has that button, too, with another dialog: the page must know of the vote.
         tab.wait(lambda: "voter" in tab.texts("tbody tr:has([data-row='4']) td.node"))
         self.change_membership(tab, "Remove …", "will have 3 voters, and writes will need 2 of them.", "")
-        done = 'cluster.remove {"node":4}: done'  # may be logged after node 1 shows it
-        nodes[follower].wait_until(lambda: done in nodes[follower].log)
+        log_line = 'cluster.remove {"node":4}: done'  # may be logged after node 1 shows it
+        nodes[follower].wait_until(lambda: log_line in nodes[follower].log)
         wait_until(
-            lambda: any(f"via another node: {done}" in nodes[each].log for each in USERS)
+            lambda: any(f"via another node: {log_line}" in nodes[number].log for number in USERS)
         )  # by the current leader
         nodes[4].close()
 
     def stable_leader(self) -> int:
         """Return the leader of the key-value group, or 0 until leadership is balanced and that leader is not node 4."""
         groups = self.world.ask(1, "cluster.show")["groups"]
-        if len({each["leader"] for each in groups if each["leader"]}) < len(groups):
+        if len({row["leader"] for row in groups if row["leader"]}) < len(groups):
             return 0
-        keys, other = (next(each for each in groups if bool(each["slots"]) == slots) for slots in (False, True))
+        keys, other = (next(row for row in groups if bool(row["slots"]) == slots) for slots in (False, True))
         if keys["leader"] != "4":
             return int(keys["leader"])
         for group, node in ((keys, other["leader"]), (other, "4")):
@@ -198,7 +200,7 @@ class NodesTests(SynchronousTestCase):
                 tab.one("dialog button.main").click()
                 tab.wait(lambda: not tab.texts("dialog"))
                 time.sleep(0.2)
-            return bool(next(each["member"] for each in self.members() if each["node"] == "4") == member)
+            return bool(next(row["member"] for row in self.members() if row["node"] == "4") == member)
 
         wait_until(pressed)
 
@@ -214,20 +216,20 @@ class NodesTests(SynchronousTestCase):
 class Traces:
     """Reads a node's traces as server-sent events."""
 
-    def __init__(self, page: str, wanted: dict[str, str]) -> None:
+    def __init__(self, page: str, query: dict[str, str]) -> None:
         headers = {"Authorization": f"Bearer {BOSS}", "Content-Type": "application/json"}
-        asked = urllib.request.Request(f"{page}api/v1/trace", json.dumps(wanted).encode(), headers)
-        self._response = urllib.request.urlopen(asked, timeout=30)
+        request = urllib.request.Request(f"{page}api/v1/trace", json.dumps(query).encode(), headers)
+        self._response = urllib.request.urlopen(request, timeout=30)
         self._socket = socket.socket(fileno=os.dup(self._response.fileno()))
         self._traces: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
-    def take(self, wanted: Callable[[Any], bool], wait_s: float) -> Any:
+    def take(self, matches: Callable[[Any], bool], wait_s: float) -> Any:
         """Return the next matching trace. Raise ``queue.Empty`` if nothing arrives for ``wait_s``."""
-        while not wanted(found := self._traces.get(timeout=wait_s)):
+        while not matches(trace := self._traces.get(timeout=wait_s)):
             pass
-        return found
+        return trace
 
     def _read(self) -> None:
         with contextlib.suppress(http.client.IncompleteRead):  # it is cut off at the end
@@ -245,5 +247,5 @@ class Traces:
         self._response.close()
 
 
-def deliveries_by_node(shown: Any) -> dict[str, int]:
-    return {each["node"]: each["count"] for each in shown["steps"] if each["step"] == "delivered"}
+def deliveries_by_node(trace: Any) -> dict[str, int]:
+    return {step["node"]: step["count"] for step in trace["steps"] if step["step"] == "delivered"}

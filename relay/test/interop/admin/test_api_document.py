@@ -20,7 +20,7 @@ class DocumentTests(SynchronousTestCase):
         """Runs all the checks of Schemathesis."""
         command = program(SCHEMATHESIS)
         with running(CONFIG) as node, tempfile.TemporaryDirectory() as folder:
-            found = subprocess.run(
+            result = subprocess.run(
                 [
                     str(command),
                     "run",
@@ -39,6 +39,6 @@ class DocumentTests(SynchronousTestCase):
                 text=True,
                 check=False,
             )
-            self.assertEqual(found.returncode, 0, found.stdout[-5000:] + found.stderr)
-            self.assertIn(" passed", found.stdout)
+            self.assertEqual(result.returncode, 0, result.stdout[-5000:] + result.stderr)
+            self.assertIn(" passed", result.stdout)
             self.assertNotIn("Traceback", node.log)

@@ -46,9 +46,9 @@ HTML_NAME = "<img src=x onerror=alert(1)> שרה"
 
 class Files(SynchronousTestCase):
     def test_console_is_small_and_self_contained(self):
-        written = [each.read_text("utf-8") for each in CONSOLE.iterdir()]
-        self.assertLess(sum(len(each.encode()) for each in written), BYTES_MAX)
-        links = {link for each in written for link in re.findall(r"https?://[^\s\"']+", each)}
+        written = [path.read_text("utf-8") for path in CONSOLE.iterdir()]
+        self.assertLess(sum(len(text.encode()) for text in written), BYTES_MAX)
+        links = {link for text in written for link in re.findall(r"https?://[^\s\"']+", text)}
         self.assertEqual(links, {"http://www.w3.org/2000/svg"})
 
     def test_console_type_checks(self):
@@ -58,8 +58,8 @@ class Files(SynchronousTestCase):
             shutil.copytree(CONSOLE, folder, dirs_exist_ok=True)
             (Path(folder) / "operations.d.ts").write_text(declarations())
             command = ["node", str(compiler), *CHECKED, *map(str, Path(folder).glob("*.js"))]
-            found = subprocess.run(command, capture_output=True, text=True, check=False)
-        self.assertEqual(found.stdout + found.stderr, "")
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(result.stdout + result.stderr, "")
 
 
 class Console(SynchronousTestCase):
@@ -104,10 +104,10 @@ class Console(SynchronousTestCase):
         tab.driver.get(self.node.page + "console#/sessions")
         tab.wait(lambda: tab.texts(".sheet .who > bdi")[:1] == [HTML_NAME])
         self.press_keys("/")
-        wanted = users[SESSIONS // 10 - 3]  # ten others begin with this name
-        self.press_keys(wanted)
+        searched = users[SESSIONS // 10 - 3]  # ten others begin with this name
+        self.press_keys(searched)
         tab.wait(lambda: len(tab.texts(".sheet tbody tr")) == 11)
-        self.assertEqual(tab.texts(".sheet .who > bdi")[0], wanted)
+        self.assertEqual(tab.texts(".sheet .who > bdi")[0], searched)
         self.press_keys(Keys.CONTROL + "a")
         self.press_keys("שרה")
         tab.wait(lambda: tab.texts(".sheet .who > bdi") == [HTML_NAME])
@@ -121,10 +121,10 @@ class Console(SynchronousTestCase):
         tab.one("dialog input").send_keys("closing time", Keys.ENTER)
         tab.wait(lambda: "has ended" in tab.one(".detail").text)
         self.assertEqual(tab.texts(".sheet tbody tr"), [])
-        heard = b""
+        received = b""
         while data := html_named_client.recv(65536):
-            heard += data
-        self.assertIn(b"closing time", heard)
+            received += data
+        self.assertIn(b"closing time", received)
         self.assertEqual(tab.complaints(), [])
 
         tab.driver.get("about:blank")
@@ -143,7 +143,8 @@ class Console(SynchronousTestCase):
 
     def test_lists_update_without_disturbing_the_user(self):
         """Rows appear and move while the focus, the selected text and the scroll position stay."""
-        tab, node = self.tab, self.node
+        tab = self.tab
+        node = self.node
         talker = Talker(node.stream, "ann")
         self.addCleanup(talker.close)
         for number in range(10, 70):
@@ -158,7 +159,8 @@ class Console(SynchronousTestCase):
             "const link = document.querySelector('[data-row=\"orders.40\"]'); link.focus();"
             f"getSelection().selectAllChildren(link); {state}"
         )
-        self.assertEqual((before[:2], before[2] > 0), (["orders.40"] * 2, True))
+        self.assertEqual(before[:2], ["orders.40"] * 2)
+        self.assertEqual(before[2] > 0, True)
         talker.ask(kind="publish", name="orders.40", body=2)
         tab.wait(lambda: tab.texts("[data-id='orders.40'] td")[:2] == ["0", "2"])
         self.assertEqual(tab.driver.execute_script(state), before)
@@ -168,26 +170,29 @@ class Console(SynchronousTestCase):
         self.assertEqual(tab.complaints(), [])
 
     def test_drain_asks_for_confirmation(self):
-        tab, client = self.tab, self.connect("ann", "phone")
+        tab = self.tab
+        client = self.connect("ann", "phone")
         sign_in(tab, self.node, "maintenance")
         tab.wait(lambda: "1 client connected" in tab.one(".progress").text)
         tab.one("form button.main").click()
         tab.wait(lambda: "1 client is asked" in tab.one("dialog").text and "503" in tab.one("dialog").text)
         tab.one("dialog button.main").click()
         tab.wait(lambda: "All clients have left" in tab.one(".progress").text)
-        heard = b""
+        received = b""
         while data := client.recv(65536):
-            heard += data
-        self.assertIn(b'"drain"', heard)
-        next(each for each in tab.driver.find_elements("css selector", "main button") if "again" in each.text).click()
+            received += data
+        self.assertIn(b'"drain"', received)
+        next(
+            button for button in tab.driver.find_elements("css selector", "main button") if "again" in button.text
+        ).click()
         tab.wait(lambda: "connected" in tab.one(".progress").text)
         self.connect("bob", "phone").recv(1024)
         cells = tab.driver.execute_async_script(
             "const done = arguments[1]; import('./console/list.js').then(({cell}) => done(arguments[0].map(cell)))",
             ["=1+1", "@me", "-3", 'a "b"', 7, " +1", "ann"],
         )
-        wanted = ['"\'=1+1"', '"\'@me"', '"\'-3"', '"a ""b"""', "7", '"\' +1"', '"ann"']
-        self.assertEqual(cells, wanted, "no name may become a formula")
+        expected = ['"\'=1+1"', '"\'@me"', '"\'-3"', '"a ""b"""', "7", '"\' +1"', '"ann"']
+        self.assertEqual(cells, expected, "no name may become a formula")
         self.assertEqual(tab.complaints(), [])
 
     def test_wrong_key_is_reported_and_sign_out_clears(self):
@@ -228,7 +233,8 @@ class Console(SynchronousTestCase):
 
     def test_operator_tasks_work_on_every_page(self):
         """Requeues a dead letter, traces a message, creates a token, and opens every page without errors."""
-        tab, node = self.tab, self.node
+        tab = self.tab
+        node = self.node
         courier = Talker(node.stream, "courier", "van")
         self.addCleanup(courier.close)
         courier.ask(kind="consume", name="parcels")
@@ -274,8 +280,8 @@ class Console(SynchronousTestCase):
         tab.one("#try-value").clear()
         tab.one("#try-value").send_keys("the \\'blue\\' \"שרה\" one")
         tab.one(".form .main").click()
-        asked = courier.hear("pull")
-        courier.tell(kind="reply", seq=asked["seq"], body={"cents": 250})
+        call = courier.hear("pull")
+        courier.tell(kind="reply", seq=call["seq"], body={"cents": 250})
         tab.wait(lambda: '"cents": 250' in tab.one(".answer").text)
         require("curl", "node")
         for number, command in enumerate((["bash", "-c"], ["python3", "-c"], ["node", "--input-type=module", "-e"])):
@@ -286,19 +292,19 @@ class Console(SynchronousTestCase):
                 [*command, code], env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
             )
             again = courier.hear("pull")
-            self.assertEqual(again["text"], asked["text"])
+            self.assertEqual(again["text"], call["text"])
             courier.tell(kind="reply", seq=again["seq"], body={"cents": 250})
             self.assertIn("250", program.communicate()[0])
 
         ticket = operate(node, "ticket", {})["ticket"]
-        heard = tab.driver.execute_async_script(
+        state = tab.driver.execute_async_script(
             "const source = new EventSource(arguments[0]); source.onopen = () => arguments[1]('open');"
             "source.onerror = () => { source.close(); arguments[1]('refused'); };",
             f"./api/v1/trace?channel=a&ticket={ticket}",
         )
-        self.assertEqual(heard, "open")
+        self.assertEqual(state, "open")
 
-        logged = [each["text"] for each in operate(node, "node.log", {"limit": 1000})["lines"]]
+        logged = [line["text"] for line in operate(node, "node.log", {"limit": 1000})["lines"]]
         self.assertIn("listening on", "\n".join(logged).partition("is running")[0], "the ports are opened first")
 
         for page in PAGES:

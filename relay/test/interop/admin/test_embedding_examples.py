@@ -33,7 +33,8 @@ class ExampleCase(SynchronousTestCase):
 class EmbeddedTests(ExampleCase):
     def setUp(self):
         super().setUp()
-        web, self.clients = free_port(), free_port()
+        web = free_port()
+        self.clients = free_port()
         self.url = f"http://127.0.0.1:{web}/"
         command = [str(Path(sys.executable).with_name("twistd")), "-ny", str(EXAMPLES / "embedded.tac")]
         environment = inherited() | {"WEB_PORT": str(web), "CLIENT_PORT": str(self.clients)}
@@ -73,10 +74,10 @@ class EmbeddedTests(ExampleCase):
         tab.driver.get(self.url + "relay/")
         tab.wait(lambda: tab.texts("#key"))
         tab.one("#key").send_keys(self.key + "\n")
-        tab.wait(lambda: any("Overview" in each for each in tab.texts("h1")))
+        tab.wait(lambda: any("Overview" in text for text in tab.texts("h1")))
         self.assertTrue(tab.driver.current_url.startswith(self.url + "relay/console"))
         tab.driver.get(self.url + "relay/console#/trace?channel=orders")
-        tab.wait(lambda: self.publish() or any("orders" in each for each in tab.texts(".ways")))
+        tab.wait(lambda: self.publish() or any("orders" in text for text in tab.texts(".ways")))
 
 
 class LineProtocolTests(ExampleCase):
@@ -92,7 +93,7 @@ class LineProtocolTests(ExampleCase):
         node = NodeProcess()
         self.addCleanup(node.close)
         node.environment["PYTHONPATH"] = str(installed)
-        stream = next(each for each in node.config["listeners"] if f":{node.stream}:" in each["address"])
+        stream = next(listener for listener in node.config["listeners"] if f":{node.stream}:" in listener["address"])
         stream["protocols"] = ["relay", "mqtt", "line"]
         node.start()
 

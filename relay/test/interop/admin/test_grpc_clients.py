@@ -136,32 +136,35 @@ class Clients(SynchronousTestCase):
         self.assertEqual(error.code(), code, error.details())
         return error
 
-    def publish(self, channel: str, said: str = "hi") -> int:
+    def publish(self, channel: str, body: str = "hi") -> int:
         """Publish, and return the number of sessions reached."""
-        found = self.stub.Publish(self.messages.Publish(channel=channel, text=said), timeout=WAIT_S)
-        return int(found.reached)
+        response = self.stub.Publish(self.messages.Publish(channel=channel, text=body), timeout=WAIT_S)
+        return int(response.reached)
 
     def test_operations_work_over_grpc(self):
         self.assertEqual(self.publish("nobody"), 0)
         seen = self.stub.NodeShow(self.messages.ShowNode(), metadata=READER, timeout=WAIT_S)
-        self.assertIn("web", [each.name for each in seen.listeners])
+        self.assertIn("web", [listener.name for listener in seen.listeners])
         steps = [{"publish": {"channel": "a", "body": "[1]"}}, {"push": {"name": "b", "user": "nobody", "text": ""}}]
         replies = self.stub.Batch(self.messages.Batch(steps=steps), timeout=WAIT_S).replies
-        self.assertEqual([each.HasField("publish") for each in replies], [True, False])
+        self.assertEqual([reply.HasField("publish") for reply in replies], [True, False])
 
     def test_errors_carry_code_and_details(self):
-        ask, messages = self.stub, self.messages
+        ask = self.stub
+        messages = self.messages
         error = self.assert_rpc_fails(
             grpc.StatusCode.INVALID_ARGUMENT, ask.Publish, messages.Publish(channel="a.**", text="x")
         )
-        said = dict(error.trailing_metadata())
-        found = [said[f"relay-{each}"] for each in ("error", "code", "outcome", "at")]
-        self.assertEqual(found, ["bad_body", "14", "not_done", "$.channel"])
-        whole = status_pb2.Status.FromString(said["grpc-status-details-bin"])
+        trailers = dict(error.trailing_metadata())
+        values = [trailers[f"relay-{name}"] for name in ("error", "code", "outcome", "at")]
+        self.assertEqual(values, ["bad_body", "14", "not_done", "$.channel"])
+        whole = status_pb2.Status.FromString(trailers["grpc-status-details-bin"])
         info = error_details_pb2.ErrorInfo()
         self.assertTrue(whole.details[0].Unpack(info))
         self.assertEqual((whole.code, whole.message), (error.code().value[0], error.details()))
-        self.assertEqual((info.reason, info.domain, info.metadata["at"]), ("BAD_BODY", "relay", "$.channel"))
+        self.assertEqual(info.reason, "BAD_BODY")
+        self.assertEqual(info.domain, "relay")
+        self.assertEqual(info.metadata["at"], "$.channel")
         error = self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, ask.Call, messages.Call(name="nowhere", text=""))
         self.assertEqual(dict(error.trailing_metadata())["relay-temporary"], "true")
         self.assert_rpc_fails(grpc.StatusCode.PERMISSION_DENIED, ask.NodeShow, messages.ShowNode())
@@ -178,46 +181,50 @@ class Clients(SynchronousTestCase):
         """A repeated request is stored once."""
         request = self.messages.Push(name="job", queue="mail", text="x", idempotency_key="k1")
         first, again = (self.stub.Push(request, timeout=WAIT_S) for _ in range(2))
-        self.assertEqual((first.repeated, again.repeated, again.offset), (False, True, first.offset))
+        self.assertEqual(first.repeated, False)
+        self.assertEqual(again.repeated, True)
+        self.assertEqual(again.offset, first.offset)
 
     def test_reflection_describes_methods(self):
         database = ProtoReflectionDescriptorDatabase(self.channel)
         self.assertIn("relay.v1.Relay", database.get_services())
         pool = descriptor_pool.DescriptorPool(database)
         method = pool.FindServiceByName("relay.v1.Relay").FindMethodByName("Publish")
-        asked, answered = (message_factory.GetMessageClass(each) for each in (method.input_type, method.output_type))
-        kinds = {"request_serializer": asked.SerializeToString, "response_deserializer": answered.FromString}
+        request_class, answered = (
+            message_factory.GetMessageClass(descriptor) for descriptor in (method.input_type, method.output_type)
+        )
+        kinds = {"request_serializer": request_class.SerializeToString, "response_deserializer": answered.FromString}
         call = self.channel.unary_unary("/relay.v1.Relay/Publish", **kinds)
-        self.assertEqual(call(asked(channel="a", text="x"), timeout=WAIT_S).reached, 0)
+        self.assertEqual(call(request_class(channel="a", text="x"), timeout=WAIT_S).reached, 0)
 
     def test_health_check_is_served(self):
         pool = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(self.channel))
-        asked, answered = (
-            message_factory.GetMessageClass(pool.FindMessageTypeByName(f"grpc.health.v1.HealthCheck{each}"))
-            for each in ("Request", "Response")
+        request_class, answered = (
+            message_factory.GetMessageClass(pool.FindMessageTypeByName(f"grpc.health.v1.HealthCheck{suffix}"))
+            for suffix in ("Request", "Response")
         )
-        kinds = {"request_serializer": asked.SerializeToString, "response_deserializer": answered.FromString}
+        kinds = {"request_serializer": request_class.SerializeToString, "response_deserializer": answered.FromString}
         check = self.channel.unary_unary("/grpc.health.v1.Health/Check", **kinds)
-        self.assertEqual(check(asked(service="relay.v1.Relay"), timeout=WAIT_S).status, 1)
-        self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, check, asked(service="x"))
-        watch = self.channel.unary_stream("/grpc.health.v1.Health/Watch", **kinds)(asked(), timeout=WAIT_S)
+        self.assertEqual(check(request_class(service="relay.v1.Relay"), timeout=WAIT_S).status, 1)
+        self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, check, request_class(service="x"))
+        watch = self.channel.unary_stream("/grpc.health.v1.Health/Watch", **kinds)(request_class(), timeout=WAIT_S)
         self.assertEqual(next(watch).status, 1)
         watch.cancel()
 
     def test_streaming_operation_ends_on_cancel(self):
         following = self.stub.Trace(self.messages.Follow(channel="seen.*"), metadata=READER, timeout=WAIT_S)
-        found: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        traces: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
         def read() -> None:
             with contextlib.suppress(grpc.RpcError):
-                for each in following:
-                    found.put(each)
+                for trace in following:
+                    traces.put(trace)
 
         thread = threading.Thread(target=read)
         thread.start()
-        while found.empty():
+        while traces.empty():
             self.publish("seen.1")
-        self.assertEqual(found.get(timeout=WAIT_S).name, "seen.1")
+        self.assertEqual(traces.get(timeout=WAIT_S).name, "seen.1")
         following.cancel()
         thread.join()
 
@@ -265,8 +272,8 @@ class Clients(SynchronousTestCase):
     def open_session(self, *frames: Any) -> tuple[Any, queue.SimpleQueue[Any]]:
         """Open a session and send ``frames``. Return the call, and a queue for further frames."""
         out: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        for each in (self.messages.Frame(kind="HELLO"), *frames):
-            out.put(each)
+        for frame in (self.messages.Frame(kind="HELLO"), *frames):
+            out.put(frame)
         call = self.stub.Session(iter(out.get, None), timeout=60)
         self.addCleanup(out.put, None)
         self.addCleanup(call.cancel)
@@ -274,9 +281,9 @@ class Clients(SynchronousTestCase):
         return call, out
 
     def expect(self, call: Any, kind: str) -> Any:
-        found = next(call)
-        self.assertEqual(self.messages.Frame.Kind.Name(found.kind), kind, found)
-        return found
+        frame = next(call)
+        self.assertEqual(self.messages.Frame.Kind.Name(frame.kind), kind, frame)
+        return frame
 
     def test_full_session_works_over_grpc(self):
         frame = self.messages.Frame
@@ -292,13 +299,13 @@ class Clients(SynchronousTestCase):
         out.put(frame(kind="REGISTER", seq=2, name="double"))
         self.expect(call, "REPLY")
         other.tell(kind="pull", seq=9, name="double", text="ab")
-        asked = self.expect(call, "PULL")
-        out.put(frame(kind="REPLY", seq=asked.seq, text=asked.text * 2))
+        invocation = self.expect(call, "PULL")
+        out.put(frame(kind="REPLY", seq=invocation.seq, text=invocation.text * 2))
         self.assertEqual(other.hear("reply")["text"], "abab")
         out.put(frame(kind="PULL", seq=3, name="nowhere"))
         self.assertEqual(self.expect(call, "ERROR").error_name, "no_provider")
         out.put(frame(kind="GOODBYE", body='{"reason": 1}'))
-        self.assertEqual([each for each in call if each.kind != frame.GOODBYE], [])
+        self.assertEqual([reply for reply in call if reply.kind != frame.GOODBYE], [])
         self.assertEqual(call.code(), grpc.StatusCode.OK)
 
     def test_token_is_read_from_metadata(self):
@@ -335,8 +342,8 @@ class Clients(SynchronousTestCase):
         frame = self.messages.Frame
         slow, _ = self.open_session(frame(kind="SUBSCRIBE", seq=1, name="much"))
         good, _ = self.open_session(frame(kind="SUBSCRIBE", seq=1, name="much"))
-        for each in (slow, good):
-            self.expect(each, "REPLY")
+        for call in (slow, good):
+            self.expect(call, "REPLY")
         reached = 2
         for number in range(2000):
             reached = self.publish("much", f"{number} {'x' * 50_000}")
@@ -354,10 +361,10 @@ class DocsTests(SynchronousTestCase):
         page = PROTO.parent / "integrations" / "grpc.md"
         require("docs")
         node = shared_node("uv").node
-        samples = [each for each in samples_of(page) if each.language == "python"]
+        samples = [sample for sample in samples_of(page) if sample.language == "python"]
         publish, listen = (
-            each.code.replace("localhost:8080", f"127.0.0.1:{node.web}").replace('{"token": "…"}', "{}")
-            for each in samples
+            sample.code.replace("localhost:8080", f"127.0.0.1:{node.web}").replace('{"token": "…"}', "{}")
+            for sample in samples
         )
         publish = publish.replace(", metadata=key", "")
         environment = {**os.environ, "PYTHONPATH": stub_directory(), "PYTHONUNBUFFERED": "1"}
@@ -368,11 +375,11 @@ class DocsTests(SynchronousTestCase):
         with start(listen) as listening:
             self.addCleanup(listening.kill)
             assert listening.stdout is not None
-            said = ""
-            while said != "1":
+            reached = ""
+            while reached != "1":
                 with start(publish) as publishing:
-                    said = publishing.communicate(timeout=WAIT_S)[0].strip()
-                self.assertIn(said, ("0", "1"))
+                    reached = publishing.communicate(timeout=WAIT_S)[0].strip()
+                self.assertIn(reached, ("0", "1"))
             self.assertEqual(listening.stdout.readline(), 'room.1 {"text": "hi"}\n')
             listening.kill()
 
@@ -380,7 +387,8 @@ class DocsTests(SynchronousTestCase):
 class ProxyTests(SynchronousTestCase):
     def test_client_address_survives_nginx(self):
         messages, services = import_stubs()
-        node, port = NodeProcess(CONFIG), free_port()
+        node = NodeProcess(CONFIG)
+        port = free_port()
         self.addCleanup(node.close)
         node.config["listeners"][0]["protocols"].append("grpc")
         node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
@@ -436,12 +444,14 @@ class StopTests(SynchronousTestCase):
             idle.initiate_connection()
             with socket.create_connection(("127.0.0.1", node.web), WAIT_S) as other:
                 other.sendall(idle.data_to_send())
-                while not any(isinstance(each, SettingsAcknowledged) for each in idle.receive_data(other.recv(65_536))):
+                while not any(
+                    isinstance(event, SettingsAcknowledged) for event in idle.receive_data(other.recv(65_536))
+                ):
                     pass
                 node.signal()
-                found = idle.receive_data(other.recv(65_536))
-            self.assertEqual([vars(each)["error_code"] for each in found], [0], found)
-            # The provider is disconnected too. That gives an error response, where a broken connection gives "unavailable".
+                events = idle.receive_data(other.recv(65_536))
+            self.assertEqual([vars(event)["error_code"] for event in events], [0], events)
+            # The provider is disconnected too, which fails the call. A broken connection would give "unavailable".
             self.assertEqual(answer.exception().code(), grpc.StatusCode.ABORTED)
 
 
@@ -454,9 +464,9 @@ class WorkersTests(SynchronousTestCase):
         node.config["listeners"][0]["protocols"].append("grpc")
         node.start()
         listeners = [Talker(node.stream) for _ in range(4)]
-        for each in listeners:
-            self.addCleanup(each.close)
-            each.ask(kind="subscribe", name="all")
+        for listener in listeners:
+            self.addCleanup(listener.close)
+            listener.ask(kind="subscribe", name="all")
         for number in range(8):
             options = (("grpc.use_local_subchannel_pool", 1), ("test", number))  # a connection of its own
             with grpc.insecure_channel(f"127.0.0.1:{node.web}", options) as channel:

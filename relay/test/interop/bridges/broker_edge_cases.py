@@ -23,7 +23,7 @@ NARROW_QUEUE = {"queues": [{"pattern": "narrow", "messages_max": 5}]}
 
 def bridge(broker, sources=(), sinks=(), **more):
     """Return a bridge to ``broker`` whose routes retry quickly."""
-    routes = {"sources": [each | SOON for each in sources], "sinks": [each | SOON for each in sinks]}
+    routes = {"sources": [source | SOON for source in sources], "sinks": [sink | SOON for sink in sinks]}
     return broker.section | {"timeout_s": 30} | routes | more
 
 
@@ -37,18 +37,20 @@ def connected(*bridges, **config):
 
 
 def wait_for_routes(node):
-    count = sum(len(each["sources"]) + len(each["sinks"]) for each in node.config["bridges"])
+    count = sum(len(section["sources"]) + len(section["sinks"]) for section in node.config["bridges"])
     node.wait_until(lambda: len(routes_up(node)) == count)
 
 
 def metric(node, name, route):
     """Return the sum of the metric ``relay_bridge_NAME`` for ``route``."""
-    found = node.metrics().items()
-    return sum(value for key, value in found if key.startswith(f"relay_bridge_{name}{{") and f'route="{route}"' in key)
+    samples = node.metrics().items()
+    return sum(
+        value for key, value in samples if key.startswith(f"relay_bridge_{name}{{") and f'route="{route}"' in key
+    )
 
 
 def numbered(count, key=""):
-    return [Sent(b"%d" % each, key) for each in range(count)]
+    return [Sent(b"%d" % number, key) for number in range(count)]
 
 
 def as_client(node, work):
@@ -83,7 +85,7 @@ def consume(node, queue, count):
 
 
 def values(outside, topic):
-    return [each.value for each in outside.taken(topic)]
+    return [message.value for message in outside.taken(topic)]
 
 
 # --- Kafka
@@ -99,15 +101,15 @@ def kafka_rejected_batches(case, broker, outside):
         {"name": "compact", "queue": "compact"},
     ]
     with connected(bridge(broker, sinks=sinks)) as node:
-        texts = [str(each).ljust(70_000 if each == 50 else 12_000) for each in range(100)]
-        send(node, "publish", [("small", each, {}) for each in texts])
-        keys = [{} if each == 7 else {"ordering_key": str(each)} for each in range(20)]
+        texts = [str(number).ljust(70_000 if number == 50 else 12_000) for number in range(100)]
+        send(node, "publish", [("small", text, {}) for text in texts])
+        keys = [{} if number == 7 else {"ordering_key": str(number)} for number in range(20)]
         send(node, "enqueue", [("compact", str(number), key) for number, key in enumerate(keys)])
         for topic, count, bad in (("small", 100, 50), ("small-tx", 100, 50), ("compact", 20, 7)):
             node.wait_until(lambda topic=topic, count=count: len(values(outside, topic)) >= count - 1)
             node.wait_until(lambda topic=topic: metric(node, "dropped_total", topic) == 1)
-            arrived = [int(each) for each in values(outside, topic)]
-            good = [each for each in range(count) if each != bad]
+            arrived = [int(value) for value in values(outside, topic)]
+            good = [number for number in range(count) if number != bad]
             case.assertEqual(sorted(arrived) if topic == "compact" else arrived, good)
 
 
@@ -123,7 +125,7 @@ def kafka_waiting_source(case, broker, outside):
     with connected(bridge(broker, [source], options=options), **NARROW_QUEUE) as node:
         node.wait_until(lambda: min(outside.committed("relay-slow", "slow")) >= 0)
         node.stop()
-        outside.put("slow", [Sent(b"%d" % each, str(each)) for each in range(30)])
+        outside.put("slow", [Sent(b"%d" % number, str(number)) for number in range(30)])
         node.start().wait_until(lambda: metric(node, "delivered_total", "slow") == 5)
         time.sleep(5)  # longer than the poll interval
         case.assertEqual(sorted(map(int, consume(node, "narrow", 30))), list(range(30)))
@@ -150,9 +152,9 @@ def nats_existing_consumer(case, broker, outside):
         time.sleep(2.5)  # longer than all the deliveries that the consumer allows
         case.assertEqual(sorted(map(int, consume(node, "narrow", 20))), list(range(20)))
         node.wait_until(lambda: consumer().num_ack_pending == 0)
-        found = consumer()
-    case.assertEqual({name: getattr(found.config, name) for name in settings}, settings)
-    case.assertEqual((found.config.filter_subject, found.delivered.consumer_seq), ("slow.b", 20))
+        info = consumer()
+    case.assertEqual({name: getattr(info.config, name) for name in settings}, settings)
+    case.assertEqual((info.config.filter_subject, info.delivered.consumer_seq), ("slow.b", 20))
 
 
 def nats_unanswered_subjects(case, broker, outside):
@@ -195,9 +197,11 @@ def rabbitmq_denials_and_alarms(case, broker, outside):
     broker.evaluate(permit.format("^key.ok"))
     sink = {"name": "keys", "channel": "key.*", "exchange": "guarded"}
     with connected(bridge(broker, sinks=[sink], timeout_s=3)) as node:
-        send(node, "publish", [("key.no" if each == 3 else "key.ok", str(each), {}) for each in range(10)])
+        send(node, "publish", [("key.no" if number == 3 else "key.ok", str(number), {}) for number in range(10)])
         node.wait_until(lambda: metric(node, "delivered_total", "keys") == 9 and "ACCESS_REFUSED" in node.log)
-        case.assertEqual([int(each) for each in dict.fromkeys(values(outside, "allowed"))], [0, 1, 2, 4, 5, 6, 7, 8, 9])
+        case.assertEqual(
+            [int(value) for value in dict.fromkeys(values(outside, "allowed"))], [0, 1, 2, 4, 5, 6, 7, 8, 9]
+        )
         broker.evaluate(permit.format(".*"))
         node.wait_until(lambda: metric(node, "delivered_total", "keys") == 10)
 
@@ -217,8 +221,9 @@ def rabbitmq_own_queues(case, broker, outside):
     with outside.channel() as channel:
         channel.queue_declare("relay-given", durable=True, arguments=quorum)
     source = {"exchange": "amq.topic", "topic": "plant.#"}
-    given, made = {"name": "given", "channel": "a"}, {"name": "made", "queue": "b", "queue_type": "quorum"}
-    with connected(bridge(broker, [source | given, source | made])) as node:
+    existing = {"name": "given", "channel": "a"}
+    created = {"name": "made", "queue": "b", "queue_type": "quorum"}
+    with connected(bridge(broker, [source | existing, source | created])) as node:
         node.stop()
         node.config["bridges"][0]["sources"][1]["topic"] = "plant.public.#"
         wait_for_routes(node.start())

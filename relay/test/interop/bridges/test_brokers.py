@@ -83,9 +83,9 @@ class BridgeScenario:
         }
         wrong = {"password": "wrong", "sinks": [{"name": "wrong", "channel": "forth", "topic": "loop"}]}
         stranger = {"tls": {}, "sinks": [{"name": "stranger", "channel": "forth", "topic": "loop"}]}
-        plain = {"sources": [each | FAST_RETRY for each in sources], "sinks": [each | FAST_RETRY for each in sinks]}
+        plain = {"sources": [source | FAST_RETRY for source in sources], "sinks": [sink | FAST_RETRY for sink in sinks]}
         secure = self.broker.secure_section | patient
-        self.routes = {each["name"] for each in (*sources, *sinks)} | {"back", "forth"}
+        self.routes = {route["name"] for route in (*sources, *sinks)} | {"back", "forth"}
         self.bus = {} if self.kind == "mqtt" else {"bus": secure | {"silent_s": 300}}
         return self.bus | {
             "bridges": [self.broker.section | patient | plain, secure | loop, secure | wrong, secure | stranger],
@@ -97,8 +97,8 @@ class BridgeScenario:
 
         async def steps() -> None:
             self.client = await connect(self.node.tcp, user="ann")
-            each: Callable[[BridgeScenario], Any]
-            for each in (
+            step: Callable[[BridgeScenario], Any]
+            for step in (
                 BridgeScenario.check_sources,
                 BridgeScenario.check_sinks,
                 BridgeScenario.check_tls,
@@ -106,7 +106,7 @@ class BridgeScenario:
                 *more,
                 BridgeScenario.check_restart,
             ):
-                await each(self)
+                await step(self)
             await self.client.close()
 
         self.node.start().wait_until(lambda: routes_up(self.node) == self.routes)
@@ -124,18 +124,20 @@ class BridgeScenario:
 
     async def taken(self, topic: str, last: bytes) -> list[Sent]:
         """Wait for a message that ends with ``last``, and return all messages that the topic has received."""
-        await until(lambda: any(each.value.endswith(last) for each in self.outside.taken(topic)))
+        await until(lambda: any(message.value.endswith(last) for message in self.outside.taken(topic)))
         return self.outside.taken(topic)
 
     async def check_sources(self) -> None:
         """Records become publications or pushes, and one that cannot be converted becomes a dead letter."""
-        got: list[Event] = []
-        await self.client.subscribe("orders.*", got.append)
+        received: list[Event] = []
+        await self.client.subscribe("orders.*", received.append)
         first = Sent(b'{"shop":"a.b","n":1}', "k", {"colour": "red"}, "1")
         await self.put("orders", first, Sent(b"poison", "k", id="2"), Sent(b'{"shop":7,"n":2}', "k", id="3"))
-        await until(lambda: len(got) == 2)
-        self.case.assertEqual([(each.name, each.value["n"]) for each in got], [("orders.a%2Eb", 1), ("orders.7", 2)])
-        self.case.assertEqual(got[0].metadata["colour"], "red")
+        await until(lambda: len(received) == 2)
+        self.case.assertEqual(
+            [(event.name, event.value["n"]) for event in received], [("orders.a%2Eb", 1), ("orders.7", 2)]
+        )
+        self.case.assertEqual(received[0].metadata["colour"], "red")
         letter = (await self.taken("dead", b"poison"))[0]
         self.case.assertIn("not valid JSON", letter.headers["relay-error"])
         self.case.assertEqual(letter.headers["relay-topic"], "orders")
@@ -143,9 +145,9 @@ class BridgeScenario:
         await self.put("mail", Sent(b"hello", headers={"to": "bob"}))
         async with await connect(self.node.tcp, user="bob") as bob:
             await bob.subscribe("room", lambda event: None)
-            await bob.consume("$inbox", got.append)
-            await until(lambda: len(got) == 3)
-        self.case.assertEqual((got[2].name, got[2].value), ("mail", "hello"))
+            await bob.consume("$inbox", received.append)
+            await until(lambda: len(received) == 3)
+        self.case.assertEqual((received[2].name, received[2].value), ("mail", "hello"))
 
     async def check_sinks(self) -> None:
         """Messages reach the broker even after it has stalled, and an oversized one does not block the others."""
@@ -158,14 +160,16 @@ class BridgeScenario:
         finally:
             self.broker.send(signal.SIGCONT)
         chat = await self.taken("chat", b"49")
-        self.case.assertEqual(without_repeats(each.value for each in chat), [b"%d" % each for each in range(50)])
+        self.case.assertEqual(
+            without_repeats(message.value for message in chat), [b"%d" % number for number in range(50)]
+        )
         self.case.assertEqual(chat[0].key, "" if self.kind == "mqtt" else "chat.1")
-        told = {name: chat[0].headers[name] for name in ("mood", "relay-user", "relay-name")}
-        self.case.assertEqual(told, {"mood": "good", "relay-user": "ann", "relay-name": "chat.1"})
+        headers = {name: chat[0].headers[name] for name in ("mood", "relay-user", "relay-name")}
+        self.case.assertEqual(headers, {"mood": "good", "relay-user": "ann", "relay-name": "chat.1"})
         await self.taken("jobs", b'{"job":1}')
         await until(lambda: self.node.metrics().get(self.metric("dropped", "jobs", 'reason="refused",')) == 1)
         taken = self.outside.taken
-        await until(lambda: {"ann", "bob"} <= {json.loads(each.value)["user"] for each in taken("user-up")})
+        await until(lambda: {"ann", "bob"} <= {json.loads(message.value)["user"] for message in taken("user-up")})
         left = json.loads((await self.taken("group-down", b"}"))[0].value)
         self.case.assertEqual((left["event"], left["channel"], left["user"]), ("left", "room", "bob"))
 
@@ -174,13 +178,13 @@ class BridgeScenario:
 
     async def check_tls(self) -> None:
         """A TLS bridge works, but not with a wrong password or an untrusted certificate."""
-        got: list[Event] = []
-        await self.client.subscribe("back", got.append)
+        received: list[Event] = []
+        await self.client.subscribe("back", received.append)
         await self.client.publish("forth", "round")
-        await until(lambda: got)
+        await until(lambda: received)
         await until(lambda: "sink wrong: " in self.node.log and "sink stranger: " in self.node.log)
-        for each in ("wrong", "stranger"):
-            self.case.assertEqual(self.node.metrics()[self.metric("delivered", each)], 0)
+        for route in ("wrong", "stranger"):
+            self.case.assertEqual(self.node.metrics()[self.metric("delivered", route)], 0)
 
     async def check_bus(self) -> None:
         """A second node on the bus receives large events, answers calls, and is unlinked when it stops."""
@@ -191,21 +195,21 @@ class BridgeScenario:
             await until(lambda: linked(self.node) == linked(other) == 1)
             async with await connect(other.tcp, user="cat") as cat:
                 self.case.assertIn("nodes-by-bus", cat.welcome.features)
-                got: list[Event] = []
-                await cat.subscribe("news", got.append)
+                received: list[Event] = []
+                await cat.subscribe("news", received.append)
                 await cat.register("double", lambda pull: pull.value * 2)
-                await self.wait_for_interest_of(cat, got)
+                await self.wait_for_interest_of(cat, received)
                 await self.client.publish("news", LARGE)
-                await until(lambda: got[-1].value == LARGE)
+                await until(lambda: received[-1].value == LARGE)
                 self.case.assertEqual((await self.client.pull("double", 21, timeout_s=60)).value, 42)
         await until(lambda: linked(self.node) == 0)
 
-    async def wait_for_interest_of(self, other: Client, got: list[Event]) -> None:
+    async def wait_for_interest_of(self, other: Client, received: list[Event]) -> None:
         """Wait until this node knows the subscriptions and procedures of ``other``, which precede its next event."""
         back: list[Event] = []
         await self.client.subscribe("echo", back.append)
         await repeat_until(lambda: back, lambda: other.publish("echo", ""))
-        await repeat_until(lambda: got, lambda: self.client.publish("news", ""))
+        await repeat_until(lambda: received, lambda: self.client.publish("news", ""))
 
     async def check_restart(self) -> None:
         """Messages that are pending at shutdown are sent after the restart, and a source resumes at its position."""
@@ -223,7 +227,7 @@ class BridgeScenario:
         await self.taken("chat", b"kept")
         await until(lambda: self.node.metrics()[self.metric("delivered", "orders")] >= 1)
         for _ in range(6000):
-            stored = [each.value["n"] for each in (await self.client.history("orders.7")).events]
+            stored = [event.value["n"] for event in (await self.client.history("orders.7")).events]
             if 3 in stored:
                 break
             await asyncio.sleep(0.01)
@@ -234,16 +238,16 @@ async def check_rebalance(scenario: BridgeScenario) -> None:
     """relay receives every record when another consumer takes partitions and leaves without committing."""
     import confluent_kafka
 
-    got: list[Event] = []
-    await scenario.client.subscribe("orders.many", got.append)
+    received: list[Event] = []
+    await scenario.client.subscribe("orders.many", received.append)
     settings = {"group.id": "relay-orders", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
     rival = confluent_kafka.Consumer(scenario.outside.settings | settings)  # type: ignore[attr-defined]  # Kafka's
     with contextlib.closing(rival):
         rival.subscribe(["orders"])
         await until(lambda: [rival.poll(0), rival.assignment()][1])
-        await scenario.put("orders", *(Sent(b'{"shop":"many","n":%d}' % each, str(each)) for each in range(30)))
-    await until(lambda: len(got) >= 30)
-    scenario.case.assertEqual(sorted(each.value["n"] for each in got), list(range(30)))
+        await scenario.put("orders", *(Sent(b'{"shop":"many","n":%d}' % number, str(number)) for number in range(30)))
+    await until(lambda: len(received) >= 30)
+    scenario.case.assertEqual(sorted(event.value["n"] for event in received), list(range(30)))
 
 
 async def check_late_topic(scenario: BridgeScenario) -> None:
@@ -258,11 +262,11 @@ async def check_late_topic(scenario: BridgeScenario) -> None:
 
 async def check_exchanges(scenario: BridgeScenario) -> None:
     """Channels are sent to an exchange by name, and received from it by wildcard."""
-    got: list[Event] = []
-    await scenario.client.subscribe("from.**", got.append)
+    received: list[Event] = []
+    await scenario.client.subscribe("from.**", received.append)
     await scenario.client.publish("news.sport", "goal")
-    await until(lambda: got)
-    scenario.case.assertEqual((got[0].name, got[0].value), ("from.news.sport", "goal"))
+    await until(lambda: received)
+    scenario.case.assertEqual((received[0].name, received[0].value), ("from.news.sport", "goal"))
 
 
 async def check_denied_subject(scenario: BridgeScenario) -> None:
@@ -274,20 +278,20 @@ async def check_denied_subject(scenario: BridgeScenario) -> None:
 
 async def check_both_directions(scenario: BridgeScenario) -> None:
     """Bridging the same topics in both directions causes no duplicates."""
-    got: list[Event] = []
+    received: list[Event] = []
     await asyncio.to_thread(scenario.outside.make, "home/lamp")
-    await scenario.client.subscribe("home.**", got.append)
+    await scenario.client.subscribe("home.**", received.append)
     await scenario.put("home/lamp", Sent(b"on", id="a"))
-    await until(lambda: got)
+    await until(lambda: received)
     await scenario.client.publish("home.lamp", "off")
     await scenario.taken("home/lamp", b"off")
     await scenario.put("home/lamp", Sent(b"end", id="b"))
-    await until(lambda: got[-1].value == "end")
+    await until(lambda: received[-1].value == "end")
     scenario.case.assertEqual(
-        [(each.name, each.value) for each in got], [("home.lamp", v) for v in ("on", "off", "end")]
+        [(event.name, event.value) for event in received], [("home.lamp", v) for v in ("on", "off", "end")]
     )
     scenario.case.assertEqual(
-        [each.value for each in await scenario.taken("home/lamp", b"end")], [b"on", b"off", b"end"]
+        [message.value for message in await scenario.taken("home/lamp", b"end")], [b"on", b"off", b"end"]
     )
 
 
@@ -300,9 +304,9 @@ ROUND_TRIP_ROUTES: dict[str, list[dict[str, Any]]] = {
 
 def round_trip_routes(**more: object) -> dict[str, list[dict[str, Any]]]:
     """Return the routes for ``check_exchanges``, extended by ``more``, and the one for ``check_late_topic``."""
-    found = {name: [each | more for each in routes] for name, routes in ROUND_TRIP_ROUTES.items()}
-    found["sinks"].append(dict(BY_HEADER))
-    return found
+    extended = {name: [route | more for route in routes] for name, routes in ROUND_TRIP_ROUTES.items()}
+    extended["sinks"].append(dict(BY_HEADER))
+    return extended
 
 
 class BrokerTests(SynchronousTestCase):
@@ -334,7 +338,9 @@ class BrokerTests(SynchronousTestCase):
             self.assert_round_trip(broker, credentials=str(file))
 
     def assert_round_trip(self, broker, **settings):
-        routes = {name: [each | {"jetstream": False} for each in found] for name, found in ROUND_TRIP_ROUTES.items()}
+        routes = {
+            name: [route | {"jetstream": False} for route in originals] for name, originals in ROUND_TRIP_ROUTES.items()
+        }
         with edge.connected(edge.bridge(broker.start(), **routes, **settings)) as node:
             edge.send(node, "publish", [("news.a", "round", {})])
             node.wait_until(lambda: edge.metric(node, "delivered_total", "from") == 1)
@@ -354,20 +360,23 @@ class BrokerTests(SynchronousTestCase):
     def test_bridge_covers_all_workers(self):
         with contextlib.closing(BROKERS["nats"]()) as broker:
             routes = {
-                name: [each | {"jetstream": False} for each in found] for name, found in ROUND_TRIP_ROUTES.items()
+                name: [route | {"jetstream": False} for route in originals]
+                for name, originals in ROUND_TRIP_ROUTES.items()
             }
             config = {"workers": 2, "bridges": [broker.start().section | {"timeout_s": 60} | routes]}
 
             async def steps() -> None:
-                got: list[list[Event]] = [[] for _ in range(12)]
-                clients = [await connect(node.tcp) for _ in got]
-                for client, events in zip(clients, got, strict=True):
+                received: list[list[Event]] = [[] for _ in range(12)]
+                clients = [await connect(node.tcp) for _ in received]
+                for client, events in zip(clients, received, strict=True):
                     await client.subscribe("from.**", events.append)
                 # Wait until the source is subscribed, and worker 0 knows every subscriber.
-                await repeat_until(lambda: all(got), lambda: clients[0].publish("news.a", ""))
+                await repeat_until(lambda: all(received), lambda: clients[0].publish("news.a", ""))
                 for number, client in enumerate(clients):
                     await client.publish("news.a", str(number))
-                await until(lambda: all(len({each.value for each in events if each.value}) == 12 for events in got))
+                await until(
+                    lambda: all(len({event.value for event in events if event.value}) == 12 for events in received)
+                )
                 for client in clients:
                     await client.close()
 

@@ -85,12 +85,16 @@ class ClusterTests(RedisTestCase):
 
     async def channels_are_spread(self):
         """Braces in channel names do not matter, and batches complete in order although shards reply in any."""
-        names, order = [f"{{same}}.{number}" for number in range(100)], []
+        names = [f"{{same}}.{number}" for number in range(100)]
+        order = []
         await gatherResults([self.publish(self.log, name).addCallback(order.append) for name in names])
-        self.assertEqual([(each.channel, each.offset, each.error) for each in order], [(n, 1, None) for n in names])
+        self.assertEqual(
+            [(record.channel, record.offset, record.error) for record in order], [(n, 1, None) for n in names]
+        )
         for server in self.cluster.primaries:
             self.assertGreater(server.call("DBSIZE"), 60)
-        before, purged = await self.read(self.log, names[0]), Deferred()
+        before = await self.read(self.log, names[0])
+        purged = Deferred()
         self.log.purge("r", names[0], purged.callback)
         self.assertIsNone(await purged)
         after = await self.read(self.log, names[0])
@@ -100,17 +104,20 @@ class ClusterTests(RedisTestCase):
     async def history_waits_for_a_migration(self):
         """Publications keep their order while a channel's keys are on the source, on both servers, and moved."""
         await self.stored(self.log, "moving", b"0")
-        migration, pending = Migration(self.cluster, self.slot("moving")), []
+        migration = Migration(self.cluster, self.slot("moving"))
+        pending = []
         for _ in range(3):
             goal = self.rejected(migration.target, "TRYAGAIN") + 2
             pending += [self.publish(self.log, "moving", b"%d" % (len(pending) + n)) for n in range(1, 11)]
             await self.until(lambda goal=goal: self.rejected(migration.target, "TRYAGAIN") >= goal)
-            self.assertFalse(any(each.called for each in pending))
+            self.assertFalse(any(publication.called for publication in pending))
             migration.move_keys(1)
         migration.finish()
-        self.assertEqual([each.offset for each in await gatherResults(pending)], list(range(2, 32)))
+        self.assertEqual([record.offset for record in await gatherResults(pending)], list(range(2, 32)))
         page = await self.read(self.log, "moving")
-        self.assertEqual([each.frame for each in page.publications], [b"%d" % number for number in range(31)])
+        self.assertEqual(
+            [publication.frame for publication in page.publications], [b"%d" % number for number in range(31)]
+        )
 
     async def abandoned_migration_fails_only_its_slot(self):
         log = self.history(await self.join(silent_s=1))
@@ -129,22 +136,24 @@ class ClusterTests(RedisTestCase):
         for server in self.cluster.primaries:
             server.call("SCRIPT", "FLUSH")
         records = await gatherResults([self.publish(self.log, "flushed") for _ in range(5)])
-        self.assertEqual([each.offset for each in records], [1, 2, 3, 4, 5])
+        self.assertEqual([record.offset for record in records], [1, 2, 3, 4, 5])
 
     async def presence_follows_ask(self):
-        presence, found = RedisPresence(self.client, "relay:0", 10, None), []
+        presence = RedisPresence(self.client, "relay:0", 10, None)
+        times = []
         migration = Migration(self.cluster, slot_of("relay:0:seen:r"))
         presence.seen([("r", "ann", 5)])
-        presence.last_seen("r", "ann", found.append)
-        await self.until(lambda: found)
+        presence.last_seen("r", "ann", times.append)
+        await self.until(lambda: times)
         self.assertEqual(migration.target.call("CLUSTER", "COUNTKEYSINSLOT", migration.slot), 1)
         migration.finish()
-        presence.last_seen("r", "ann", found.append)
-        await self.until(lambda: len(found) == 2)
-        self.assertEqual(found, [5, 5])
+        presence.last_seen("r", "ann", times.append)
+        await self.until(lambda: len(times) == 2)
+        self.assertEqual(times, [5, 5])
 
     async def links_follow_their_slot(self):
-        key, nodes = cluster_prefix("relay:0"), []
+        key = cluster_prefix("relay:0")
+        nodes = []
         for number in (1, 2):
             connect = partial(self.client.connect, key)
             nodes.append((RedisTransport(number, connect, "relay:0", reactor, os.urandom, 10_000, 60), Listening()))
@@ -159,7 +168,8 @@ class ClusterTests(RedisTestCase):
         self.assertGreater(at_first.ups, ups)
 
     async def users_are_read_from_all_shards(self):
-        users, joined = [f"user{number}" for number in range(8)], Memberships()
+        users = [f"user{number}" for number in range(8)]
+        joined = Memberships()
         directory = RedisUserDirectory(RedisUsers(follow_s=0.1), self.client, joined, lambda user: True, reactor)
         for user in users:
             self.write("HSET", f"cable-user-join::{user}", "lobby", "member")

@@ -6,7 +6,6 @@ import os
 from typing import Any
 
 from twisted.internet import reactor
-from twisted.internet.task import deferLater
 
 from relay.bridges.redis.history import RedisHistory
 from relay.bridges.redis.presence import RedisPresence
@@ -15,6 +14,7 @@ from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.models.store_contract import LogContract
 from relay.test.support.models.store_contract_queues import PresenceContract
+from relay.test.support.polling import until_twisted
 
 
 class Shared:
@@ -42,14 +42,13 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
         presence = RedisPresence(self.client, "test", 9, own)
         presence.seen([("r", "u", 5)])
         await self.connection.execute("FLUSHALL")
-        found: list[Any] = []
-        presence.last_seen("r", "u", found.append)
+        times: list[Any] = []
+        presence.last_seen("r", "u", times.append)
         await self.connection.execute("PING")
         self.connection.abort()
-        presence.last_seen("r", "u", found.append)
-        while len(found) < 2:
-            await deferLater(reactor, 0.001)
-        self.assertEqual(found, [5, 5])
+        presence.last_seen("r", "u", times.append)
+        await until_twisted(reactor, lambda: len(times) >= 2)
+        self.assertEqual(times, [5, 5])
 
     def settled(self, store: Shared) -> Any:
         """Wait for all earlier commands, which Redis answers in order."""

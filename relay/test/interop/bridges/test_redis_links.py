@@ -50,8 +50,8 @@ class RedisLinkTests(LinksTestCase):
             self.node(1, silent_s=0.5)[0],
             self.node(2, RedisCredentials(password="x", timeout_s=0.5), silent_s=0.5)[0],
         ]
-        told = [links[0]._subscription.connection, links[1]._subscription.connection, links[1]._publisher]
-        yield self.until(lambda: all(each in each._outages._failed for each in told))
+        connections = [links[0]._subscription.connection, links[1]._subscription.connection, links[1]._publisher]
+        yield self.until(lambda: all(connection in connection._outages._failed for connection in connections))
         self.redis.send(signal.SIGCONT)
 
     @inlineCallbacks
@@ -68,7 +68,8 @@ class RedisLinkTests(LinksTestCase):
 
     @inlineCallbacks
     def test_nodes_over_limit_are_not_linked(self):
-        (_, at_a), (b, _) = self.node(1, nodes_max=1), self.node(2)
+        _, at_a = self.node(1, nodes_max=1)
+        b, _ = self.node(2)
         yield self.until(lambda: at_a.up == {2})
         (_, at_c) = self.node(3)
         yield self.until(lambda: at_c.up == {1, 2})
@@ -100,7 +101,8 @@ class RedisLinkTests(LinksTestCase):
             "+ping",
         )
         login = RedisCredentials(username="relay", password="secret", database=1)
-        (_, at_a), (_, at_b) = self.node(1, login), self.node(2, RedisCredentials(username="relay", password="later"))
+        _, at_a = self.node(1, login)
+        _, at_b = self.node(2, RedisCredentials(username="relay", password="later"))
         yield self.later(0.2)
         self.assertFalse(at_a.up or at_b.up)
         self.redis.ask("ACL", "SETUSER", "relay", ">later")

@@ -8,7 +8,7 @@ import signal
 import urllib.error
 import urllib.request
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -20,9 +20,7 @@ from relay.test.support.polling import until, when_available
 from relay.test.support.servers.node_process import running
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
-WAIT_S = 60.0
 QUEUE_BYTES_MAX = 65_536
-T = TypeVar("T")
 
 
 class Reader:
@@ -98,20 +96,21 @@ class SharedRedisTests(SynchronousTestCase):
         self.assertEqual(sorted(pushes), [("all", "to all"), ("all", "to all"), ("note", "to bob")])
         await ann.subscribe("room", lambda event: None)
         for client in (ann, bob):
-            found = await client.presence("room")
-            self.assertEqual(sorted(each.user for each in found.members), ["ann", "bob"])
+            presence = await client.presence("room")
+            self.assertEqual(sorted(member.user for member in presence.members), ["ann", "bob"])
         self.assertTrue((await ann.online("bob")).online)
         await bob.register("add", lambda pull: sum(pull.value))
         self.assertEqual((await ann.pull("add", [1, 2])).value, 3)
 
     async def check_shared_history(self, ann: Client, bob: Client, eve: Client) -> None:
         """All clients see the same order and offsets, and can resume on either node."""
-        remote, local = Reader(), Reader()
+        remote = Reader()
+        local = Reader()
         await bob.subscribe("kept.1", remote)
         await eve.subscribe("kept.1", local)
-        publishing = [each.publish("kept.1", f"{at} {n}") for n in range(100) for at, each in enumerate((ann, bob))]
-        answers = [each for each in await asyncio.gather(*publishing) if each is not None]
-        self.assertEqual(sorted(each.offset or 0 for each in answers), list(range(1, 201)))
+        publishing = [client.publish("kept.1", f"{at} {n}") for n in range(100) for at, client in enumerate((ann, bob))]
+        answers = [answer for answer in await asyncio.gather(*publishing) if answer is not None]
+        self.assertEqual(sorted(answer.offset or 0 for answer in answers), list(range(1, 201)))
         await until(lambda: len(local.events) == len(remote.events) == 200)
         self.assertEqual([offset for offset, _ in local.events], list(range(1, 201)))
         self.assertEqual(local.events, remote.events)
@@ -175,8 +174,8 @@ class SharedRedisTests(SynchronousTestCase):
         finally:
             publishing.cancel()
         self.assertEqual([client.welcome.session for client in (ann, bob, eve)], sessions)
-        for got in (remote, local):
-            self.assertEqual(got, sorted(set(got)))  # in order, and once
+        for received in (remote, local):
+            self.assertEqual(received, sorted(set(received)))  # in order, and once
         self.assertEqual(local, list(range(1, local[-1] + 1)))  # and without a gap on the node itself
 
     async def check_during_outage(self, local: list[int]) -> None:

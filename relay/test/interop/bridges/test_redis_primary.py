@@ -67,7 +67,7 @@ class PrimaryTests(RedisTestCase):
         self.redis.call("REPLICAOF", "NO", "ONE")
         await self.stored(self.log, "b")
         page = await self.read(self.log, "a")
-        self.assertEqual((lost.offset, [each.frame for each in page.publications]), (2, [b"one", b"two"]))
+        self.assertEqual((lost.offset, [publication.frame for publication in page.publications]), (2, [b"one", b"two"]))
         self.assertNotEqual(page.epoch, lost.epoch)
 
     async def test_keys_and_epochs_of_earlier_versions_are_kept(self):
@@ -77,7 +77,9 @@ class PrimaryTests(RedisTestCase):
         self.redis.call("XADD", f"{key}\0s", "1-0", "f", "one", "t", now_ms(), "x", 0)
         record = await self.stored(self.log, "old", b"two")
         self.assertEqual((record.offset, record.epoch), (2, f"0123456789ab.{self.redis.info()['run_id'][:8]}"))
-        self.assertEqual([each.frame for each in (await self.read(self.log, "old")).publications], [b"one", b"two"])
+        self.assertEqual(
+            [publication.frame for publication in (await self.read(self.log, "old")).publications], [b"one", b"two"]
+        )
         self.assertEqual(self.redis.call("XLEN", f"{key}\0s"), 2)
 
 
@@ -87,7 +89,8 @@ class ValkeyPrimaryTests(PrimaryTests):
 
 class SecuredSentinelTests(RedisTestCase):
     async def test_sentinel_with_password_and_tls(self):
-        directory, authority = Path(tempfile.mkdtemp(prefix="relay-tls-")), Authority("authority")
+        directory = Path(tempfile.mkdtemp(prefix="relay-tls-"))
+        authority = Authority("authority")
         self.addCleanup(shutil.rmtree, directory)
         (directory / "ca").mkdir()
         (directory / "ca/ca.pem").write_bytes(authority.certificate)
@@ -95,7 +98,8 @@ class SecuredSentinelTests(RedisTestCase):
         both.write_bytes(b"".join(authority.issue("redis", address="127.0.0.1")))
         tls = ("--tls-cert-file", str(both), "--tls-key-file", str(both), "--tls-auth-clients", "no")
         tls += ("--tls-ca-cert-file", str(directory / "ca/ca.pem"), "--tls-replication", "yes")
-        primary_port, sentinel_port = free_port(), free_port()
+        primary_port = free_port()
+        sentinel_port = free_port()
         self.server(*tls, "--tls-port", str(primary_port))
         sentinel = self.server(*tls, "--tls-port", str(sentinel_port), sentinel=True)
         sentinel.call("SENTINEL", "MONITOR", "mymaster", "127.0.0.1", primary_port, 1)
@@ -104,9 +108,9 @@ class SecuredSentinelTests(RedisTestCase):
         address = f"tls:unused:0:trustRoots={directory / 'ca'}"
         settings = {"sentinels": (f"127.0.0.1:{free_port()}", f"127.0.0.1:{sentinel_port}"), "sentinel_tls": True}
         untrusting = self.connecting("tcp:unused:0", **settings), self.connecting(f"tls:127.0.0.1:{primary_port}")
-        await self.until(lambda: all(each.error for each in untrusting))
-        for each in untrusting:
-            self.assertIn("certificate verify failed", each.error)
+        await self.until(lambda: all(client.error for client in untrusting))
+        for attempt in untrusting:
+            self.assertIn("certificate verify failed", attempt.error)
         anonymous = self.connecting(address, **settings)
         await self.until(lambda: anonymous.error)
         self.assertRegex(anonymous.error, "NOAUTH.*redis.sentinel_password")

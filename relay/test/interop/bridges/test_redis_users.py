@@ -53,7 +53,8 @@ class UserTests(SynchronousTestCase):
         self.assertEqual(redis.call("HGETALL", "cable-user-join::ann"), [b"new", b"owner"])
 
     async def scenario(self) -> None:
-        ask, url = self.redis.ask, self.node.tcp
+        ask = self.redis.ask
+        url = self.node.tcp
         ask("SET", "cable-user-auth:ann", "secret")
         ask("HSET", "cable-user-join::ann", "room.1", "owner", "räume", "")
         for password in ("wrong", ""):

@@ -1,4 +1,4 @@
-"""Tests for service registries: real etcd, Consul and ZooKeeper, and a mock of Kubernetes based on its documentation."""
+"""Tests for service registries: real etcd, Consul and ZooKeeper, and a mock of Kubernetes."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ SECOND = Instance("[2001:db8::2]:7400")
 class Entries(SynchronousTestCase):
     def test_all_entry_formats_are_read(self):
         """The formats are relay's, a bare address, gRPC's and Curator's."""
-        for value, wanted in (
+        for value, expected in (
             (b'{"address": "h:1", "weight": 0, "draining": true, "more": 1}', Instance("h:1", 0, draining=True)),
             (b"h:1", Instance("h:1")),
             (b'{"Op": 0, "Addr": "h:1", "Metadata": null}', Instance("h:1")),
             (b'{"name": "x", "address": "::1", "port": 1, "sslPort": null}', Instance("[::1]:1")),
         ):
-            self.assertEqual(instance_in(value), wanted)
+            self.assertEqual(instance_in(value), expected)
 
     def test_invalid_addresses_are_skipped(self):
         for value in (
@@ -80,10 +80,10 @@ class Entries(SynchronousTestCase):
             ({"kind": "etcd", "host": "a b"}, "registry.host"),
             ({"kind": "etcd", "services": (own,)}, "procedures[0].name"),
         ):
-            (found,) = check_registry(Config(registry=Registry(**settings)))
-            self.assertIn(part, found)
-        (found,) = check_mesh(Config(mesh=Mesh(secret="s" * 20, find=("registry",))))
-        self.assertIn("needs the section registry", found)
+            (problem,) = check_registry(Config(registry=Registry(**settings)))
+            self.assertIn(part, problem)
+        (problem,) = check_mesh(Config(mesh=Mesh(secret="s" * 20, find=("registry",))))
+        self.assertIn("needs the section registry", problem)
 
 
 class Real(WithServers):
@@ -97,25 +97,28 @@ class Real(WithServers):
     def catalog(self, **settings: Any) -> ServiceCatalog:
         """Return a catalog whose first server is unreachable."""
         dead = self.server.address.replace(f"127.0.0.1:{self.server.port}", self.closed_port())
-        given: dict[str, Any] = {"kind": self.server.kind, "servers": (dead, self.server.address)}
+        defaults: dict[str, Any] = {"kind": self.server.kind, "servers": (dead, self.server.address)}
         # A ZooKeeper that starts may leave a connection unanswered, which kazoo gives up after a part of this time.
-        given["ttl_s"] = 6 if self.server.kind == "zookeeper" else 600
-        section = Registry(**{"look_s": 0.1, "timeout_s": 30.0, **given, **settings})
+        defaults["ttl_s"] = 6 if self.server.kind == "zookeeper" else 600
+        section = Registry(**{"look_s": 0.1, "timeout_s": 30.0, **defaults, **settings})
         self.catalogs.append(catalog_for(section, self.reactor))
         return self.catalogs[-1]
 
-    async def wait_for_instances(self, catalog: ServiceCatalog, *wanted: Instance) -> None:
+    async def wait_for_instances(self, catalog: ServiceCatalog, *expected: Instance) -> None:
         """Wait until the service has exactly these instances, while renewing the registrations in ``renewed``."""
         while True:
-            for each, instance in self.renewed.items():
-                await self.answered(partial(each.register, "relay", instance))
-            if set(await self.answered(partial(catalog.instances, "relay", ""))) == set(wanted):
+            for owner, instance in self.renewed.items():
+                await self.answered(partial(owner.register, "relay", instance))
+            if set(await self.answered(partial(catalog.instances, "relay", ""))) == set(expected):
                 return
             await self.later(0.05)
 
     async def check_lifecycle(self) -> None:
         """Check registration, renewal, withdrawal, expiry, and recovery after the server restarts."""
-        writer, first, second, brief = self.catalog(), self.catalog(), self.catalog(), self.catalog(ttl_s=2)
+        writer = self.catalog()
+        first = self.catalog()
+        second = self.catalog()
+        brief = self.catalog(ttl_s=2)
         await self.wait_for_instances(first)
         self.renewed = {first: FIRST, second: SECOND}
         await self.answered(partial(self.catalog().register, "relay2", Instance("other:1")))
@@ -123,8 +126,8 @@ class Real(WithServers):
         for state in ("work", "hang"):
             record = Record("a", "10.0.0.3:1", value=state.encode(), metadata={"state": state})
             await self.answered(partial(writer.register_record, "other", record))
-            (found,) = await self.answered(partial(second.records, "other"))
-            self.assertEqual(found.value.decode() or found.metadata["state"], state)
+            (stored,) = await self.answered(partial(second.records, "other"))
+            self.assertEqual(stored.value.decode() or stored.metadata["state"], state)
         del self.renewed[second]
         await self.answered(second.withdraw)
         await self.wait_for_instances(second, FIRST)
@@ -140,8 +143,8 @@ class Real(WithServers):
     def run_all(self, *parts: Any) -> None:
         async def body() -> None:
             try:
-                for each in parts:
-                    await each()
+                for part in parts:
+                    await part()
             finally:
                 for catalog in self.catalogs:
                     await catalog.close()
@@ -210,8 +213,8 @@ class Real(WithServers):
 
         async def check_specifics() -> None:
             before, after = (self.catalog(username="relay", password="right") for _ in range(2))
-            for each in (before, after):
-                await self.answered(partial(each.register, "relay", SECOND))
+            for catalog in (before, after):
+                await self.answered(partial(catalog.register, "relay", SECOND))
             await before.close()
             self.renewed[after] = SECOND
             await self.wait_for_instances(after, FIRST, SECOND)
@@ -223,7 +226,8 @@ class KubernetesMock(WithServers):
     """The responses follow the Kubernetes API reference; no real cluster runs."""
 
     def test_endpoint_slices_are_followed(self):
-        account, authority = Path(tempfile.mkdtemp(prefix="relay-pod-")), Authority("cluster")
+        account = Path(tempfile.mkdtemp(prefix="relay-pod-"))
+        authority = Authority("cluster")
         self.addCleanup(shutil.rmtree, account)
         (account / "ca.crt").write_bytes(authority.certificate)
         (account / "namespace").write_text("prod")
@@ -251,9 +255,9 @@ class KubernetesMock(WithServers):
                 with self.assertRaisesRegex(Unavailable, why):
                     await catalog.instances("relay", "nodes")
                 (account / "token").write_text(token)
-            wanted = [Instance("10.0.0.1:7400", zone="a"), Instance("10.0.0.2:7400")]
-            wanted.append(Instance("10.0.0.3:7400", draining=True))
-            self.assertEqual(await catalog.instances("relay", "nodes"), wanted)
+            expected = [Instance("10.0.0.1:7400", zone="a"), Instance("10.0.0.2:7400")]
+            expected.append(Instance("10.0.0.3:7400", draining=True))
+            self.assertEqual(await catalog.instances("relay", "nodes"), expected)
             (account / "ca.crt").write_bytes(Authority("another").certificate)
             with self.assertRaisesRegex(Unavailable, "certificate verify failed"):
                 await catalog_for(section, self.reactor, str(account)).instances("relay", "")

@@ -31,7 +31,8 @@ class Talking(SynchronousTestCase):
         self.pushes: list[Any] = []
         self.python = self.loop.run(self.join_python())
         self.addCleanup(lambda: self.loop.run(self.python.close()))
-        self.ann, self.bob = browsers.Tab(), browsers.Tab()
+        self.ann = browsers.Tab()
+        self.bob = browsers.Tab()
         self.addCleanup(self.ann.close)
         self.addCleanup(self.bob.close)
         self.ann.sign_in(self.node.page, "ann")
@@ -61,7 +62,8 @@ class Talking(SynchronousTestCase):
 
     def test_channel_direct_procedure_and_a_break(self):
         """All kinds of message pass in every direction, and a five-second outage loses none."""
-        ann, bob = self.ann, self.bob
+        ann = self.ann
+        bob = self.bob
         ann.wait(lambda: ann.texts("#people li span:first-child") == ["ann (you)", "bob", "py"])
 
         ann.say("from ann")

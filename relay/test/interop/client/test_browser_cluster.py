@@ -50,8 +50,8 @@ class Chat(SynchronousTestCase):
 
     def open_page(self, nodes: ClusterProcesses, node: int, user: str) -> Tab:
         """Open a page through a balancer that prefers ``node``, and fails over to the others."""
-        order = [node, *(each for each in nodes.nodes if each != node)]
-        balancer = self.balancers[node] = Balancer(lambda: [nodes.nodes[each].web for each in order])
+        order = [node, *(other for other in nodes.nodes if other != node)]
+        balancer = self.balancers[node] = Balancer(lambda: [nodes.nodes[number].web for number in order])
         self.loop.run(balancer.start())
         self.addCleanup(self.loop.run, balancer.stop())
         tab = Tab()

@@ -38,7 +38,8 @@ class BrowserModule(TestCase):
         self.addCleanup(shutil.rmtree, folder)
         node = ClientNode(reactor, folder, **settings)
         await node.start()
-        path, url = str(JS / script), node.url("ws", "json")
+        path = str(JS / script)
+        url = node.url("ws", "json")
         try:
             # Node.js 20 needs this option, and later versions accept it.
             arguments = ["--experimental-websocket", path, str(BROWSER_MODULE.parent), url]

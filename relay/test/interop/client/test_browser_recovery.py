@@ -46,8 +46,8 @@ class Recovery(SynchronousTestCase):
 
     def test_offline_page_recovers_all_messages(self):
         """The outage is longer than the resume window."""
-        shown, wanted = run_outage(AWAY_S, WINDOW_S)
-        self.assertEqual(shown, wanted)
+        displayed, expected = run_outage(AWAY_S, WINDOW_S)
+        self.assertEqual(displayed, expected)
 
 
 def run_outage(away_s: float, window_s: float | None) -> tuple[list[str], list[str]]:

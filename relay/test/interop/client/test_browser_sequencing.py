@@ -19,5 +19,5 @@ class CountedTests(SynchronousTestCase):
         program = require("node")
         script = JS / "counted.mjs"
         argv = [program, str(script), str(BROWSER_MODULE.parent), str(SEEDS)]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-        self.assertEqual((done.stdout.strip(), done.returncode), ("ok", 0), done.stderr)
+        result = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+        self.assertEqual((result.stdout.strip(), result.returncode), ("ok", 0), result.stderr)

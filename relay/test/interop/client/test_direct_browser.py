@@ -149,11 +149,11 @@ class ThroughTurn(BrowserCase):
 
     async def check_python_conversation(self, user: str, calling: bool) -> None:
         """Exchange numbers while the data channel opens, and then a message that is too large for it."""
-        got: list[int] = []
+        received: list[int] = []
         conversations: list[Direct] = []
 
         def take(direct: Direct) -> None:
-            direct.on_push("n", lambda event: got.append(event.value))
+            direct.on_push("n", lambda event: received.append(event.value))
             direct.register("double", lambda pull: 2 * pull.value)
             conversations.append(direct)
 
@@ -164,17 +164,20 @@ class ThroughTurn(BrowserCase):
             else:
                 await client.pull(f"page.{user}", ["call", "python"])
             await until(lambda: conversations, "the call")
-            direct, sent = conversations[0], 0
+            direct = conversations[0]
+            sent = 0
             await client.pull(f"page.{user}", ["burst", 1, 300, 1])
             deadline = time.monotonic() + WAIT_S
             while direct.path != "direct" and time.monotonic() < deadline:
                 await direct.push("n", sent := sent + 1)
                 await asyncio.sleep(0.02)
-            self.assertEqual([each.method for each in direct.attempts if each.opened][:1], ["webrtc"])
+            self.assertEqual([attempt.method for attempt in direct.attempts if attempt.opened][:1], ["webrtc"])
             direct.tell("other", bytes(range(256)) * 400)
             await direct.push("n", sent + 1)
             self.assertEqual((await direct.pull("double", 4)).value, 8)
             self.assertEqual((await client.pull(f"page.{user}", ["ask", "21"])).value, "2121")
-            await until(lambda: len(got) == 300, "all of the browser's")
+            await until(lambda: len(received) == 300, "all of the browser's")
             state = (await client.pull(f"page.{user}", ["state"])).value
-            self.assertEqual((got, state["got"], state["wrong"]), (list(range(1, 301)), sent + 1, -1))
+            self.assertEqual(received, list(range(1, 301)))
+            self.assertEqual(state["got"], sent + 1)
+            self.assertEqual(state["wrong"], -1)

@@ -26,7 +26,7 @@ class GoClientTests(SynchronousTestCase):
     def run_command(self, *command, cwd=MODULE):
         """Run a command that must succeed, and return its output."""
         environment = {**os.environ, "RELAY_PYTHON": sys.executable, "CGO_ENABLED": "1", "GOWORK": "off"}
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             cwd=cwd,
             env=environment,
@@ -36,8 +36,8 @@ class GoClientTests(SynchronousTestCase):
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
         )
-        self.assertEqual(done.returncode, 0, done.stdout)
-        return done.stdout
+        self.assertEqual(result.returncode, 0, result.stdout)
+        return result.stdout
 
     def test_gofmt_changes_nothing(self):
         gofmt = Path(self.run_command(self.go, "env", "GOROOT").strip(), "bin", "gofmt")

@@ -29,9 +29,9 @@ class PackageTests(SynchronousTestCase):
         npm.install(self.folder, PACKAGES)
 
     def node(self, *arguments):
-        done = subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=100)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        return done.stdout
+        result = subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=100)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        return result.stdout
 
     def test_version_is_that_of_the_server(self):
         require("docs")
@@ -42,7 +42,7 @@ class PackageTests(SynchronousTestCase):
         require("docs")
         self.project()
         shutil.copy(JS / "package_types.ts", self.folder)
-        [guide] = [each for each in samples(DOCS / "guides" / "react.md") if each.language == "tsx"]
+        [guide] = [sample for sample in samples(DOCS / "guides" / "react.md") if sample.language == "tsx"]
         (self.folder / "guide.tsx").write_text(guide.code)
         options = ["--strict", "--noEmit", "--skipDefaultLibCheck", "--target", "es2022", "--module", "nodenext"]
         self.node("node_modules/typescript/bin/tsc", *options, "--jsx", "react-jsx", "package_types.ts", "guide.tsx")

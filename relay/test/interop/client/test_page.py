@@ -100,8 +100,8 @@ class PageTests(SynchronousTestCase):
         tab.wait(lambda: tab.one("#sign-in-error").text != "")
         self.screenshot("refused")
         self.press(PASSWORD, Keys.ENTER)  # the focus is where the password goes
-        told = "You may not join lobby; join one of room.*, news."
-        tab.wait(lambda: tab.texts("#messages .note .text") == [told])
+        notice = "You may not join lobby; join one of room.*, news."
+        tab.wait(lambda: tab.texts("#messages .note .text") == [notice])
         self.screenshot("no-lobby")
         self.assertFalse(tab.one("#compose").is_displayed())
         self.press("room.1", Keys.ENTER)
@@ -130,11 +130,12 @@ class PageTests(SynchronousTestCase):
         self.assertLessEqual(tab.driver.execute_script("return document.documentElement.scrollWidth"), 390)
 
     def test_pushes_and_console_link_are_shown(self) -> None:
-        node, tab = self.start_node({}), self.tab
+        node = self.start_node({})
+        tab = self.tab
         tab.sign_in(node.page, "ann")
         command = ["push", "--url", node.tcp, "--user", "bob", "--to", "ann", "note", "see you"]
-        done = subprocess.run([sys.executable, "-m", "relay", *command], capture_output=True, text=True, check=False)
-        self.assertEqual(done.returncode, 0, done.stderr)
+        result = subprocess.run([sys.executable, "-m", "relay", *command], capture_output=True, text=True, check=False)
+        self.assertEqual(result.returncode, 0, result.stderr)
         tab.wait(lambda: "push “note” from bob: see you" in tab.texts("#messages .note .text"))
         tab.wait(tab.one("header .console").is_displayed)
         self.screenshot("push")
@@ -143,7 +144,8 @@ class PageTests(SynchronousTestCase):
     def test_two_tabs_of_one_user(self) -> None:
         """Both tabs mark the user's own messages. Also checks presence, text direction and WCAG AA contrast."""
         node = self.start_node({})
-        tab, other = self.tab, browsers.Tab()
+        tab = self.tab
+        other = browsers.Tab()
         self.addCleanup(other.close)
         self.set_screen(WIDE)
         tab.sign_in(node.page, "ann")
@@ -172,7 +174,8 @@ class PageTests(SynchronousTestCase):
     def test_leaving_and_returning_updates_presence(self) -> None:
         """This must hold even if the browser keeps the page in its back/forward cache."""
         node = self.start_node({})
-        tab, other = self.tab, browsers.Tab()
+        tab = self.tab
+        other = browsers.Tab()
         self.addCleanup(other.close)
         tab.sign_in(node.page, "ann")
         other.sign_in(node.page, "bob")

@@ -12,7 +12,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
 import uuid
 from pathlib import Path
@@ -26,6 +25,7 @@ from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import inherited
+from relay.testing._process import spawn, wait_for_startup
 
 CHAT = EXAMPLES / "chat"
 PAGES = sorted((DOCS / "getting-started").glob("tutorial*.md"))
@@ -40,7 +40,7 @@ def copy_example(target):
 
 
 def contents(directory):
-    return {str(each.relative_to(directory)): each.read_text() for each in directory.rglob("*") if each.is_file()}
+    return {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
 
 
 class TutorialCase(SynchronousTestCase):
@@ -56,7 +56,10 @@ class PageTests(TutorialCase):
     def test_following_the_pages_recreates_the_example(self):
         """The first page's commands and the files that the pages show add up to the example, byte for byte."""
         [commands] = [
-            each.code for page in PAGES for each in samples(page) if each.language == "sh" and "mkdir" in each.code
+            sample.code
+            for page in PAGES
+            for sample in samples(page)
+            if sample.language == "sh" and "mkdir" in sample.code
         ]
         commands = commands.replace("~/src/relay", shlex.quote(str(DOCS.parent)))
         subprocess.run(["sh", "-ec", commands], cwd=self.scratch, check=True)
@@ -64,7 +67,8 @@ class PageTests(TutorialCase):
             for name, code in list(samples(page))[-1].setup.files:
                 self.assertIn(f"`{name}`:\n\n<!-- file {name} -->", page.read_text(), "the reader must see the name")
                 (self.scratch / "chat" / name).write_text(code)
-        built, example = contents(self.scratch / "chat"), contents(self.project)
+        built = contents(self.scratch / "chat")
+        example = contents(self.project)
         del example["README.md"]
         self.assertEqual(sorted(built), sorted(example))
         for name, text in example.items():
@@ -78,18 +82,16 @@ class PageTests(TutorialCase):
 
     def test_package_json_has_the_versions_that_are_tested(self):
         package = json.loads((CHAT / "web" / "package.json").read_text())
-        wanted = package["dependencies"] | package["devDependencies"]
-        self.assertEqual(wanted, PACKAGES | {"relay-messaging": "file:../vendor/relay-messaging.tgz"})
+        dependencies = package["dependencies"] | package["devDependencies"]
+        self.assertEqual(dependencies, PACKAGES | {"relay-messaging": "file:../vendor/relay-messaging.tgz"})
         self.assertEqual(package["scripts"]["build"], "tsc --strict && vite build")
 
 
 class ApplicationTests(TutorialCase):
     def spawn(self, name, *command):
         """Start a program in the project, with its output in the file ``name``."""
-        with (self.scratch / name).open("w") as log:
-            process = subprocess.Popen(
-                command, cwd=self.project, env=inherited(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        with (self.scratch / name).open("wb") as log:
+            process = spawn(command, log, cwd=self.project, env=inherited())
         self.addCleanup(process.wait, TIMEOUT_S)
         self.addCleanup(process.terminate)
         return process
@@ -140,12 +142,11 @@ class ApplicationTests(TutorialCase):
         self.url = f"http://127.0.0.1:{ports[0]}/"
         start = self.spawn("start", "./start", f"--port={ports[0]}", f"--relay-port={ports[1]}")
         tests = self.spawn("pytest", sys.executable, "-m", "pytest", "-W", "error")
-        ann, bob = self.browser(), self.browser()
+        ann = self.browser()
+        bob = self.browser()
         self.assertEqual(tests.wait(TIMEOUT_S), 0, self.output("pytest"))
-        deadline = time.monotonic() + TIMEOUT_S
-        while f"The chat is at {self.url}" not in self.output("start"):
-            self.assertTrue(start.poll() is None and time.monotonic() < deadline, self.output("start"))
-            time.sleep(0.1)
+        failure = wait_for_startup(start, lambda: f"The chat is at {self.url}" in self.output("start"), TIMEOUT_S)
+        self.assertIsNone(failure, self.output("start"))
 
         # History comes in pages of 20.
         earlier = [f"message {number}" for number in range(25)]

@@ -23,10 +23,10 @@ SECRET = "a secret of the test's nodes"
 
 async def wait_for_interest(ann: Client, bob: Client) -> None:
     """Wait until Bob's node knows Ann's subscriptions. Her own requests wait at most 0.2 s for that."""
-    heard = asyncio.Event()
-    await ann.subscribe("probe", lambda event: heard.set())
+    probe_received = asyncio.Event()
+    await ann.subscribe("probe", lambda event: probe_received.set())
     async with asyncio.timeout(WAIT_S):
-        while not heard.is_set():
+        while not probe_received.is_set():
             await bob.publish("probe", "anybody?")
             await asyncio.sleep(0.02)
 

@@ -45,7 +45,7 @@ class Packet:
 
 def pack(packet: Packet) -> bytes:
     parts = zip(HEADS[packet.type], packet.head, strict=True)
-    body = b"".join(_text(each) if isinstance(each, str) else each.to_bytes(width) for width, each in parts)
+    body = b"".join(_text(value) if isinstance(value, str) else value.to_bytes(width) for width, value in parts)
     body += bytes([len(packet.properties)])
     body += b"".join(bytes([key]) + _text(value) for key, value in packet.properties.items()) + packet.payload
     more = next(count for count in range(4) if len(body) < 1 << 10 + 8 * count)

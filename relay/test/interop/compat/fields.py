@@ -11,7 +11,8 @@ class Cursor:
 
     def take(self, count: int) -> bytes:
         assert count <= len(self.rest), f"{count} bytes are wanted of {self.rest[:40]!r}"
-        taken, self.rest = self.rest[:count], self.rest[count:]
+        taken = self.rest[:count]
+        self.rest = self.rest[count:]
         return taken
 
     def number(self, width: int) -> int:
@@ -57,7 +58,9 @@ def protobuf(fields: dict[int, int | bytes]) -> bytes:
 
 def fields_of(message: bytes) -> tuple[dict[int, int], dict[int, bytes]]:
     """Decode a protobuf message into its signed integer fields and its byte fields."""
-    cursor, numbers, strings = Cursor(message), {}, {}
+    cursor = Cursor(message)
+    numbers = {}
+    strings = {}
     while cursor.rest:
         number, kind = divmod(cursor.varint(), 8)
         assert kind in (0, 2), f"wire type {kind}"

@@ -85,7 +85,8 @@ class Janus(Fabrica):
 
     async def shake_hands(self, token: bytes, skew_s: int = 0) -> None:
         """Log in. Raises ``EOFError`` when the server refuses."""
-        secret, now = X25519PrivateKey.generate(), int(time.time())
+        secret = X25519PrivateKey.generate()
+        now = int(time.time())
         reply = await self.request(greeting(secret, self.signer, token, now + skew_s))
         numbers, strings = fields_of(reply.data)
         assert is_since(numbers[3], now) and numbers[5] == 1, numbers

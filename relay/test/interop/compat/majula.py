@@ -45,7 +45,7 @@ Message = dict[str, Any]
 def pack(message: Message) -> bytes:
     text = json.dumps(BLANK | message, separators=(",", ":")).encode()
     pieces = [text[at : at + FRAGMENT_BYTES_MAX] for at in range(0, len(text), FRAGMENT_BYTES_MAX)]
-    return b"".join(MORE + counted(3, each) for each in pieces[:-1]) + LAST + counted(3, pieces[-1])
+    return b"".join(MORE + counted(3, piece) for piece in pieces[:-1]) + LAST + counted(3, pieces[-1])
 
 
 def register(node: str, token: str, now: int | str, nonce: int | str) -> Message:
@@ -106,7 +106,7 @@ class Node:
         }
         await self.pipe.send(pack(message | more))
 
-    async def next(self, kind: int, wanted: Callable[[Message], bool] = lambda message: True) -> Message:
+    async def next(self, kind: int, matches: Callable[[Message], bool] = lambda message: True) -> Message:
         """Return the oldest unclaimed message that matches, answering cost requests meanwhile."""
         for at in itertools.count():
             if at == len(self._unclaimed):
@@ -114,7 +114,7 @@ class Node:
                 assert message["LastSender"] == self.neighbour, message
                 if message["Type"] == COST_REQUEST:
                     await self.send(COST_ACK, message["Data"])
-            if self._unclaimed[at]["Type"] == kind and wanted(self._unclaimed[at]):
+            if self._unclaimed[at]["Type"] == kind and matches(self._unclaimed[at]):
                 break
         return self._unclaimed.pop(at)
 

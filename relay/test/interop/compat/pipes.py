@@ -63,8 +63,9 @@ class Pipe:
             return message
         while (size := size_of(self._buffer)) is None or size > len(self._buffer):
             self._buffer += await self.piece()
-        found, self._buffer = self._buffer[:size], self._buffer[size:]
-        return found
+        frame = self._buffer[:size]
+        self._buffer = self._buffer[size:]
+        return frame
 
     async def ended(self) -> None:
         """Wait until the server closes the connection, and check that it sends nothing first."""
@@ -141,8 +142,8 @@ class Kcp(Pipe, asyncio.DatagramProtocol):
 
     def connection_made(self, transport: Any) -> None:
         def send(datagrams: Sequence[bytes]) -> None:
-            for each in datagrams:
-                transport.sendto(each)
+            for datagram in datagrams:
+                transport.sendto(datagram)
 
         runtime = AsyncioRuntime(asyncio.get_running_loop(), ClientOptions(kcp=KCP))
         line: Any = self
@@ -190,9 +191,10 @@ class Smux(Kcp):
         return stream
 
     def flush(self) -> None:
-        output, self.mux.output = self.mux.output, []
-        for each in output:
-            self.connection.write(each)
+        output = self.mux.output
+        self.mux.output = []
+        for data in output:
+            self.connection.write(data)
 
     def received(self, data: bytes) -> None:
         for what, number, piece in self.mux.input(data):

@@ -35,8 +35,8 @@ class Home:
             raise Denied("no user")
         user, *channels = words.decode().split()
         ctx.bind(user)
-        for each in channels:
-            self._plugin.node.subscribe(ctx.session, each)
+        for channel in channels:
+            self._plugin.node.subscribe(ctx.session, channel)
         return b"auth success"
 
     @alias("due.2")

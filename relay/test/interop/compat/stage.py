@@ -86,12 +86,12 @@ class Row:
 
 
 def rows(ways: Iterable[ListenerSpec], *scenarios: Scenario) -> list[Row]:
-    return [Row(way, each) for way in ways for each in scenarios]
+    return [Row(way, scenario) for way in ways for scenario in scenarios]
 
 
-def assert_equal(got: object, wanted: object) -> None:
-    if got != wanted:
-        raise AssertionError(f"got {got!r:.400}, wanted {wanted!r:.400}")
+def assert_equal(actual: object, expected: object) -> None:
+    if actual != expected:
+        raise AssertionError(f"got {actual!r:.400}, wanted {expected!r:.400}")
 
 
 async def failure(action: Awaitable[object]) -> BaseException:
@@ -130,16 +130,16 @@ class Stage(contextlib.AsyncExitStack):
 
     async def provider(self, name: str, answer: Callable[[Event], Any] = lambda pull: pull.body[::-1]) -> Any:
         """Register a procedure, which by default reverses the body. Return a queue of its calls and pushes."""
-        asked: asyncio.Queue[Event] = asyncio.Queue()
+        calls: asyncio.Queue[Event] = asyncio.Queue()
 
         def handle(pull: Event) -> Any:
-            asked.put_nowait(pull)
+            calls.put_nowait(pull)
             return answer(pull)
 
         own = await self.relay_client()
         await own.register(name, handle)
-        own.on_push(name, asked.put_nowait)
-        return asked
+        own.on_push(name, calls.put_nowait)
+        return calls
 
     async def pipe(self, way: ListenerSpec, **websocket: Any) -> Pipe:
         """Open a connection. All smux streams to one listener share a session."""

@@ -109,8 +109,8 @@ def _describe_error(error: BaseException) -> str:
     """Format an error with the scenario's lines from its traceback. For a timeout, use the lines that were waiting."""
     source = (error.__cause__ or error) if isinstance(error, TimeoutError) else error
     frames = traceback.extract_tb(source.__traceback__)
-    places = [f"{Path(each.filename).name}:{each.lineno}: {each.line}" for each in frames]
-    return "\n".join(f"    {each}" for each in (*(each for each in places if each.startswith("with_")), repr(error)))
+    places = [f"{Path(frame.filename).name}:{frame.lineno}: {frame.line}" for frame in frames]
+    return "\n".join(f"    {text}" for text in (*(place for place in places if place.startswith("with_")), repr(error)))
 
 
 def line(row: Row) -> str:
@@ -123,8 +123,9 @@ def table(only: str = "") -> int:
     compiler = go()
     with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
     every = *ROWS, *(with_go.ROWS if with_compiler else ()), *SECOND_ROWS
-    rows, wrong = [each for each in every if only in line(each)], 0
-    if compiler is not None and any(each in with_go.ROWS for each in rows):
+    rows = [row for row in every if only in line(row)]
+    wrong = 0
+    if compiler is not None and any(row in with_go.ROWS for row in rows):
         build(compiler, "five")
     print(f"{'dialect':9} {'transport':14} {'variant':24} {'feature':80} right")
     for second, node_rows in itertools.groupby(rows, lambda row: row in SECOND_ROWS):

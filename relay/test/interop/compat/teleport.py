@@ -71,14 +71,14 @@ def pack(message: Message, version: str) -> bytes:
     inner += bytes([message.type]) + counted(route_bytes, message.route.encode())
     metadata = dict(message.metadata)
     if version in STATUS:
-        told = {"msg": message.text, "cause": message.cause} if message.code else {}
-        inner += counted(2, _query({"code": str(message.code), **told}))
+        details = {"msg": message.text, "cause": message.cause} if message.code else {}
+        inner += counted(2, _query({"code": str(message.code), **details}))
     elif message.code:
         cause = {_cause(version): message.cause} if message.cause else {}
         metadata[ERROR] = json.dumps({"code": message.code, "message": message.text, **cause}, separators=(",", ":"))
     inner += counted(metadata_bytes, _query(metadata)) + message.codec.encode() + message.body
-    for each in reversed(message.filters):
-        inner = inner + hashlib.md5(inner).digest() if each == "m" else _gzip(inner, version)
+    for filter_id in reversed(message.filters):
+        inner = inner + hashlib.md5(inner).digest() if filter_id == "m" else _gzip(inner, version)
     rest = mark + counted(1, message.filters.encode()) + inner
     return (4 + len(rest)).to_bytes(4) + rest
 
@@ -90,22 +90,23 @@ def unpack(data: bytes, version: str) -> Message:
     assert cursor.take(len(mark)) == mark, data[:40]
     filters = cursor.counted(1).decode()
     inner = cursor.rest
-    for each in filters:
-        if each == "m":
+    for filter_id in filters:
+        if filter_id == "m":
             inner, digest = inner[:-16], inner[-16:]
             assert hashlib.md5(inner).digest() == digest, "check failed"
         else:
             inner = zlib.decompressobj(31).decompress(inner) if version == "3" else gzip.decompress(inner)
     cursor = Cursor(inner)
     seq = cursor.number(8) if version == "3" else int(cursor.counted(seq_bytes), 36 if seq_bytes == 1 else 10)
-    kind, route = cursor.number(1), cursor.counted(route_bytes).decode()
+    kind = cursor.number(1)
+    route = cursor.counted(route_bytes).decode()
     status = _pairs(cursor.counted(2)) if version in STATUS else {}
     metadata = _pairs(cursor.counted(metadata_bytes))
     error: tuple[int, str, str] = int(status.get("code", 0)), status.get("msg", ""), status.get("cause", "")
     if version not in STATUS and ERROR in metadata:
-        told = json.loads(metadata.pop(ERROR))
-        assert set(told) <= {"code", "message", _cause(version)}, told
-        error = told["code"], told["message"], told.get(_cause(version), "")
+        details = json.loads(metadata.pop(ERROR))
+        assert set(details) <= {"code", "message", _cause(version)}, details
+        error = details["code"], details["message"], details.get(_cause(version), "")
     codec = cursor.take(1).decode()
     return Message(kind, seq, route, cursor.rest, codec, metadata, filters, *error)
 

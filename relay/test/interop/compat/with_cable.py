@@ -28,7 +28,7 @@ from relay.test.interop.compat.pipes import HOST
 from relay.test.interop.compat.stage import API_KEY, ListenerSpec, Stage, assert_equal, failure, rows, token
 
 TRANSPORTS: Final = [
-    ListenerSpec("cable", each) for each in ("TCP", "TLS", "WebSocket", "WebSocket, TLS", "UDP", "QUIC")
+    ListenerSpec("cable", transport) for transport in ("TCP", "TLS", "WebSocket", "WebSocket, TLS", "UDP", "QUIC")
 ]
 TCP: Final = TRANSPORTS[0]
 KINDS: Final = [{"kind": 0, "to": "user"}, {"kind": 1, "to": "channel"}, {"kind": 2, "to": "all"}]
@@ -61,7 +61,8 @@ async def expect_close(client: Cable, way: ListenerSpec, code: int) -> None:
 
 async def connects(stage: Stage, way: ListenerSpec) -> None:
     """CONNECT, PING, CLOSE; a wrong password, another's token."""
-    client, own = await member(stage, way), await stage.relay_client()
+    client = await member(stage, way)
+    own = await stage.relay_client()
     await client.send(Packet(PING))
     assert_equal(await client.receive(), Packet(PONG))
     watched = await own.subscribe(f"$user.{client.user}", presence=True)
@@ -80,9 +81,13 @@ async def out_of_turn(stage: Stage, way: ListenerSpec) -> None:
 
 async def messages(stage: Stage, way: ListenerSpec) -> None:
     """Messages to users and channels, with relay's client and its own kind."""
-    channel, user = f"room.{stage.unique_name()}", stage.unique_name()
-    client, other, own = await member(stage, way), await member(stage, way, channel), await stage.relay_client(user)
-    pushes, events = own.on_push("cable.3"), await own.subscribe(channel)
+    channel = f"room.{stage.unique_name()}"
+    user = stage.unique_name()
+    client = await member(stage, way)
+    other = await member(stage, way, channel)
+    own = await stage.relay_client(user)
+    pushes = own.on_push("cable.3")
+    events = await own.subscribe(channel)
     await client.send(Packet(MESSAGE, (3,), {USER: user, 7: "é"}, b'{"a":1}'))
     event = await anext(aiter(pushes))
     assert_equal((event.value, event.sender_user, event.sender_device), ({"a": 1}, client.user, "phone"))
@@ -100,13 +105,15 @@ async def messages(stage: Stage, way: ListenerSpec) -> None:
 
 async def requests(stage: Stage, way: ListenerSpec) -> None:
     """Requests to a handler, to relay's client and from it; NotFound."""
-    client, own = await member(stage, way), await stage.relay_client()
+    client = await member(stage, way)
+    own = await stage.relay_client()
     assert_equal(await client.request("group.home.test", b"\0\xff", 65_535), (OK, b"\0\xff"))
     await stage.provider("reverse")
-    for each in (b"ab", b"cd"):  # Cable's own client gives all its requests the id 0
-        await client.send(Packet(REQUEST, (0, "reverse"), payload=each))
+    for payload in (b"ab", b"cd"):  # Cable's own client gives all its requests the id 0
+        await client.send(Packet(REQUEST, (0, "reverse"), payload=payload))
     assert_equal(
-        [await client.receive() for _ in "12"], [Packet(RESPONSE, (0, OK), payload=each) for each in (b"ba", b"dc")]
+        [await client.receive() for _ in "12"],
+        [Packet(RESPONSE, (0, OK), payload=payload) for payload in (b"ba", b"dc")],
     )
     assert_equal((await client.request("nothing", b""))[0], 100)
     asking = asyncio.ensure_future(own.pull("who", "there?", user=client.user))
@@ -118,36 +125,39 @@ async def requests(stage: Stage, way: ListenerSpec) -> None:
 
 async def sizes(stage: Stage, way: ListenerSpec) -> None:
     """Lengths of two, three and four bytes; 300 messages in order."""
-    client, other = await member(stage, way), await member(stage, way)
-    sent = [Packet(MESSAGE, (0,), {USER: other.user}, b"x" * each) for each in (*range(850, 1150), 300_000)]
-    for each in sent:
-        await client.send(each)
-    for each in sent:
-        assert_equal(await other.receive(), each)
+    client = await member(stage, way)
+    other = await member(stage, way)
+    sent = [Packet(MESSAGE, (0,), {USER: other.user}, b"x" * size) for size in (*range(850, 1150), 300_000)]
+    for packet in sent:
+        await client.send(packet)
+    for packet in sent:
+        assert_equal(await other.receive(), packet)
 
 
 async def across_messages(stage: Stage, way: ListenerSpec) -> None:
     """Packets that do not end with the messages of WebSocket."""
     client = await member(stage, way)
     data = pack(Packet(PING)) + pack(Packet(REQUEST, (1, "group.home.test"), payload=b"hi"))
-    for each in (data[:1], data[1:9], data[9:]):
-        await client.pipe.send(each)
+    for chunk in (data[:1], data[1:9], data[9:]):
+        await client.pipe.send(chunk)
     assert_equal([await client.receive() for _ in "12"], [Packet(PONG), Packet(RESPONSE, (1, OK), payload=b"hi")])
 
 
 async def logs_in_again(stage: Stage, way: ListenerSpec) -> None:
     """A second login closes the first, is reached, and leaves other devices."""
     old = await member(stage, way)
-    tablet, new = await member(stage, way, user=old.user, device="tablet"), await member(stage, way, user=old.user)
+    tablet = await member(stage, way, user=old.user, device="tablet")
+    new = await member(stage, way, user=old.user)
     await expect_close(old, way, 8)
     assert_equal((await (await stage.relay_client()).push("cable.0", "hi", user=old.user)).reached, 2)
-    assert_equal([(await each.receive()).payload for each in (new, tablet)], [b"hi", b"hi"])
+    assert_equal([(await device.receive()).payload for device in (new, tablet)], [b"hi", b"hi"])
 
 
 async def meets_others(stage: Stage, way: ListenerSpec) -> None:
     """Messages with a client of due; a request to a peer of Teleport."""
     user = stage.unique_name()
-    client, player = await member(stage, way, "lobby.chat"), await with_due.player(stage, with_due.TCP, user)
+    client = await member(stage, way, "lobby.chat")
+    player = await with_due.player(stage, with_due.TCP, user)
     await client.send(Packet(MESSAGE, (3,), {USER: user}, b"hi"))
     assert_equal(await player.receive(), Frame(with_due.CABLE, 0, b"hi"))
     await player.send(Frame(with_due.CHAT, 0, b"ho"))
@@ -160,7 +170,9 @@ async def meets_others(stage: Stage, way: ListenerSpec) -> None:
 async def by_kind(stage: Stage, way: ListenerSpec) -> None:
     """The kind decides: user, channel, all, dropped."""
     channel = f"room.{stage.unique_name()}"
-    client, named, joined = await member(stage, way), await member(stage, way), await member(stage, way, channel)
+    client = await member(stage, way)
+    named = await member(stage, way)
+    joined = await member(stage, way, channel)
     for kind in (9, 0, 1, 2):
         await client.send(Packet(MESSAGE, (kind,), {USER: named.user, CHANNEL: channel}, b"hi"))
     for receiver, kinds in ((named, (0, 2)), (joined, (1, 2)), (client, (2,))):
@@ -172,22 +184,26 @@ async def by_kind(stage: Stage, way: ListenerSpec) -> None:
 
 async def any_password(stage: Stage, way: ListenerSpec) -> None:
     """Any password will do; a message without a target goes to a procedure."""
-    client, got = await new_client(stage, way, stage.unique_name()), await stage.provider("cable.8")
+    client = await new_client(stage, way, stage.unique_name())
+    calls = await stage.provider("cable.8")
     assert_equal(await client.connect("tok"), 0)
     await client.send(Packet(MESSAGE, (8,), payload=b"hello world"))
-    event = await got.get()
+    event = await calls.get()
     assert_equal((event.sender_user, event.value), (client.user, "hello world"))
 
 
 async def back_end(stage: Stage, way: ListenerSpec) -> None:
     """Send, join, leave, list, kick; nothing without a key."""
-    client, channel = await member(stage, TCP), f"room.{stage.unique_name()}"
-    user, one = client.user, (200, {"total": 1, "success": 1})
+    client = await member(stage, TCP)
+    channel = f"room.{stage.unique_name()}"
+    user = client.user
+    one = (200, {"total": 1, "success": 1})
     assert_equal((await stage.http(way, "/health", key=False))[0], 200)
     assert_equal((await stage.http(way, f"/kickUser?uid={user}", key=False))[0], 401)
     assert_equal(await stage.http(way, "/sendToUser", b"\xff", {"message-uid": user, "message-kind": "7"}), one)
     assert_equal(await client.receive(), Packet(MESSAGE, (7,), {USER: user}, b"\xff"))
-    membership, to_channel = {"uid": user, "channels": {channel: "guest"}}, {"message-channel": channel}
+    membership = {"uid": user, "channels": {channel: "guest"}}
+    to_channel = {"message-channel": channel}
     assert_equal((await stage.http(way, "/joinChannel", membership))[0], 200)
     assert channel in str(await stage.http(way, f"/listChannels?uid={user}"))
     assert_equal(await stage.http(way, "/sendToChannel", b"hi", to_channel | {"message-kind": "1"}), one)
@@ -204,7 +220,8 @@ async def back_end(stage: Stage, way: ListenerSpec) -> None:
 
 async def by_grpc(stage: Stage, way: ListenerSpec) -> None:
     """pb.CableService: send, join, leave, list, kick; nothing without a key."""
-    client, channel = await member(stage, TCP), f"room.{stage.unique_name()}".encode()
+    client = await member(stage, TCP)
+    channel = f"room.{stage.unique_name()}".encode()
     link = await stage.enter_async_context(
         grpc.aio.insecure_channel(f"{HOST}:{way.port}", options=[("grpc.enable_http_proxy", 0)])
     )
@@ -213,7 +230,9 @@ async def by_grpc(stage: Stage, way: ListenerSpec) -> None:
         call = link.unary_unary(f"/pb.CableService/{method}")
         return await call(protobuf(fields), metadata=[("authorization", f"Bearer {API_KEY}")] if key else [])
 
-    user, role, one = client.user.encode(), protobuf({1: channel, 2: b"guest"}), protobuf({1: 1, 2: 1})
+    user = client.user.encode()
+    role = protobuf({1: channel, 2: b"guest"})
+    one = protobuf({1: 1, 2: 1})
     refusal = await failure(ask("KickUser", {1: user}, key=False))
     assert isinstance(refusal, grpc.RpcError) and "UNAUTHENTICATED" in str(refusal), refusal
     assert_equal(await ask("IsOnline", {1: user}), protobuf({1: True}))
@@ -234,8 +253,8 @@ async def by_grpc(stage: Stage, way: ListenerSpec) -> None:
 
 ROWS: Final = [
     *rows(TRANSPORTS, connects, messages, requests, logs_in_again, meets_others),
-    *rows([each for each in TRANSPORTS if each.transport != "UDP"], out_of_turn, sizes),
-    *rows([each for each in TRANSPORTS if each.transport == "WebSocket"], across_messages),
+    *rows([way for way in TRANSPORTS if way.transport != "UDP"], out_of_turn, sizes),
+    *rows([way for way in TRANSPORTS if way.transport == "WebSocket"], across_messages),
     *rows([TABLE], by_kind),
     *rows([OPEN], any_password),
     *rows([BACK_END], back_end),

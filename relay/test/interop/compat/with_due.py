@@ -28,7 +28,7 @@ def _way(transport: str, variant: str = "", **options: Any) -> ListenerSpec:
     return ListenerSpec("due", transport, variant, {"routes": ROUTES, "heartbeat_s": 600, **options})
 
 
-TRANSPORTS: Final = [_way(each) for each in ("TCP", "TLS", "WebSocket", "WebSocket, TLS", "KCP")]
+TRANSPORTS: Final = [_way(transport) for transport in ("TCP", "TLS", "WebSocket", "WebSocket, TLS", "KCP")]
 TCP: Final = TRANSPORTS[0]
 FORMATS: Final = [
     _way(transport, f"{order}, route {route}, seq {seq}", byte_order=order, route_bytes=route, seq_bytes=seq)
@@ -37,7 +37,7 @@ FORMATS: Final = [
         itertools.product(("big", "little"), (1, 2, 4), (0, 1, 2, 4)),
     )
 ]
-TIMED: Final = [_way("TCP", f"{each}, time", heartbeat_time=True, byte_order=each) for each in ("big", "little")]
+TIMED: Final = [_way("TCP", f"{order}, time", heartbeat_time=True, byte_order=order) for order in ("big", "little")]
 TICKING: Final = _way("TCP", "tick", heartbeat="tick", heartbeat_s=1, heartbeat_time=True)
 IMPATIENT: Final = _way("TCP", "interval 0.02 s", heartbeat_s=0.02)
 
@@ -62,9 +62,9 @@ async def requests(stage: Stage, way: ListenerSpec) -> None:
     await stage.provider("due.7")
     payload = bytes(range(250)) * 20
     assert_equal(await client.request(7, payload), payload[::-1])
-    sent = [Frame(ECHO, each, b"%d" % each) for each in range(100)]
-    for each in sent:
-        await client.send(each)
+    sent = [Frame(ECHO, seq, b"%d" % seq) for seq in range(100)]
+    for frame in sent:
+        await client.send(frame)
     assert_equal([await client.receive() for _ in sent], sent)
 
 
@@ -76,8 +76,9 @@ async def long_reply(stage: Stage, way: ListenerSpec) -> None:
 
 async def extremes(stage: Stage, way: ListenerSpec) -> None:
     """Least and greatest route and seq; heartbeat."""
-    client, own = await player(stage, way), await stage.relay_client()
-    routes, seqs = (1 << 8 * each >> 1 for each in client.format[1:])
+    client = await player(stage, way)
+    own = await stage.relay_client()
+    routes, seqs = (1 << 8 * width >> 1 for width in client.format[1:])
     for route, seq in ((-routes, seqs - 1), (routes - 1, -seqs)):
         await own.register(f"due.{route}", lambda pull: pull.body[::-1])
         assert_equal(await client.request(route, b"hi", seq), b"ih")
@@ -87,7 +88,8 @@ async def extremes(stage: Stage, way: ListenerSpec) -> None:
 
 async def pushes(stage: Stage, way: ListenerSpec) -> None:
     """Login by a handler; pushes and channels with relay's client."""
-    user, own = stage.unique_name(), await stage.relay_client()
+    user = stage.unique_name()
+    own = await stage.relay_client()
     client = await player(stage, way, user, "lobby.chat")
     await own.push("due.9", b"\xff", user=user)
     assert_equal(await client.receive(), Frame(9, 0, b"\xff"))
@@ -95,7 +97,8 @@ async def pushes(stage: Stage, way: ListenerSpec) -> None:
     assert_equal(await client.receive(), Frame(11, -3, b"a"))
     await own.publish("lobby.chat", b"hello")
     assert_equal(await client.receive(), Frame(CHAT, 0, b"hello"))
-    moves, chat = await stage.provider("arena.move"), await own.subscribe("lobby.chat")
+    moves = await stage.provider("arena.move")
+    chat = await own.subscribe("lobby.chat")
     await client.send(Frame(MOVE, 0, b"left"))
     await client.send(Frame(CHAT, 0, b"hi"))
     for event, body in ((await moves.get(), b"left"), (await anext(aiter(chat)), b"hi")):
@@ -109,14 +112,15 @@ async def answers(stage: Stage, way: ListenerSpec) -> None:
         yield b"one"
         yield b"two"
 
-    client, own = await player(stage, way), await stage.relay_client()
+    client = await player(stage, way)
+    own = await stage.relay_client()
     await own.register("due.12", lambda pull: Answer(b"there", metadata={"due.route": "13"}))
     await own.register("due.14", parts)
     await client.send(Frame(99, 1, b""))
     await client.send(Frame(12, 2, b""))
     assert_equal(await client.receive(), Frame(13, 2, b"there"))
     await client.send(Frame(14, 3, b""))
-    assert_equal([await client.receive() for _ in range(3)], [Frame(14, 3, each) for each in (b"one", b"two", b"")])
+    assert_equal([await client.receive() for _ in range(3)], [Frame(14, 3, part) for part in (b"one", b"two", b"")])
 
 
 async def stateful(stage: Stage, way: ListenerSpec) -> None:
@@ -136,23 +140,28 @@ async def stateful(stage: Stage, way: ListenerSpec) -> None:
 async def meets_teleport(stage: Stage, way: ListenerSpec) -> None:
     """Request to a peer of Teleport, and a push from it."""
     user = stage.unique_name()
-    client, peer = await player(stage, way, user), await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
-    got, _ = await asyncio.gather(client.request(50, b"ask"), with_teleport.answer_one(peer, "/due/50", b"ask", b"so"))
-    assert_equal(got, b"so")
+    client = await player(stage, way, user)
+    peer = await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
+    reply, _ = await asyncio.gather(
+        client.request(50, b"ask"), with_teleport.answer_one(peer, "/due/50", b"ask", b"so")
+    )
+    assert_equal(reply, b"so")
     await peer.send(PUSH, "/due/51", b"[1]", metadata={"relay.user": user})
     assert_equal(await client.receive(), Frame(51, 0, b"[1]"))
 
 
 async def timed(stage: Stage, way: ListenerSpec) -> None:
     """The heartbeat has the time in nanoseconds."""
-    client, before = await player(stage, way), time.time()
+    client = await player(stage, way)
+    before = time.time()
     await client.send(Heartbeat())
     assert is_since(told_s := _time_of(await client.receive()), before), told_s
 
 
 async def ticks(stage: Stage, way: ListenerSpec) -> None:
     """The server sends heartbeats by itself, and answers none."""
-    before, client = time.time(), await player(stage, way)
+    before = time.time()
+    client = await player(stage, way)
     await client.send(Heartbeat())
     waited_s = _time_of(await client.receive()) - before
     assert waited_s > way.options["heartbeat_s"] / 4, f"an answer, after {waited_s} s"

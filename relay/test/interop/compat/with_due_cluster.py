@@ -24,7 +24,8 @@ pack = Format().pack
 
 def section(way: ListenerSpec) -> dict[str, Any]:
     """Return the ``due_cluster`` settings."""
-    ours, other = {"id": "relay", "address": f"{HOST}:{way.port}"}, {"id": "other", "address": f"{HOST}:{OTHER.port}"}
+    ours = {"id": "relay", "address": f"{HOST}:{way.port}"}
+    other = {"id": "other", "address": f"{HOST}:{OTHER.port}"}
     waits = {"connect_s": LONG_TIMEOUT_S, "heartbeat_s": LONG_TIMEOUT_S}
     if way is AS_GATE:
         return ours | waits | {"role": "gate", "peers": [other | {"routes": [ROUTE]}]}
@@ -53,10 +54,10 @@ class DuePeer:
 
     async def next(self) -> tuple[int, bytes]:
         """Route and body of relay's next request."""
-        found = await self.requests.get()
-        if isinstance(found, BaseException):
-            raise found
-        return found
+        request = await self.requests.get()
+        if isinstance(request, BaseException):
+            raise request
+        return request
 
     def _accept(self, way: ListenerSpec) -> pipes.Socket:
         pipe = pipes.Socket()
@@ -83,7 +84,9 @@ class DuePeer:
 
 async def behind_a_gate(stage: Stage, way: ListenerSpec) -> None:
     """Deliver, push, bind, disconnect; with relay's client and one of Cable."""
-    gate, user, cid = await DuePeer().start(stage, way), stage.unique_name(), i64(5)
+    gate = await DuePeer().start(stage, way)
+    user = stage.unique_name()
+    cid = i64(5)
 
     async def deliver(uid: int | str, frame: Frame) -> None:
         await gate.link.send(protocol.DELIVER, cid + i64(uid) + pack(frame))
@@ -101,10 +104,10 @@ async def behind_a_gate(stage: Stage, way: ListenerSpec) -> None:
         (protocol.PUSH, protocol.CONNECTION + cid + pack(Frame(1, 2, b"auth success"))),
     )
     assert_equal((await gate.next(), await gate.next()), bound)
-    asked = await stage.provider("table.play")
+    calls = await stage.provider("table.play")
     await deliver(user, Frame(with_due.TABLE, 3, b"ab"))
     await pushed(Frame(with_due.TABLE, 3, b"ba"))
-    assert_equal((await asked.get()).sender_user, user)
+    assert_equal((await calls.get()).sender_user, user)
     await (await with_cable.member(stage, with_cable.TCP)).send(Packet(MESSAGE, (3,), {USER: user}, b"hi"))
     await pushed(Frame(with_due.CABLE, 0, b"hi"))
     await stage.http(with_cable.BACK_END, f"/kickUser?uid={user}")
@@ -119,17 +122,22 @@ async def behind_a_gate(stage: Stage, way: ListenerSpec) -> None:
 
 async def before_a_node(stage: Stage, way: ListenerSpec) -> None:
     """Deliver, and all that a node may ask of a gate; a push of relay's client."""
-    node, user = await DuePeer().start(stage, way), stage.unique_name()
-    client, ask, frame = await with_due.player(stage, with_due.TCP), node.link.ask, Frame(ROUTE, 7, b"hello")
+    node = await DuePeer().start(stage, way)
+    user = stage.unique_name()
+    client = await with_due.player(stage, with_due.TCP)
+    ask = node.link.ask
+    frame = Frame(ROUTE, 7, b"hello")
     await client.send(frame)
     while (request := await node.next())[0] == protocol.TRIGGER:
         assert_equal(request[1][:1], protocol.CONNECTED)
-    cid, uid, one = request[1][:8], i64(user), OK + i64(1)
+    cid = request[1][:8]
+    uid = i64(user)
+    one = OK + i64(1)
     assert_equal(request, (protocol.DELIVER, cid + i64(0) + pack(frame)))
     assert_equal(await ask(protocol.BIND, cid + uid), OK)
     assert_equal(await ask(protocol.IS_ONLINE, protocol.USER + uid), OK + b"\1")
     assert_equal(await ask(protocol.GET_IP, protocol.USER + uid), OK + bytes([127, 0, 0, 1]))
-    assert_equal([await ask(protocol.STAT, each) for each in (protocol.CONNECTION, protocol.USER)], [one, one])
+    assert_equal([await ask(protocol.STAT, kind) for kind in (protocol.CONNECTION, protocol.USER)], [one, one])
     assert_equal(await ask(protocol.GET_STATE), OK + b"\1")
     assert_equal(await ask(protocol.SUBSCRIBE, protocol.USER + b"\0\1" + uid + b"hall"), OK)
     for route, target, answer in (

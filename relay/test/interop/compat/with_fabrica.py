@@ -27,11 +27,11 @@ KEYS: Final = {
 }
 ROOMS: Final = {"modules": [{"mod": 6, "type": "room"}]}
 TRANSPORTS: Final = ("TCP", "TLS", "WebSocket", "KCP", "KCP, smux")
-FABRICA: Final = [ListenerSpec("fabrica", each, options=ROOMS) for each in TRANSPORTS]
-JANUS: Final = [ListenerSpec("janus", each, options=KEYS) for each in TRANSPORTS]
+FABRICA: Final = [ListenerSpec("fabrica", transport, options=ROOMS) for transport in TRANSPORTS]
+JANUS: Final = [ListenerSpec("janus", transport, options=KEYS) for transport in TRANSPORTS]
 RAW: Final = ListenerSpec("fabrica", "TCP", "raw packs", {"packets": "raw"})
 PLAIN: Final = ListenerSpec("janus", "TCP", "not encrypted", {"encrypted": False, "clock_skew_s_max": 120})
-ENDING: Final = [each for each in (*FABRICA, *JANUS) if each.transport != "KCP"]
+ENDING: Final = [way for way in (*FABRICA, *JANUS) if way.transport != "KCP"]
 """The listeners on which a client can see that its connection is closed."""
 
 
@@ -65,40 +65,41 @@ async def requests(stage: Stage, way: ListenerSpec) -> None:
     client = await player(stage, way, user)
     assert_equal((await client.request(Packet(2, 0, 1, data=b"Hello Alice!"))).data, b"Hello Alice!")
     for mod, obj, key in ((3, -5, "player:-5"), (6, 1 << 40, f"room:{1 << 40}")):
-        asked = await stage.provider(f"{way.dialect}.{mod}.7")
+        calls = await stage.provider(f"{way.dialect}.{mod}.7")
         reply = await client.request(Packet(mod, 7, obj, 9, b"\0\xff", data_version=4))
-        pull = await asked.get()
+        pull = await calls.get()
         assert_equal((reply.obj, reply.index, reply.data), (obj, int(pull.metadata["index"]), b"\xff\0"))
         assert_equal((pull.sender_user, pull.fields["ordering_key"], pull.metadata["data_version"]), (user, key, "4"))
-    sent = [b"%d" % each * 50 for each in range(100)]
-    for each in sent:
-        await client.send(Packet(2, 0, data=each))
+    sent = [b"%d" % number * 50 for number in range(100)]
+    for data in sent:
+        await client.send(Packet(2, 0, data=data))
     assert_equal([(await client.receive()).data for _ in sent], sent)
 
 
 async def pushes(stage: Stage, way: ListenerSpec) -> None:
     """Push, multicast and broadcast from relay's client."""
-    users, channel, own = (
-        (stage.unique_name(), stage.unique_name()),
-        f"room.{stage.unique_name()}",
-        await stage.relay_client(),
-    )
-    first, second = [await player(stage, way, each) for each in users]
-    for each in users:
-        joining = {"uid": each, "channels": {channel: ""}}
+    users = (stage.unique_name(), stage.unique_name())
+    channel = f"room.{stage.unique_name()}"
+    own = await stage.relay_client()
+    first, second = [await player(stage, way, user) for user in users]
+    for user in users:
+        joining = {"uid": user, "channels": {channel: ""}}
         assert_equal((await stage.http(with_cable.BACK_END, "/joinChannel", joining))[0], 200)
     await own.push(f"{way.dialect}.4.1", b"one", user=users[0])
     await own.publish(channel, b"some", metadata={"mod": "4", "seq": "2"})
     await own.push(f"{way.dialect}.4.3", b"all", all=True)
-    wanted = [(4, 1, b"one"), (4, 2, b"some"), (4, 3, b"all")]
-    for client, its in ((first, wanted), (second, wanted[1:])):
-        assert_equal([(each.mod, each.seq, each.data) for each in [await client.receive() for _ in its]], its)
+    all_pushes = [(4, 1, b"one"), (4, 2, b"some"), (4, 3, b"all")]
+    for client, expected in ((first, all_pushes), (second, all_pushes[1:])):
+        assert_equal(
+            [(packet.mod, packet.seq, packet.data) for packet in [await client.receive() for _ in expected]], expected
+        )
 
 
 async def meets_others(stage: Stage, way: ListenerSpec) -> None:
     """Request to a peer of Teleport, and a push from it."""
     user = stage.unique_name()
-    client, peer = await player(stage, way, user), await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
+    client = await player(stage, way, user)
+    peer = await with_teleport.peer(stage, with_teleport.FOR_OTHERS)
     answering = with_teleport.answer_one(peer, f"/{way.dialect}/50/1", b"\x08\x01", b"\x08\x02")
     reply, _ = await asyncio.gather(client.request(Packet(50, 1, data=b"\x08\x01")), answering)
     assert_equal(reply.data, b"\x08\x02")
@@ -109,7 +110,8 @@ async def meets_others(stage: Stage, way: ListenerSpec) -> None:
 
 async def too_long(stage: Stage, way: ListenerSpec) -> None:
     """A pack of 16 385 bytes ends its connection, and no other."""
-    client, other = await player(stage, way, stage.unique_name()), await player(stage, way, stage.unique_name())
+    client = await player(stage, way, stage.unique_name())
+    other = await player(stage, way, stage.unique_name())
     await client.send_pack(bytes(PACK_BYTES_MAX + 1))
     await _expect_disconnect(client)
     assert_equal((await other.request(Packet(2, 0, data=b"still"))).data, b"still")
@@ -142,14 +144,15 @@ async def refused(stage: Stage, way: ListenerSpec) -> None:
 
 async def system(stage: Stage, way: ListenerSpec) -> None:
     """Heartbeat; a call that fails; the user as object; 100 KB compressed."""
-    user, now = stage.unique_name(), int(time.time())
+    user = stage.unique_name()
+    now = int(time.time())
     client = await player(stage, way, user)
     numbers, _ = fields_of((await client.request(Packet(SYSTEM, HEARTBEAT, data=protobuf({1: now})))).data)
     assert is_since(numbers[1], now) and numbers[2] == 1, numbers
     await client.send(Packet(99, 1))
     failed = await client.receive()
     assert_equal((failed.mod, failed.seq), (SYSTEM, UNEXPECTED))
-    data = b"".join(b"%d," % (each % 1000) for each in range(26_000))
+    data = b"".join(b"%d," % (number % 1000) for number in range(26_000))
     reply = await client.request(Packet(2, 0, data=data))
     assert_equal((reply.obj, reply.data), (int(user), data))
 
@@ -174,10 +177,11 @@ async def kicked(stage: Stage, way: ListenerSpec) -> None:
 
 async def raw(stage: Stage, way: ListenerSpec) -> None:
     """Packs as they are, up to 16 384 bytes; one from a client of Cable."""
-    client, user = Fabrica(await _pipe(stage, way)), stage.unique_name()
-    for sent, wanted in ((user.encode(), b"auth success"), (bytes(PACK_BYTES_MAX), bytes(PACK_BYTES_MAX))):
+    client = Fabrica(await _pipe(stage, way))
+    user = stage.unique_name()
+    for sent, expected in ((user.encode(), b"auth success"), (bytes(PACK_BYTES_MAX), bytes(PACK_BYTES_MAX))):
         await client.send_pack(sent)
-        assert_equal(await client.receive_pack(), wanted)
+        assert_equal(await client.receive_pack(), expected)
     sender = await with_cable.member(stage, with_cable.TCP)
     await sender.send(cable.Packet(cable.MESSAGE, (0,), {cable.USER: user}, b"hi"))
     assert_equal(await client.receive_pack(), b"hi")
@@ -194,7 +198,7 @@ ROWS: Final = [
     *rows([*FABRICA, *JANUS, PLAIN], requests, pushes, meets_others),
     *rows(ENDING, too_long, refused),
     *rows([*JANUS, PLAIN], system, kicked),
-    *rows([each for each in ENDING if each in JANUS], replayed),
-    *rows([each for each in FABRICA if each.transport == "WebSocket"], foreign_page),
+    *rows([way for way in ENDING if way in JANUS], replayed),
+    *rows([way for way in FABRICA if way.transport == "WebSocket"], foreign_page),
     *rows([RAW], raw),
 ]

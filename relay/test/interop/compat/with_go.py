@@ -25,15 +25,16 @@ async def _run(way: ListenerSpec, *flags: str) -> None:
     command = str(BENCH / ".build" / "five"), way.dialect, f"-peer={HOST}:{way.port}", *flags
     # due's packages write a log into the working directory.
     with tempfile.TemporaryDirectory() as folder:
-        pipe, together = asyncio.subprocess.PIPE, asyncio.subprocess.STDOUT
+        pipe = asyncio.subprocess.PIPE
+        together = asyncio.subprocess.STDOUT
         process = await asyncio.create_subprocess_exec(*command, cwd=folder, stdout=pipe, stderr=together)
         try:
-            said, _ = await process.communicate()
+            output, _ = await process.communicate()
         finally:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
-    assert_equal(said.decode().splitlines()[-1:], ["ok"])
+    assert_equal(output.decode().splitlines()[-1:], ["ok"])
 
 
 async def due(stage: Stage, way: ListenerSpec) -> None:
@@ -53,6 +54,6 @@ async def fabrica(stage: Stage, way: ListenerSpec) -> None:
 
 
 ROWS: Final = [
-    *rows([each for each in (*with_due.TRANSPORTS, *with_due.FORMATS) if "TLS" not in each.transport], due),
-    *rows([each for each in with_fabrica.FABRICA if "smux" in each.transport], fabrica),
+    *rows([way for way in (*with_due.TRANSPORTS, *with_due.FORMATS) if "TLS" not in way.transport], due),
+    *rows([way for way in with_fabrica.FABRICA if "smux" in way.transport], fabrica),
 ]

@@ -15,7 +15,7 @@ from relay.test.interop.compat.stage import LONG_TIMEOUT_S, ListenerSpec, Stage,
 TOKEN: Final = "default_token"
 RELAY: Final = "relay"
 SECTION: Final = {"node": RELAY, "token": TOKEN, "idle_timeout_s": LONG_TIMEOUT_S, "call_timeout_s": LONG_TIMEOUT_S}
-LINKS: Final = [ListenerSpec("majula", each, "node link") for each in ("TCP", "TLS", "KCP")]
+LINKS: Final = [ListenerSpec("majula", transport, "node link") for transport in ("TCP", "TLS", "KCP")]
 TCP: Final = LINKS[0]
 
 
@@ -34,8 +34,10 @@ async def settled(node: Node) -> None:
 
 async def calls(stage: Stage, way: ListenerSpec) -> None:
     """Register, cost; calls to relay's client and from it, in fragments; P2P."""
-    node, user = await linked(stage, way), stage.unique_name()
-    own, long = await stage.relay_client(user), {"text": "é<" * 5000}
+    node = await linked(stage, way)
+    user = stage.unique_name()
+    own = await stage.relay_client(user)
+    long = {"text": "é<" * 5000}
     await own.register("calc.echo", lambda pull: {"echo": pull.value})
     assert_equal(await node.call("calc", "echo", long), {"Fun": "echo", "Result": {"echo": long}, "Error": ""})
     assert_equal((await node.call("calc", "nothing", {}))["Error"], "function not found or no callback registered")
@@ -54,8 +56,11 @@ async def calls(stage: Stage, way: ListenerSpec) -> None:
 
 async def topics(stage: Stage, way: ListenerSpec) -> None:
     """Topics with relay's client and one of Cable; a call to a peer of Teleport."""
-    node, topic, own = await linked(stage, way), f"news.{stage.unique_name()}", await stage.relay_client()
-    member, events = await with_cable.member(stage, with_cable.TCP, topic), await own.subscribe(topic)
+    node = await linked(stage, way)
+    topic = f"news.{stage.unique_name()}"
+    own = await stage.relay_client()
+    member = await with_cable.member(stage, with_cable.TCP, topic)
+    events = await own.subscribe(topic)
     await node.flood(protocol.TOPIC_INIT, topic)
     await node.send(protocol.PUBLISH, f'{topic}|{{"a":"b|c"}}')
     assert_equal((await anext(aiter(events))).value, {"a": "b|c"})
@@ -72,13 +77,14 @@ async def topics(stage: Stage, way: ListenerSpec) -> None:
 
 async def announces(stage: Stage, way: ListenerSpec) -> None:
     """relay announces its link, its topics and its procedures."""
-    own, topic = await stage.relay_client(), f"news.{stage.unique_name()}"
+    own = await stage.relay_client()
+    topic = f"news.{stage.unique_name()}"
     await own.subscribe(topic)
     await own.register("calc.sum", lambda pull: 0)
     node = await linked(stage, way)
 
-    async def next_announcement(kind: int, wanted: Any) -> Any:
-        return json.loads((await node.next(kind, lambda message: wanted(json.loads(message["Data"]))))["Data"])
+    async def next_announcement(kind: int, matches: Any) -> Any:
+        return json.loads((await node.next(kind, lambda message: matches(json.loads(message["Data"]))))["Data"])
 
     link = (await next_announcement(protocol.HEARTBEAT, lambda links: node.name in links.get(RELAY, {})))[RELAY][
         node.name
@@ -94,7 +100,9 @@ async def announces(stage: Stage, way: ListenerSpec) -> None:
 
 async def routes(stage: Stage, way: ListenerSpec) -> None:
     """Between two nodes: a call, a flood, a bundle, the data of a tunnel."""
-    near, far, topic = await linked(stage, way), await linked(stage, TCP), f"news.{stage.unique_name()}"
+    near = await linked(stage, way)
+    far = await linked(stage, TCP)
+    topic = f"news.{stage.unique_name()}"
     await settled(far)
     data, request = await asyncio.gather(near.call("init", "echo", {}, far.name), far.answer("init", "echo", {}, 7))
     assert_equal((data["Result"], request["From"], request["TTL"]), (7, near.name, 99))

@@ -15,7 +15,7 @@ from relay.test.interop.compat.with_majula import RELAY
 
 API: Final = {"protocols": ["majula", "http"]}
 HTTP: Final = ListenerSpec("majula", "HTTP", "API", more=API)
-SOCKETS: Final = [ListenerSpec("majula", each, "API", more=API) for each in ("WebSocket", "WebSocket, TLS")]
+SOCKETS: Final = [ListenerSpec("majula", transport, "API", more=API) for transport in ("WebSocket", "WebSocket, TLS")]
 SIGNALING: Final = ListenerSpec("majula", "WebSocket", "signaling", more={"protocols": ["majula-signaling", "http"]})
 PROBES: Final = ListenerSpec(
     "majula", "UDP", "signaling", more={"protocols": ["majula-signaling"], "transport": "stun"}
@@ -24,10 +24,10 @@ PROBES: Final = ListenerSpec(
 
 async def client(stage: Stage, way: ListenerSpec, name: str) -> Json:
     """Return a client of the WebSocket API."""
-    made = Json(await stage.pipe(way, path=f"/majula/ws/{name}", text=True))
-    await made.send(method="REGISTER_CLIENT", args={"client_id": name})
-    await made.send(method="HEARTBEAT")
-    return made
+    socket = Json(await stage.pipe(way, path=f"/majula/ws/{name}", text=True))
+    await socket.send(method="REGISTER_CLIENT", args={"client_id": name})
+    await socket.send(method="HEARTBEAT")
+    return socket
 
 
 async def call(caller: Json, provider: str, fun: str, node: str = RELAY, **args: Any) -> Any:
@@ -41,17 +41,21 @@ async def call(caller: Json, provider: str, fun: str, node: str = RELAY, **args:
 
 async def socket_calls(stage: Stage, way: ListenerSpec) -> None:
     """RPC to a built-in, to relay's client and from it, to a linked node."""
-    name, own = f"c{stage.unique_name()}", await stage.relay_client()
-    socket, node = await client(stage, way, name), await with_majula.linked(stage, with_majula.TCP)
+    name = f"c{stage.unique_name()}"
+    own = await stage.relay_client()
+    socket = await client(stage, way, name)
+    node = await with_majula.linked(stage, with_majula.TCP)
     await socket.send(method="REGISTER_RPC", fun="greet", args={"parameters": {}, "results": {}, "note": ""})
     assert_equal(await call(socket, "init", "add", a=5, b=6), {"sum": 11})
     await own.register("calc.echo", lambda pull: pull.value)
     assert_equal(await call(socket, "calc", "echo", a=[1]), {"a": [1]})
     assert_equal((await call(socket, "calc", "nothing"))["error"], f"RPC to calc on {RELAY} failed")
     asking = asyncio.ensure_future(own.pull(f"{name}.greet", {"who": "you"}))
-    asked = await socket.receive()
-    assert_equal((asked["method"], asked["fun"], asked["args"]), ("RPC_CALL_FROM_REMOTE", "greet", {"who": "you"}))
-    await socket.send(method="RETURN_RESULT", fun="greet", invokeid=asked["invokeid"], result={"hi": 1})
+    invocation = await socket.receive()
+    assert_equal(
+        (invocation["method"], invocation["fun"], invocation["args"]), ("RPC_CALL_FROM_REMOTE", "greet", {"who": "you"})
+    )
+    await socket.send(method="RETURN_RESULT", fun="greet", invokeid=invocation["invokeid"], result={"hi": 1})
     assert_equal((await asking).value, {"hi": 1})
     answering = node.answer("init", "add", {"a": 1}, {"sum": 1})
     assert_equal((await asyncio.gather(call(socket, "init", "add", node.name, a=1), answering))[0], {"sum": 1})
@@ -59,9 +63,13 @@ async def socket_calls(stage: Stage, way: ListenerSpec) -> None:
 
 async def socket_messages(stage: Stage, way: ListenerSpec) -> None:
     """Topics with a client of Cable; private messages with relay's client."""
-    name, user, topic = f"c{stage.unique_name()}", stage.unique_name(), f"news.{stage.unique_name()}"
-    socket, own = await client(stage, way, name), await stage.relay_client(user)
-    member, private = await with_cable.member(stage, with_cable.TCP, topic), own.on_push("majula.private")
+    name = f"c{stage.unique_name()}"
+    user = stage.unique_name()
+    topic = f"news.{stage.unique_name()}"
+    socket = await client(stage, way, name)
+    own = await stage.relay_client(user)
+    member = await with_cable.member(stage, with_cable.TCP, topic)
+    private = own.on_push("majula.private")
     await socket.send(method="SUBSCRIBE", topic=topic)
     await socket.send(method="PUBLISH", topic=topic, args={"n": 1})
     assert_equal(await socket.receive(), {"method": "SUB_RESULT", "topic": topic, "args": {"n": 1}})
@@ -82,9 +90,12 @@ async def requests(stage: Stage, way: ListenerSpec) -> None:
     async def ask(path: str, body: Any = None) -> Any:
         return await stage.http(way, f"/majula/{path}", body, key=False)
 
-    user, topic = stage.unique_name(), f"news.{stage.unique_name()}"
-    own, calc = await stage.relay_client(user), {"target_node": RELAY, "provider": "calc"}
-    events, private = await own.subscribe(topic), own.on_push("majula.private")
+    user = stage.unique_name()
+    topic = f"news.{stage.unique_name()}"
+    own = await stage.relay_client(user)
+    calc = {"target_node": RELAY, "provider": "calc"}
+    events = await own.subscribe(topic)
+    private = own.on_push("majula.private")
     published = {"status": "published", "topic": topic, "client": "me", "message": "hi"}
     assert_equal(await ask(f"pub/me?topic={topic}", {"topic": "another", "msg": "hi"}), (200, published))
     assert_equal((await anext(aiter(events))).value, "hi")
@@ -126,8 +137,10 @@ async def streams(stage: Stage, way: ListenerSpec) -> None:
         await up_to(pipe, b"data: ")
         return json.loads(await up_to(pipe, b"\n\n"))
 
-    name, topic = f"c{stage.unique_name()}", f"news.{stage.unique_name()}"
-    events, packages = await opened(f"sub?topic={topic}"), await opened(f"h/{name}")
+    name = f"c{stage.unique_name()}"
+    topic = f"news.{stage.unique_name()}"
+    events = await opened(f"sub?topic={topic}")
+    packages = await opened(f"h/{name}")
     node = await with_majula.linked(stage, with_majula.TCP)
     for payload, args in (('{"n":1}', {"args": {"n": 1}}), ("text", {})):
         await node.send(protocol.PUBLISH, f"{topic}|{payload}")
@@ -150,11 +163,12 @@ async def signals(stage: Stage, way: ListenerSpec) -> None:
         assert_equal(message["type"], kind)
         return message["data"]
 
-    one, other = f"n{stage.unique_name()}", f"n{stage.unique_name()}"
-    sockets = {each: Json(await stage.pipe(way, path="/ws", text=True)) for each in (one, other)}
-    for each in sockets:
-        await send(each, "register", node_id=each, name=f"the {each}")
-        assert_equal((await receive(each, "register_response"))["status"], "success")
+    one = f"n{stage.unique_name()}"
+    other = f"n{stage.unique_name()}"
+    sockets = {name: Json(await stage.pipe(way, path="/ws", text=True)) for name in (one, other)}
+    for name in sockets:
+        await send(name, "register", node_id=name, name=f"the {name}")
+        assert_equal((await receive(name, "register_response"))["status"], "success")
     await send(one, "heartbeat", timestamp=1)
     await receive(one, "heartbeat_response")
     await send(one, "request_kcp_connection", to_node_id="nobody", invoke_id="i1")
@@ -168,15 +182,16 @@ async def signals(stage: Stage, way: ListenerSpec) -> None:
     await send(other, "kcp_connection_response", one, **response)
     assert_equal(await receive(one, "kcp_connection_response"), response)
     status, listed = await stage.http(way, "/api/nodes", key=False)
-    found = {each["id"]: (each["name"], each["status"]) for each in listed["nodes"]}
-    assert_equal((status, listed["count"], found), (200, 2, {each: (f"the {each}", "online") for each in sockets}))
+    registered = {entry["id"]: (entry["name"], entry["status"]) for entry in listed["nodes"]}
+    assert_equal((status, listed["count"], registered), (200, 2, {name: (f"the {name}", "online") for name in sockets}))
     _, health = await stage.http(way, "/api/health", key=False)
     assert_equal((health["status"], set(health)), ("healthy", {"status", "total_nodes", "online_nodes", "timestamp"}))
 
 
 async def probes(stage: Stage, way: ListenerSpec) -> None:
     """A registered node learns its public address."""
-    name, socket = f"n{stage.unique_name()}", Json(await stage.pipe(SIGNALING, path="/ws", text=True))
+    name = f"n{stage.unique_name()}"
+    socket = Json(await stage.pipe(SIGNALING, path="/ws", text=True))
     await socket.send(type="register", data={"node_id": name, "name": name})
     await socket.receive()
     pipe: Any = await stage.pipe(way)
@@ -211,7 +226,7 @@ async def keys(stage: Stage, way: ListenerSpec) -> None:
     assert_equal(
         (stats["state"], set(stats)), (2, {"id", "state", "group", "heartbeat_count", "state_changes", "is_duty"})
     )
-    assert_equal([(await ask(f"elect/{each}"))["action"] for each in ("giveup", "leave")], ["giveup", "leave"])
+    assert_equal([(await ask(f"elect/{action}"))["action"] for action in ("giveup", "leave")], ["giveup", "leave"])
     assert_equal((await stage.http(way, "/majula/elect/status?group=g"))[0], 404)
 
 

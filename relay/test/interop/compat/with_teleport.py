@@ -18,24 +18,24 @@ def _way(transport: str, version: str, variant: str = "", **options: Any) -> Lis
     return ListenerSpec("teleport", transport, f"{version} {variant}".strip(), {"version": setting, **options})
 
 
-VERSIONS: Final = [_way("TCP", each) for each in LAYOUTS]
-TRANSPORTS: Final = [_way(each, "7") for each in ("TLS", "KCP")] + [_way("TLS", "3")]
+VERSIONS: Final = [_way("TCP", layout) for layout in LAYOUTS]
+TRANSPORTS: Final = [_way(transport, "7") for transport in ("TLS", "KCP")] + [_way("TLS", "3")]
 AUTO: Final = ListenerSpec("teleport", "TCP", "auto")
 RPC: Final = _way("TCP", "7", "naming rpc", naming="rpc")
-LOGINS: Final = [_way(each, "7", "auth", auth=True) for each in ("TCP", "TLS", "KCP")]
+LOGINS: Final = [_way(transport, "7", "auth", auth=True) for transport in ("TCP", "TLS", "KCP")]
 SERVING: Final = [
     _way(transport, version, "provides", provides=[f"math{index}.*"])
-    for index, (transport, version) in enumerate([*(("TCP", each) for each in LAYOUTS), ("TLS", "7"), ("KCP", "7")])
+    for index, (transport, version) in enumerate([*(("TCP", layout) for layout in LAYOUTS), ("TLS", "7"), ("KCP", "7")])
 ]
 FOR_OTHERS: Final = _way("TCP", "7", provides=["due.50", "fabrica.50.1", "janus.50.1", "peer.greet"])
 
 
 async def peer(stage: Stage, way: ListenerSpec) -> Teleport:
     """Return a peer whose session has started."""
-    made = Teleport(await stage.pipe(way), str(way.options["version"]))
+    client = Teleport(await stage.pipe(way), str(way.options["version"]))
     if not way.options.get("auth"):
-        assert_equal((await made.call("/heartbeat")).code, 0)
-    return made
+        assert_equal((await client.call("/heartbeat")).code, 0)
+    return client
 
 
 async def answer_one(serving: Teleport, route: str, body: bytes, answer: bytes) -> None:
@@ -49,7 +49,7 @@ async def calls(stage: Stage, way: ListenerSpec) -> None:
     """Call of a handler and of relay's client; metadata, codecs."""
     client = await peer(stage, way)
     assert_equal((await client.call("/group/home/test", b'{"a":1}')).body, b'{"a":1}')
-    asked = await stage.provider("shop.look_up", lambda pull: Answer(pull.value, pull.codec, {"from": "a&b =é"}))
+    received = await stage.provider("shop.look_up", lambda pull: Answer(pull.value, pull.codec, {"from": "a&b =é"}))
     for codec, name, body in (
         ("j", "json", b"[1,2]"),
         ("s", "text", "é".encode()),
@@ -59,16 +59,16 @@ async def calls(stage: Stage, way: ListenerSpec) -> None:
     ):
         reply = await client.call("/shop/look_up", body, codec=codec, metadata={"to": "c&d =é"})
         assert_equal((reply.code, reply.codec, reply.body, reply.metadata), (0, codec, body, {"from": "a&b =é"}))
-        pull = await asked.get()
+        pull = await received.get()
         assert_equal((pull.codec, pull.metadata), (name, {"to": "c&d =é"}))
 
 
 async def filters(stage: Stage, way: ListenerSpec) -> None:
     """Filters gzip and md5, 100 KB."""
     client = await peer(stage, way)
-    body = b" ".join(b"%d" % each for each in range(20_000))
-    for each in ("g", "m", "gm", "mg"):
-        assert_equal((await client.call("/group/home/test", body, codec="s", filters=each)).body, body)
+    body = b" ".join(b"%d" % number for number in range(20_000))
+    for filter_ids in ("g", "m", "gm", "mg"):
+        assert_equal((await client.call("/group/home/test", body, codec="s", filters=filter_ids)).body, body)
 
 
 async def errors(stage: Stage, way: ListenerSpec) -> None:
@@ -88,12 +88,14 @@ async def errors(stage: Stage, way: ListenerSpec) -> None:
 
 async def pushes(stage: Stage, way: ListenerSpec) -> None:
     """Push to relay's client; channels both ways."""
-    client, user, channel = await peer(stage, way), stage.unique_name(), f"room.{stage.unique_name()}"
+    client = await peer(stage, way)
+    user = stage.unique_name()
+    channel = f"room.{stage.unique_name()}"
     own = await stage.relay_client(user)
-    got = own.on_push("push.test")
+    received = own.on_push("push.test")
     query = "?tag=from home" if client.version == "3" else ""
     await client.send(PUSH, f"/push/test{query}", b'{"id":1}', metadata={"relay.user": user})
-    event = await anext(aiter(got))
+    event = await anext(aiter(received))
     assert_equal((event.value, event.metadata.get("tag")), ({"id": 1}, "from home" if query else None))
     assert_equal((await client.call("/relay/subscribe", metadata={"relay.channel": channel})).code, 0)
     await own.publish(channel, {"n": 1})
@@ -112,14 +114,15 @@ async def heartbeats(stage: Stage, way: ListenerSpec) -> None:
     reply = await client.call(route, metadata={"hb_": "3"})
     assert_equal((reply.code, reply.body), (0, b"null"))
     await client.send(PUSH, route, metadata={"hb_": "3"})
-    sent = {await client.send(CALL, "/group/home/test", b"%d" % each): b"%d" % each for each in range(100)}
+    sent = {await client.send(CALL, "/group/home/test", b"%d" % number): b"%d" % number for number in range(100)}
     replies = [await client.receive() for _ in sent]
-    assert_equal({each.seq: each.body for each in replies if each.type == REPLY}, sent)
+    assert_equal({message.seq: message.body for message in replies if message.type == REPLY}, sent)
 
 
 async def serves(stage: Stage, way: ListenerSpec) -> None:
     """relay's client calls the peer; its errors."""
-    client, own = await peer(stage, way), await stage.relay_client()
+    client = await peer(stage, way)
+    own = await stage.relay_client()
     name = way.options["provides"][0].replace("*", "add")
     route = "/" + name.replace(".", "/")
     reply, _ = await asyncio.gather(own.pull(name, [1, 2]), answer_one(client, route, b"[1,2]", b"3"))
@@ -134,17 +137,18 @@ async def serves(stage: Stage, way: ListenerSpec) -> None:
 async def recognized(stage: Stage, way: ListenerSpec) -> None:
     """Each version is recognized, and they meet in a channel."""
     channel = {"relay.channel": f"room.{stage.unique_name()}"}
-    clients = [Teleport(await stage.pipe(way), each) for each in LAYOUTS]
-    for each in clients:
-        assert_equal((await each.call("/relay/subscribe", metadata=channel)).code, 0)
+    clients = [Teleport(await stage.pipe(way), layout) for layout in LAYOUTS]
+    for client in clients:
+        assert_equal((await client.call("/relay/subscribe", metadata=channel)).code, 0)
     await clients[0].send(PUSH, "/relay/publish", b"[1]", metadata=channel)
-    for each in clients[1:]:
-        assert_equal((await each.receive()).body, b"[1]")
+    for client in clients[1:]:
+        assert_equal((await client.receive()).body, b"[1]")
 
 
 async def named(stage: Stage, way: ListenerSpec) -> None:
     """Routes as a.b, both ways."""
-    client, channel = await peer(stage, way), f"Room.{stage.unique_name()}"
+    client = await peer(stage, way)
+    channel = f"Room.{stage.unique_name()}"
     await stage.provider("Hello.Say")
     assert_equal((await client.call("Hello.Say", b"\x08\x01", codec="p")).body, b"\x01\x08")
     await client.call("/relay/subscribe", metadata={"relay.channel": channel})
@@ -155,7 +159,8 @@ async def named(stage: Stage, way: ListenerSpec) -> None:
 async def logs_in(stage: Stage, way: ListenerSpec) -> None:
     """AUTH_CALL: token, password, refusal; push and call to the user."""
     user = stage.unique_name()
-    client, own = await peer(stage, way), await stage.relay_client()
+    client = await peer(stage, way)
+    own = await stage.relay_client()
     reply = await client.authenticate(token(user))
     assert_equal((reply.code, reply.seq, reply.codec, reply.body), (0, 1, "s", b"pass"))
     await own.push("push.status", "x", user=user)

@@ -51,9 +51,9 @@ class NodesTests(ArenaCase):
         mesh = {
             "secret": "a secret of the test's nodes",
             "look_s": 0.2,
-            "find": [f"127.0.0.1:{each}" for each in ports],
+            "find": [f"127.0.0.1:{port}" for port in ports],
         }
-        nodes = [self.create_node(mesh={**mesh, "listen": f"tcp:{each}:interface=127.0.0.1"}) for each in ports]
+        nodes = [self.create_node(mesh={**mesh, "listen": f"tcp:{port}:interface=127.0.0.1"}) for port in ports]
         udp = free_port()
         nodes[1].config["listeners"].append({"address": f"udp:127.0.0.1:{udp}", "transport": "udp"})
         asyncio.run(self.play(nodes[0].start(), nodes[1], f"udp://127.0.0.1:{udp}"))
@@ -61,7 +61,7 @@ class NodesTests(ArenaCase):
     async def steer(self, room: JoinedRoom, dx: float, *others: JoinedRoom) -> None:
         """Send an input, and wait until every player sees its effect."""
         number = room.input({"dx": dx, "dy": 0})
-        await until(lambda: all(each.state["blobs"][room.member]["dx"] == dx for each in (room, *others)))
+        await until(lambda: all(player.state["blobs"][room.member]["dx"] == dx for player in (room, *others)))
         self.assertEqual(room.taken, number)
 
     async def play(self, first: NodeProcess, second: NodeProcess, udp: str) -> None:
@@ -75,12 +75,10 @@ class NodesTests(ArenaCase):
             await asyncio.to_thread(second.start)
             await until(lambda: linked(first) == linked(second) == 1)
             async with await connect(udp, user="bob", options=options) as bob:
-                self.assertEqual([each.room for each in await bob.rooms.list("arena.*")], [anns_room.name])
+                self.assertEqual([entry.room for entry in await bob.rooms.list("arena.*")], [anns_room.name])
                 bobs_room = await bob.rooms.join_or_create("arena.*", {"map": "ice"})
-                self.assertEqual(
-                    (bobs_room.name, sorted(bobs_room.state["blobs"])),
-                    (anns_room.name, sorted((anns_room.member, bobs_room.member))),
-                )
+                self.assertEqual(bobs_room.name, anns_room.name)
+                self.assertEqual(sorted(bobs_room.state["blobs"]), sorted((anns_room.member, bobs_room.member)))
                 await until(lambda: bobs_room.member in anns_room.state["blobs"])
                 await self.steer(bobs_room, 0.5, anns_room)
                 anns_room.input({"dx": 7, "dy": 0})
@@ -126,9 +124,9 @@ class PageTests(ArenaCase):
             tab.wait(lambda: sorted(tab.texts("li bdi")) == ["<i>ann</i>", "Ada bot"], WAIT_S)
             seats.add(tab.driver.execute_script("return sessionStorage.seat"))
         self.assertEqual(len(seats), 1)
-        tab.wait(lambda: any(int(each) > 10 for each in tab.texts("li b")), WAIT_S)  # the bot finds food
+        tab.wait(lambda: any(int(score) > 10 for score in tab.texts("li b")), WAIT_S)  # the bot finds food
         tab.driver.set_script_timeout(WAIT_S)
         script = (JS / "arena.js").read_text()
-        found = tab.driver.execute_script(f"return (async () => {{\n{script}\n}})()")
-        self.assertEqual(found, ['{"a":{"c":2,"d":null},"__proto__":{"x":1}}', 2, "left", [2]])
+        results = tab.driver.execute_script(f"return (async () => {{\n{script}\n}})()")
+        self.assertEqual(results, ['{"a":{"c":2,"d":null},"__proto__":{"x":1}}', 2, "left", [2]])
         self.assertEqual((tab.complaints(), bot.poll()), ([], None))

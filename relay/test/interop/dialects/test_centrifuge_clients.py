@@ -41,8 +41,8 @@ class CentrifugeClients(SynchronousTestCase):
         self.ticket = jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
     def assert_prints_ok(self, *command: str) -> None:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
-        self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(result.stdout.strip().splitlines()[-1:], ["ok"], result.stdout + result.stderr)
 
     def test_centrifuge_js_interoperates(self) -> None:
         """Runs over WebSocket, HTTP streaming and server-sent events."""

@@ -84,9 +84,9 @@ SEEDS: tuple[Json, ...] = (
 @functools.cache
 def node() -> NodeProcess:
     """Return the node that the tests share."""
-    found = NodeProcess(CONFIG)
-    atexit.register(found.close)
-    return found.start()
+    server = NodeProcess(CONFIG)
+    atexit.register(server.close)
+    return server.start()
 
 
 class BackEnds(SynchronousTestCase):
@@ -113,9 +113,9 @@ class BackEnds(SynchronousTestCase):
     def receive(self, stream: HTTPResponse) -> Json:
         """Return the next message, skipping pings."""
         while True:
-            found: Json = json.loads(stream.readline())
-            if found:
-                return found
+            message: Json = json.loads(stream.readline())
+            if message:
+                return message
 
     def raw_request(self, path: str, body: object, **headers: str) -> tuple[int, Json]:
         """Return the status and body of a request that is made without a library."""
@@ -134,14 +134,18 @@ class BackEnds(SynchronousTestCase):
         first = self.publish("kept:cent", {"text": "é"}, tags={"a": "b"})
         self.assertEqual(first.offset, 1)
         both = self.backend.broadcast(cent.BroadcastRequest(channels=["kept:cent", "news:cent", "long" * 1000], data=2))
-        self.assertEqual([each.result.offset if each.result else None for each in both.responses], [2, 0, None])
+        self.assertEqual(
+            [response.result.offset if response.result else None for response in both.responses], [2, 0, None]
+        )
         self.assertEqual(both.responses[2].error and both.responses[2].error.code, 107)
-        found = self.history("kept:cent", limit=10)
-        self.assertEqual([(each.offset, each.data) for each in found.publications], [(1, {"text": "é"}), (2, 2)])
-        place = cent.StreamPosition(offset=2, epoch=found.epoch)
+        page = self.history("kept:cent", limit=10)
+        self.assertEqual(
+            [(publication.offset, publication.data) for publication in page.publications], [(1, {"text": "é"}), (2, 2)]
+        )
+        place = cent.StreamPosition(offset=2, epoch=page.epoch)
         after = self.history("kept:cent", limit=1, since=place, reverse=True)
-        self.assertEqual([each.data for each in after.publications], [{"text": "é"}])
-        self.assertEqual((self.history("kept:cent").publications, found.offset), ([], 2))
+        self.assertEqual([publication.data for publication in after.publications], [{"text": "é"}])
+        self.assertEqual((self.history("kept:cent").publications, page.offset), ([], 2))
         self.publish("kept:gone", 1)
         self.backend.history_remove(cent.HistoryRemoveRequest(channel="kept:gone"))
         self.assertEqual(self.history("kept:gone", limit=10).publications, [])
@@ -230,8 +234,8 @@ class BackEnds(SynchronousTestCase):
         require("npm")
         program = str(JS / "centrifugo_back_end.mjs")
         command = ("node", program, str(npm.packages(npm.CENT)), self.node.page, KEY)
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
-        self.assertEqual(done.stdout.strip(), "ok", done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
+        self.assertEqual(result.stdout.strip(), "ok", result.stdout + result.stderr)
 
 
 class Garbage(ApiCase):
@@ -286,5 +290,5 @@ class Crowds(ApiCase):
         self.assertEqual(set(core.hub.sessions), {names[1], names[4], other})
 
 
-def _refuse(wanted: object, caller: object) -> Any:
+def _refuse(request: object, caller: object) -> Any:
     raise Unsupported("the operation is not in this test")

@@ -109,7 +109,8 @@ class CapturedBytesTests(SynchronousTestCase):
             ((cable.RESPONSE, (0, 200)), "4004 0000 c8 00"),
             ((cable.CLOSE, (8,)), "7002 08 00"),
         ):
-            packet, data = cable.Packet(*fields), parse_bytes(text)
+            packet = cable.Packet(*fields)
+            data = parse_bytes(text)
             self.assertEqual((cable.pack(packet), cable.unpack(data), cable.size(data)), (data, packet, len(data)))
 
     def test_fabrica_client_matches_captured_bytes(self) -> None:
@@ -121,7 +122,7 @@ class CapturedBytesTests(SynchronousTestCase):
 
     def test_janus_client_matches_derived_bytes(self) -> None:
         """These bytes were derived from Janus's definitions, not captured."""
-        ours, theirs = (X25519PrivateKey.from_private_bytes(each * 32) for each in (b"\1", b"\2"))
+        ours, theirs = (X25519PrivateKey.from_private_bytes(byte * 32) for byte in (b"\1", b"\2"))
         public = "a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209"
         token = "BQUFBQUFBQUFBQUF8Uzi5lZ7cfBTjOjgwYgMRi2FymDtsXzzwzA="
         signed = CLIENT_KEY.sign(bytes.fromhex(public)).hex()

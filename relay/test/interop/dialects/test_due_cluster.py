@@ -74,7 +74,7 @@ def on_route(route: int) -> bytes:
 
 class FrameTests(SynchronousTestCase):
     def test_each_route_matches_its_bytes(self) -> None:
-        self.assertEqual({each.route for each, _ in BODIES}, set(link.LAYOUTS))
+        self.assertEqual({request.route for request, _ in BODIES}, set(link.LAYOUTS))
         for request, body in BODIES:
             rest = bytes((request.last << 6, request.route)) + request.seq.to_bytes(8) + bytes.fromhex(body)
             frame = len(rest).to_bytes(4) + rest
@@ -83,10 +83,11 @@ class FrameTests(SynchronousTestCase):
     @given(st.lists(st.integers(0, 600)))
     @runs(100)
     def test_frames_are_independent_of_chunking(self, cuts: list[int]) -> None:
-        frames = [link.write(each) for each, _ in BODIES]
-        data, reader = (bytes.fromhex("00000001 80") + bytes(4)).join(frames), link.LinkFrameDecoder(100)
+        frames = [link.write(request) for request, _ in BODIES]
+        data = (bytes.fromhex("00000001 80") + bytes(4)).join(frames)
+        reader = link.LinkFrameDecoder(100)
         pieces = [data[start:end] for start, end in pairwise(sorted({0, *cuts, len(data)}))]
-        self.assertEqual([each for piece in pieces for each in reader.receive(piece)], frames)
+        self.assertEqual([decoded for piece in pieces for decoded in reader.receive(piece)], frames)
 
     @given(st.integers(1, 17), st.binary(max_size=30))
     @runs(500)
@@ -120,7 +121,7 @@ class ChoiceTests(SynchronousTestCase):
     def test_route_kinds_restrict_access(self) -> None:
         """Internal routes reject all clients, authorized ones need a user, and stateful ones use the user's node."""
         routes = [Route(1, internal=True), Route(2, authorized=True), Route(3, stateful=True)]
-        nodes = RouteTable(Instance(each, "", alias="game", state="work", routes=routes) for each in "ab")
+        nodes = RouteTable(Instance(name, "", alias="game", state="work", routes=routes) for name in "ab")
         for route, uid in ((1, 7), (2, 0), (3, 0)):
             self.assertRaises(errors.Denied, nodes.choose, route, uid, {"game": "b"})
         self.assertEqual(nodes.choose(3, 7, {"game": "b"}).id, "b")
@@ -128,9 +129,11 @@ class ChoiceTests(SynchronousTestCase):
             self.assertRaises(errors.NoProvider, nodes.choose, 3, 7, bound)
 
     def test_unusable_registry_entries_are_skipped(self) -> None:
-        found = instance_in(REGISTERED)
-        assert found is not None
-        self.assertEqual((found.address, found.routes), (("127.0.0.1", 4001), [Route(0), Route(2, authorized=True)]))
+        instance = instance_in(REGISTERED)
+        assert instance is not None
+        self.assertEqual(
+            (instance.address, instance.routes), (("127.0.0.1", 4001), [Route(0), Route(2, authorized=True)])
+        )
         for broken in (b"[", REGISTERED.replace(b":4001", b""), REGISTERED.replace(b"4001", b"x")):
             self.assertIsNone(instance_in(broken))
 
@@ -163,7 +166,8 @@ class GateTests(LinkedCase):
         """With an encryptor, nodes still receive ciphertext, and their frames are not encrypted a second time."""
         self.options = lambda: {"due": Due(encryptor=ECC)}
         self.join()
-        encryptor, client = encryptor_of(ECC), self.door.connect()
+        encryptor = encryptor_of(ECC)
+        client = self.door.connect()
         client.feed(frame(encryptor.for_node(b"hi", urandom)))
         delivered = self.heard()[-1].frame
         self.assertEqual((delivered, encryptor.decrypt(delivered[9:])), (frame(delivered[9:]), b"hi"))
@@ -194,7 +198,7 @@ class GateTests(LinkedCase):
         self.assertEqual(self.heard(), [])
         nodes[7] = {"node": "other"}
         lookups.pop().callback(True)
-        self.assertEqual([each.frame for each in self.heard()], [on_route(2), HI])
+        self.assertEqual([request.frame for request in self.heard()], [on_route(2), HI])
         self.assertEqual((self.said(client), lookups), (b"", []))
 
     def test_stateful_frame_of_unbound_user_is_dropped_after_one_lookup(self) -> None:
@@ -202,7 +206,7 @@ class GateTests(LinkedCase):
         client, _, lookups = self.with_locator()
         client.feed(on_route(2) + HI * WAITING_MAX)
         lookups.pop().callback(True)
-        self.assertEqual(([each.frame for each in self.heard()], lookups), ([HI] * (WAITING_MAX - 1), []))
+        self.assertEqual(([request.frame for request in self.heard()], lookups), ([HI] * (WAITING_MAX - 1), []))
 
     def test_other_routes_stay_with_relay(self) -> None:
         self.provide("due.3")
@@ -227,7 +231,7 @@ class GateTests(LinkedCase):
         self.assertEqual(self.ask(link.GET_IP, link.USER, 7), "0000c0000207")
         self.assertEqual([self.ask(link.UNBIND, uid=7) for _ in range(2)], ["0000", "0001"])
         self.assertEqual(self.ask(link.BIND, target=2, uid=7), "0001")
-        self.assertEqual([self.ask(link.SET_STATE, each) for each in (2, 4)], ["0000", "0002"])
+        self.assertEqual([self.ask(link.SET_STATE, state) for state in (2, 4)], ["0000", "0002"])
         self.assertEqual(self.ask(link.GET_STATE), "000002")
         for route, wrong in ((link.BIND, {"target": 1}), (link.STAT, {"kind": 3}), (link.DELIVER, {})):
             self.assertEqual(self.ask(route, **wrong), "0002")
@@ -245,7 +249,7 @@ class GateTests(LinkedCase):
             (link.PUBLISH, {"text": "hall/1"}, [0, 1, 0]),
         ):
             self.assertEqual(int(self.ask(route, frame=HI, **whom), 16), sum(reached))
-            self.assertEqual([self.said(each) for each in clients], [HI * each for each in reached])
+            self.assertEqual([self.said(client) for client in clients], [HI * count for count in reached])
         self.assertEqual(self.ask(link.PUBLISH, text="empty", frame=HI), "0000")
 
     def test_gate_closes_client_sessions(self) -> None:
@@ -255,8 +259,8 @@ class GateTests(LinkedCase):
         self.ask(link.PUSH, link.CONNECTION, 2, frame=HI, last=True)
         self.ask(link.BIND, target=3, uid=7)
         self.ask(link.BIND, target=4, uid=7)
-        found = [(self.said(each), bool(each.ended)) for each in clients]
-        self.assertEqual(found, [(b"", True), (HI, True), (b"", True), (b"", False)])
+        outcomes = [(self.said(client), bool(client.ended)) for client in clients]
+        self.assertEqual(outcomes, [(b"", True), (HI, True), (b"", True), (b"", False)])
         self.assertIn(Request(link.TRIGGER, 0, link.DISCONNECTED, 3), self.heard())
         self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
 
@@ -269,7 +273,7 @@ class GateTests(LinkedCase):
         self.pass_time(1.1)
         for _ in range(2):
             client.feed(HI)
-            self.assertEqual([each.frame for each in self.heard()], [HI])
+            self.assertEqual([request.frame for request in self.heard()], [HI])
             self.ours[-1].lose()
 
     def test_node_without_handshake_is_dropped(self) -> None:
@@ -295,12 +299,13 @@ class GateTests(LinkedCase):
         self.join(heartbeat_s=2)
         self.door.connect()
         self.heard()
-        silent, unknown = self.linked(), self.attached(self.links)
+        silent = self.linked()
+        unknown = self.attached(self.links)
         for _ in range(3):
             self.theirs.feed(link.HEARTBEAT)
             self.pass_time(2.05)
         self.assertEqual(self.ours[0].take(), bytes.fromhex("00000001 80") * 3)
-        self.assertEqual([each.ended for each in (self.theirs, silent, unknown)], ["", "aborted", "aborted"])
+        self.assertEqual([transport.ended for transport in (self.theirs, silent, unknown)], ["", "aborted", "aborted"])
 
     def test_links_need_allowed_network_and_handshake(self) -> None:
         self.join(allow=("127.0.0.0/8",), links_max=2)
@@ -353,13 +358,13 @@ class NodeTests(LinkedCase):
 
     def test_node_closes_client_sessions(self) -> None:
         """The gate is told to disconnect the client, unless this node is draining."""
-        for cid, reason, told in ((3, kinds.KICKED, [link.DISCONNECT]), (4, kinds.DRAIN, [])):
+        for cid, reason, expected in ((3, kinds.KICKED, [link.DISCONNECT]), (4, kinds.DRAIN, [])):
             self.deliver(cid)
             self.core.hub.sessions[self.session()].close(reason)
             self.pass_time(0.1)
             self.deliver(cid)
-            self.assertEqual([each.route for each in self.heard()], told)
-            self.assertEqual(len(self.core.hub.sessions), 2 - len(told))
+            self.assertEqual([request.route for request in self.heard()], expected)
+            self.assertEqual(len(self.core.hub.sessions), 2 - len(expected))
         second = self.linked()
         self.theirs.lose()
         self.assertEqual(len(self.core.hub.sessions), 2)
@@ -375,9 +380,9 @@ class NodeTests(LinkedCase):
 
     def test_unsafe_or_unused_settings_are_rejected(self) -> None:
         section = DueCluster(role="node", address="10.0.0.5:4000", locator=DueLocator(address="redis"))
-        found = "\n".join(problems(Config(due_cluster=section, workers=2)))
+        messages = "\n".join(problems(Config(due_cluster=section, workers=2)))
         for words in (".allow: any", ".peers: list", ".locator: has", ".locator.address", ".role: the", ": a gate or"):
-            self.assertIn(f"due_cluster{words}", found)
+            self.assertIn(f"due_cluster{words}", messages)
 
 
 class ServerTests(WithServers):
@@ -405,8 +410,8 @@ class ServerTests(WithServers):
             locator.unbind(7)
             locator.unbind(8)
             await locator.bind(9)
-            found = redis.ask("MGET", "due:locate:locate:user:7:gate", "due:locate:locate:user:8:gate") or b""
-            self.assertEqual(found.split(), [b"*2", b"$-1", b"$7", b"another"])
+            gates = redis.ask("MGET", "due:locate:locate:user:7:gate", "due:locate:locate:user:8:gate") or b""
+            self.assertEqual(gates.split(), [b"*2", b"$-1", b"$7", b"another"])
             await locator.stop()
 
         channel = "due:locate:locate:cluster:node:event"
@@ -430,15 +435,15 @@ class ServerTests(WithServers):
         member = member_of(core, config, self.reactor)
 
         def registered() -> list[tuple[str, str]]:
-            found = etcd.ask("POST", "/v3/kv/range", {"key": b64encode(b"/services/gate/relay").decode()})
-            gates = [instance_in(b64decode(each["value"])) for each in found.get("kvs", ())]
-            return [(each.endpoint, each.state) for each in gates if each]
+            response = etcd.ask("POST", "/v3/kv/range", {"key": b64encode(b"/services/gate/relay").decode()})
+            gates = [instance_in(b64decode(pair["value"])) for pair in response.get("kvs", ())]
+            return [(gate.endpoint, gate.state) for gate in gates if gate]
 
         async def run() -> None:
             member.startService()
             endpoint = f"drpc://{address}?is_secure=false"
             await self.until(lambda: registered() == [(endpoint, "work")])
-            self.assertEqual([each for each in core.hub.local if each.startswith("due.")], ["due.0", "due.2"])
+            self.assertEqual([name for name in core.hub.local if name.startswith("due.")], ["due.0", "due.2"])
             member.drain()
             etcd.put("/services/node/node-1", b"")
             await self.until(lambda: registered() == [(endpoint, "hang")] and "due.2" not in core.hub.local)
@@ -472,8 +477,8 @@ class ServerTests(WithServers):
         member = member_of(core, config, self.reactor)
 
         def registered() -> list[tuple[str, ...]]:
-            gates = [each["Service"]["Meta"] for each in consul.ask("GET", "/v1/health/service/gate?passing=true")]
-            return [(each["id"], each["kind"], each["endpoint"], each["state"]) for each in gates]
+            gates = [entry["Service"]["Meta"] for entry in consul.ask("GET", "/v1/health/service/gate?passing=true")]
+            return [(gate["id"], gate["kind"], gate["endpoint"], gate["state"]) for gate in gates]
 
         async def run() -> None:
             member.startService()

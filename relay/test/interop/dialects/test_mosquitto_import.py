@@ -54,7 +54,7 @@ def admits(port, user, password):
 def allowed(port):
     """Return everything that the clients manage to do, as ``(user, action, detail)``."""
     logins = (("ann", b"ann-secret"), ("ann", b"wrong"), ("ann", None), ("eve", b"x"), ("eve", None), (None, None))
-    found = {(user, "login", password) for user, password in logins if admits(port, user, password)}
+    successes = {(user, "login", password) for user, password in logins if admits(port, user, password)}
     with ExitStack() as stack:
         clients = {}
         for user in (*HASHES, None):
@@ -64,7 +64,7 @@ def allowed(port):
                 kind, _, reason = client.request(publish(topic, b"x", 1, 1, level=V5))
                 assert kind == PUBACK
                 if reason < FAILURE:
-                    found.add((user, "publish", topic))
+                    successes.add((user, "publish", topic))
         admin = clients.pop("admin")
         for client in clients.values():
             assert client.request(subscribe(1, *TOPICS, "end", level=V5))[0] == SUBACK
@@ -72,8 +72,8 @@ def allowed(port):
             admin.request(publish(topic, b"x", 1, 1, level=V5))
         for user, client in clients.items():
             while (topic := client.receive().topic) != "end":
-                found.add((user, "receive", topic))
-    return found
+                successes.add((user, "receive", topic))
+    return successes
 
 
 class DifferentialTests(SynchronousTestCase):
@@ -90,5 +90,5 @@ class DifferentialTests(SynchronousTestCase):
         node.start()
         imported = allowed(broker.secure_port)
         self.assertEqual(imported - original, set())
-        self.assertEqual(original - imported, {("bob", "receive", each) for each in ("news", "news/a", "news/a/b")})
+        self.assertEqual(original - imported, {("bob", "receive", topic) for topic in ("news", "news/a", "news/a/b")})
         self.assertIn("acl:8: this rule is not granted", " ".join(notes))

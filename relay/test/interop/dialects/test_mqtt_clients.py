@@ -34,13 +34,13 @@ TLS = free_port()
 @functools.cache
 def node() -> NodeProcess:
     """Return the shared node, which also has an MQTT-only listener on the port ``TLS``."""
-    found = NodeProcess({"auth": AUTH})
-    certificate, key = make_certificate(str(found.folder))
+    server = NodeProcess({"auth": AUTH})
+    certificate, key = make_certificate(str(server.folder))
     address = f"tcp:{TLS}:interface=127.0.0.1"
     tls = {"certificate": certificate, "key": key}
-    found.config["listeners"].append({"name": "mqtts", "address": address, "protocols": ["mqtt"], "tls": tls})
-    atexit.register(found.close)
-    return found.start()
+    server.config["listeners"].append({"name": "mqtts", "address": address, "protocols": ["mqtt"], "tls": tls})
+    atexit.register(server.close)
+    return server.start()
 
 
 def ticket() -> str:
@@ -49,8 +49,8 @@ def ticket() -> str:
 
 class MqttClients(SynchronousTestCase):
     def assert_prints_ok(self, *command: str) -> None:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
-        self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(result.stdout.strip().splitlines()[-1:], ["ok"], result.stdout + result.stderr)
 
     def test_paho_interoperates(self) -> None:
         places = (f"tcp:{node().stream}", f"ws:{node().web}", f"tls:{TLS}")
@@ -79,13 +79,13 @@ class Backlog(SynchronousTestCase):
     def test_everything_arrives_once(self) -> None:
         """A short run of ``python -m relay.test.campaigns.mqtt_backlog``, with more than ``mqtt.waiting_max``."""
         command = [sys.executable, "-m", "relay.test.campaigns.mqtt_backlog", "--retained", "12000"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
 
 class Killed(SynchronousTestCase):
     def test_nothing_lost_nothing_twice(self) -> None:
         """A short run of ``python -m relay.test.campaigns.mqtt_crash``."""
         command = [sys.executable, "-m", "relay.test.campaigns.mqtt_crash", "--rounds", "1"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
-        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)

@@ -41,8 +41,8 @@ class WampClients(SynchronousTestCase):
         self.ticket = jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
     def assert_prints_ok(self, *command: str) -> None:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
-        self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(result.stdout.strip().splitlines()[-1:], ["ok"], result.stdout + result.stderr)
 
     def run_node_script(self, script: str, packages: dict[str, str], *more: str) -> None:
         self.assert_prints_ok(
@@ -80,7 +80,7 @@ class WampClients(SynchronousTestCase):
         library = (packages / "autobahn-browser" / "autobahn.min.js").read_text("utf-8")
         tab.driver.execute_script(f"{library}\nwindow.autobahn = window.autobahn ?? autobahn;")
         scenario = (JS / "wamp_scenario.mjs").read_text("utf-8").replace("export async", "async")
-        found: Any = tab.driver.execute_async_script(
+        result: Any = tab.driver.execute_async_script(
             f"""{scenario}
             const [url, ticket, done] = arguments;
             import("/relay.js").then(({{ connect }}) => scenario(window.autobahn, connect, url, ticket))
@@ -88,7 +88,7 @@ class WampClients(SynchronousTestCase):
             self.node.websocket,
             self.ticket,
         )
-        self.assertEqual(found, "ok")
+        self.assertEqual(result, "ok")
 
     def test_documented_example_works(self) -> None:
         require("chromium")
@@ -110,7 +110,7 @@ class WampClients(SynchronousTestCase):
         tab.wait(lambda: tab.one("#state").text.startswith("connected as "))
         tab.one("#text").send_keys("hello\n")
         tab.wait(lambda: tab.texts("#events li") == ["hello"])
-        self.assertEqual([each for each in tab.complaints() if "favicon" not in each], [])
+        self.assertEqual([complaint for complaint in tab.complaints() if "favicon" not in complaint], [])
 
 
 class Quiet(http.server.SimpleHTTPRequestHandler):

@@ -50,11 +50,11 @@ class Http(Transfers):
         modules = await asyncio.to_thread(npm.packages, {"tus-js-client": "4.3.1"})
         script = JS / "tus_upload.mjs"
         argv = ["node", str(script), str(modules), f"{self.node.page}files", token_of("ann"), str(self.file()), "w1"]
-        said = json.loads(await asyncio.to_thread(subprocess.check_output, argv))
-        self.assertEqual(said["confirmed"], [1_500_000, 3_000_000, len(CONTENT)])
+        report = json.loads(await asyncio.to_thread(subprocess.check_output, argv))
+        self.assertEqual(report["confirmed"], [1_500_000, 3_000_000, len(CONTENT)])
         receiver = await self.receiver("w1")
         [stored] = await receiver.waiting()
-        self.assertEqual((said["url"], stored.sender), (f"{self.node.page}files/{stored.id}", "ann"))
+        self.assertEqual((report["url"], stored.sender), (f"{self.node.page}files/{stored.id}", "ann"))
         await receiver.fetch(stored)
         self.assert_received("größe.bin")
 
@@ -67,7 +67,7 @@ class Http(Transfers):
             self.request("POST", "/files", "ann", b"", **TUS),
             self.request("POST", "/files", "ann"),
         ]
-        self.assertEqual([each.status for each in answers], [401, 403, 400, 413, 400, 412])
+        self.assertEqual([response.status for response in answers], [401, 403, 400, 413, 400, 412])
         path = "/" + self.create_upload(5).getheader("Location")
         answers = [
             self.request("PATCH", path, "ann", b"12", **PATCH),
@@ -81,7 +81,7 @@ class Http(Transfers):
             self.request("DELETE", path, "ann", b"", **TUS),
             self.request("HEAD", path, "ann", b"", **TUS),
         ]
-        self.assertEqual([each.status for each in answers], [204, 409, 404, 415, 404, 200, 400, 404, 204, 404])
+        self.assertEqual([response.status for response in answers], [204, 409, 404, 415, 404, 200, 400, 404, 204, 404])
         self.assertEqual(answers[5].getheader("Upload-Offset"), "2")
         self.assertEqual(self.request("OPTIONS", "/files", Origin="https://other.example").status, 403)
 
@@ -99,16 +99,17 @@ class Http(Transfers):
     async def test_downloads_check_access_and_support_ranges(self) -> None:
         stored = await send(await self.client("ann"), self.file("a b.html"), "w2", store="always")
         assert stored is not None
-        path, size = stored.path.partition("?")[0], len(CONTENT)
+        path = stored.path.partition("?")[0]
+        size = len(CONTENT)
         answers = [self.request("HEAD", path, user) for user in ("ann", "w2", "eve", "")]
-        self.assertEqual([each.status for each in answers], [200, 200, 404, 401])
+        self.assertEqual([response.status for response in answers], [200, 200, 404, 401])
         self.assertEqual(self.request("GET", f"{path}?key={'0' * 32}").status, 404)
         whole = self.request("GET", stored.path)
         self.assertEqual((sha(whole.content), whole.getheader("ETag")), (sha(CONTENT), f'"{stored.root}"'))
         self.assertEqual(whole.getheader("Content-Disposition"), "attachment; filename*=UTF-8''a%20b.html")
         ranges = {"5-9": (5, 10), "3000000-": (3_000_000, size), "-3": (size - 3, size), "7-99999999": (7, size)}
-        for wanted, (first, stop) in ranges.items():
-            answer = self.request("GET", stored.path, Range=f"bytes={wanted}")
+        for byte_range, (first, stop) in ranges.items():
+            answer = self.request("GET", stored.path, Range=f"bytes={byte_range}")
             self.assertEqual((answer.status, sha(answer.content)), (206, sha(CONTENT[first:stop])))
             self.assertEqual(answer.getheader("Content-Range"), f"bytes {first}-{stop - 1}/{size}")
         conditions = [
@@ -117,7 +118,7 @@ class Http(Transfers):
             {"Range": "bytes=0-1,5-6"},
             {"If-None-Match": f'"{stored.root}"'},
         ]
-        statuses = [self.request("HEAD", stored.path, "", b"", **each).status for each in conditions]
+        statuses = [self.request("HEAD", stored.path, "", b"", **headers).status for headers in conditions]
         self.assertEqual(statuses, [416, 200, 200, 304])
 
 
@@ -148,7 +149,8 @@ class Browser(Transfers):
         self.addCleanup(self.tab.close)
         self.tab.driver.set_script_timeout(2 * WAIT_S)
         await self.reload_page()
-        ann, seen = await self.client("ann"), list[int]()
+        ann = await self.client("ann")
+        seen = list[int]()
 
         def stop_early(progress: Any) -> None:
             if progress.done > CHUNK_BYTES:
@@ -159,19 +161,19 @@ class Browser(Transfers):
         await self.reload_page()
         await send(ann, self.file(), "page", direct=False, on_progress=lambda progress: seen.append(progress.done))
         self.assertGreaterEqual(seen[0], CHUNK_BYTES)
-        asked = {"user": "ann", "name": "a.bin", "size": len(CONTENT), "resumed": True}
-        self.assertEqual(await self.run_in_page("return asked"), [asked])
+        offer = {"user": "ann", "name": "a.bin", "size": len(CONTENT), "resumed": True}
+        self.assertEqual(await self.run_in_page("return asked"), [offer])
 
         await self.receiver("w3")
         self.assertIsNone(await self.run_in_page('await sendFile(relay, got["a.bin"], "w3", { direct: false })'))
         self.assert_received()
-        kept = """
+        store_script = """
         await sendFile(relay, got["a.bin"], "page", { store: "always", name: "kept.bin" });
         await receiver.fetch((await receiver.waiting())[0]);
         await sendFile(relay, got["kept.bin"], "w3", { direct: false });
         return receiver.waiting();
         """
-        self.assertEqual(await self.run_in_page(kept), [])
+        self.assertEqual(await self.run_in_page(store_script), [])
         self.assert_received("kept.bin")
         bad = 'await sendFile(relay, got["a.bin"], "page", { name: "../a", direct: false })'
         self.assertIn("invalid file name", await self.run_in_page(bad))

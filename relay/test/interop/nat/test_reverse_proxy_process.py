@@ -59,9 +59,9 @@ class BackendHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        said = {"name": self.server.name, "path": self.path, "for": self.headers.get_all("X-Forwarded-For")}
-        said["forged"] = [name for name, value in self.headers.items() if value == "forged"]
-        body = body or json.dumps(said).encode()
+        details = {"name": self.server.name, "path": self.path, "for": self.headers.get_all("X-Forwarded-For")}
+        details["forged"] = [name for name, value in self.headers.items() if value == "forged"]
+        body = body or json.dumps(details).encode()
         self.send_response(500 if self.path == "/health" and self.server.is_unhealthy else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -69,7 +69,7 @@ class BackendHandler(BaseHTTPRequestHandler):
 
     do_POST = do_GET
 
-    def log_message(self, *said: Any) -> None:
+    def log_message(self, *arguments: Any) -> None:
         pass
 
 
@@ -83,12 +83,10 @@ class ProxyNode(SynchronousTestCase):
             if path
             else ThreadingHTTPServer(("127.0.0.1", 0), BackendHandler)
         )
-        server.name, server.is_unhealthy, server.daemon_threads, server.handle_error = (
-            name,
-            False,
-            True,
-            lambda *_: None,
-        )
+        server.name = name
+        server.is_unhealthy = False
+        server.daemon_threads = True
+        server.handle_error = lambda *_: None
         server.socket.listen(128)
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         self.addCleanup(server.server_close)
@@ -137,8 +135,8 @@ class ProxyNode(SynchronousTestCase):
                 {"path": "/ws", "pool": "node"},
             ],
             "pools": [
-                {"name": "app", "backends": [{"address": each} for each in addresses], **options},
-                *({"name": name, "backends": [{"address": each}]} for name, each in pools.items()),
+                {"name": "app", "backends": [{"address": address} for address in addresses], **options},
+                *({"name": name, "backends": [{"address": address}]} for name, address in pools.items()),
             ],
         }
 
@@ -151,7 +149,8 @@ class ProxyNode(SynchronousTestCase):
         try:
             connection.request("POST" if body else "GET", path, body, {"Host": host, **headers})
             answer = connection.getresponse()
-            data, self.cookie = answer.read(), answer.getheader("Set-Cookie", "").partition(";")[0]
+            data = answer.read()
+            self.cookie = answer.getheader("Set-Cookie", "").partition(";")[0]
         except ConnectionError:
             return 0
         finally:
@@ -160,8 +159,8 @@ class ProxyNode(SynchronousTestCase):
 
     def responder(self, **headers: str) -> str | int:
         """Return the responding backend's name, or the status. After a reload, an old nginx worker may still answer."""
-        found = self.request("/", "app.example", None, **headers)
-        return found if isinstance(found, int) else str(found["name"])
+        response = self.request("/", "app.example", None, **headers)
+        return response if isinstance(response, int) else str(response["name"])
 
     def wait_for_responders(self, *names: str | int) -> None:
         """Wait until exactly these backends or statuses answer for app.example."""
@@ -208,15 +207,15 @@ class DriverTests(ProxyNode):
         self.assertEqual(
             self.request("/", "app.example", None, **dict.fromkeys(DROPPED_HEADERS, "forged"))["forged"], []
         )
-        self.assertEqual([self.request("/v1.0/u/a%20b?c")[each] for each in ("name", "path")], ["u", "/a%20b?c"])
-        self.assertEqual([self.request(each)["name"] for each in ("/v1x0/u", "/v1.0/us")], ["a", "a"])
+        self.assertEqual([self.request("/v1.0/u/a%20b?c")[field] for field in ("name", "path")], ["u", "/a%20b?c"])
+        self.assertEqual([self.request(path)["name"] for path in ("/v1x0/u", "/v1.0/us")], ["a", "a"])
         self.assertEqual(self.request("/cart", "shop.example"), {"name": "shop", "path": "/cart"})
-        refused = [self.request(each) for each in ("/admin", "/%61dmin", "//admin/x", "/x/../admin", "/x/%2e%2e/admin")]
+        refused = [self.request(path) for path in ("/admin", "/%61dmin", "//admin/x", "/x/../admin", "/x/%2e%2e/admin")]
         self.assertEqual(
             (refused, self.request("/", "other"), self.request("/admin", "app.example/x")),
             ([403] * 3 + [400] * 2, 404, 400),
         )
-        self.assertEqual([self.request(each) for each in ("/admin;x", "/;x/admin")], [400, 400])
+        self.assertEqual([self.request(path) for path in ("/admin;x", "/;x/admin")], [400, 400])
         self.assertEqual(self.request("/x;y")["path"], "/x;y")
         body = os.urandom(1000) * (LARGE // 1000)
         self.assertEqual(hashlib.sha256(self.request(body=body)).digest(), hashlib.sha256(body).digest())
@@ -252,17 +251,17 @@ class DriverTests(ProxyNode):
 
     def check_changes_under_load(self) -> None:
         """Change the table ten times while requests flow on persistent connections."""
-        done = threading.Event()
+        finished = threading.Event()
 
         def load() -> set[int]:
             connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)
-            found: set[int] = set()
-            while not (done.is_set() and found):
+            statuses: set[int] = set()
+            while not (finished.is_set() and statuses):
                 connection.request("POST", "/", b"x", {"Host": "app.example"})
                 answer = connection.getresponse()
-                found.add(answer.status if answer.read() == b"x" else 0)
+                statuses.add(answer.status if answer.read() == b"x" else 0)
             connection.close()
-            return found
+            return statuses
 
         self.operate_proxy("set", table=self.table(self.a))
         with ThreadPoolExecutor() as threads:
@@ -272,8 +271,8 @@ class DriverTests(ProxyNode):
                     self.operate_proxy("set", table=self.table(getattr(self, name)))
                     self.assertEqual(self.request()["name"], name)
             finally:
-                done.set()
-            self.assertEqual([each.result() for each in loads], [{200}, {200}])
+                finished.set()
+            self.assertEqual([future.result() for future in loads], [{200}, {200}])
 
     def descendant_pids(self, pid: int = 0) -> list[int]:
         pid = pid or self.node.pid
@@ -281,7 +280,7 @@ class DriverTests(ProxyNode):
             children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
         except (FileNotFoundError, ProcessLookupError):  # a worker from before a reload has ended just now
             return []
-        return [each for child in children for each in (child, *self.descendant_pids(child))]
+        return [descendant for child in children for descendant in (child, *self.descendant_pids(child))]
 
     def check_supervision(self) -> None:
         """Check that the proxy program is restarted when it exits, and stops with the node."""
@@ -302,8 +301,8 @@ class OperatorTests(ProxyNode):
     def test_table_changes_survive_restart_and_reload(self):
         """The changes last until the table in the file itself changes."""
         node = self.prepare("builtin").start()
-        said = CliRunner().invoke(cli, ["proxy", "add", "--pool", "app", "--backend", self.b, "--url", node.tcp])
-        self.assertEqual(said.exit_code, 0, said.output)
+        result = CliRunner().invoke(cli, ["proxy", "add", "--pool", "app", "--backend", self.b, "--url", node.tcp])
+        self.assertEqual(result.exit_code, 0, result.output)
         self.assertEqual(self.operate_proxy("remove", pool="app", backend=self.a)["version"], 3)
         self.assertRegex(self.error_of("set", table="routes: [{pool: x}]"), "409 routes.0..pool: there is no pool 'x'")
         self.assertRegex(self.error_of("set", table={"pools": [{"nam": "x"}]}), "409 .*nam")
@@ -325,7 +324,7 @@ class OperatorTests(ProxyNode):
         node.write_config()
         operate(node, "node.reload", {})
         self.wait_for_responders("u")
-        newest = [(each["version"], each["what"]) for each in self.operate_proxy("versions")["versions"][:2]]
+        newest = [(entry["version"], entry["what"]) for entry in self.operate_proxy("versions")["versions"][:2]]
         self.assertEqual(newest, [(5, "read"), (4, "back to version 1")])
 
     def test_each_name_gets_its_certificate(self):
@@ -334,10 +333,10 @@ class OperatorTests(ProxyNode):
         named = self.folder / "named"
         named.mkdir()
         (named / "broken.crt").write_text("no"), (named / "broken.key").write_text("no")
-        for made, ending in zip(
+        for path, ending in zip(
             make_certificate(str(named), "*.b.example", "shop.example"), ("crt", "key"), strict=True
         ):
-            os.rename(made, named / f"b.{ending}")
+            os.rename(path, named / f"b.{ending}")
         hook = (
             "import os, sys; from relay.bench.certificates import make_certificate as m; to = sys.argv[1]; "
             "os.mkdir(to); [*map(os.rename, m(to, sys.argv[2]), (to + '/fullchain.pem', to + '/privkey.pem'))]"
@@ -348,8 +347,9 @@ class OperatorTests(ProxyNode):
         node.config["proxy"]["acme"] = {"webroot": str(self.folder), "command": command}
         node.start().wait_until(lambda: "has run for app.example" in node.log)
         context = ssl.create_default_context()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        for host, wanted in (
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        for host, expected in (
             ("x.b.example", "*.b.example"),
             ("x.y.b.example", "default.example"),
             ("APP.example", "app.example"),
@@ -357,9 +357,9 @@ class OperatorTests(ProxyNode):
             with context.wrap_socket(
                 socket.create_connection(("127.0.0.1", self.port), WAIT_S), server_hostname=host
             ) as connection:
-                got = x509.load_der_x509_certificate(connection.getpeercert(True) or b"")
-                names = got.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-                self.assertEqual(names.get_values_for_type(x509.DNSName)[0], wanted)
+                served = x509.load_der_x509_certificate(connection.getpeercert(True) or b"")
+                names = served.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+                self.assertEqual(names.get_values_for_type(x509.DNSName)[0], expected)
                 connection.sendall(b"PROPFIND / HTTP/1.1\r\nHost: app.example\r\n\r\n")
                 self.assertIn(b" 501 Unsupported method ('PROPFIND')", connection.recv(1000))
         self.assertEqual((node.log.count("broken.crt"), (named / "shop.example").exists()), (1, False))

@@ -36,8 +36,10 @@ class IncludedTests(TestCase):
 
         require("nginx")
         clock: Any = reactor
-        folder, port = Path(self.enterContext(tempfile.TemporaryDirectory())), free_port()
-        file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        port = free_port()
+        file = folder / "nginx-table.conf"
+        arguments = ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
         (folder / "nginx.conf").write_text(MAIN)
         file.write_text("")
         nginx = self.enterContext(subprocess.Popen([str(find_executable("nginx")), *arguments]))  # noqa: ASYNC220 - it is brief
@@ -53,7 +55,9 @@ class IncludedTests(TestCase):
         driver.start()
         await driver.settled()
         good = file.read_text()
-        self.assertEqual((driver.error, "server_name a.example;" in good, "default_server" in good), ("", True, False))
+        self.assertEqual(driver.error, "")
+        self.assertIn("server_name a.example;", good)
+        self.assertNotIn("default_server", good)
         proxy.options = Options(driver="nginx", outside=msgspec.structs.replace(outside, directives=("nonsense;",)))
         proxy.use(proxy.table)
         await driver.settled()

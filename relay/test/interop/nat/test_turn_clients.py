@@ -58,7 +58,9 @@ class ForeignClients(SynchronousTestCase):
         folder = self.stack.enter_context(tempfile.TemporaryDirectory())
         self.certificate, key = make_certificate(folder)
         tls = {"certificate": self.certificate, "key": key}
-        self.udp, self.tcp, self.tls = free_port(), free_port(), free_port()
+        self.udp = free_port()
+        self.tcp = free_port()
+        self.tls = free_port()
         turn = {"addresses": [HOST], "allow": [HOST], "secret": SECRET}
         self.node = NodeProcess({"auth": {"allow_anonymous": True}, "direct": {"turn": turn}})
         port = f"udp:{HOST}:{self.udp}"
@@ -76,25 +78,26 @@ class ForeignClients(SynchronousTestCase):
         asyncio.run(asyncio.wait_for(self.check_relaying(), WAIT_S))
 
     async def check_relaying(self) -> None:
-        options, at = ClientOptions(tls=TlsFiles(ca=self.certificate), connect_timeout_s=WAIT_S), f"{HOST}:{self.udp}"
+        options = ClientOptions(tls=TlsFiles(ca=self.certificate), connect_timeout_s=WAIT_S)
+        at = f"{HOST}:{self.udp}"
         urls = [f"udp://{at}", f"kcp://{at}?key=a pass phrase for the test", f"quic://{at}"]
         clients = [await connect(url, user="ann", options=options) for url in urls]
-        given = (await clients[0].pull("$turn.credentials")).value
+        login = (await clients[0].pull("$turn.credentials")).value
         ways = [
             f"turn::{self.udp}?transport=udp",
             f"turn::{self.tcp}?transport=tcp",
             f"turns::{self.tls}?transport=tcp",
         ]
-        self.assertEqual(given["urls"], ways)
+        self.assertEqual(login["urls"], ways)
         peer, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: Echo(True), (HOST, 0))
         trust = ssl.create_default_context(cafile=self.certificate)
         for port, over, secure in ((self.udp, "udp", None), (self.tcp, "tcp", None), (self.tls, "tcp", trust)):
-            relayed, heard = await aioice_turn.create_turn_endpoint(
-                lambda: Echo(False), (HOST, port), given["username"], given["credential"], ssl=secure, transport=over
+            relayed, receiver = await aioice_turn.create_turn_endpoint(
+                lambda: Echo(False), (HOST, port), login["username"], login["credential"], ssl=secure, transport=over
             )
             for size in (1, 2, 3, 1200, 9000):
                 relayed.sendto(b"x" * size, peer.get_extra_info("sockname"))
-                self.assertEqual(await heard.received.get(), b"x" * size)
+                self.assertEqual(await receiver.received.get(), b"x" * size)
             for client in clients:
                 self.assertTrue((await client.online("ann")).online)
             relayed.close()
@@ -114,7 +117,8 @@ class ForeignClients(SynchronousTestCase):
         proof = credentials(SECRET.encode(), "default", "bob", 2**32)
         commands.append([SYSTEM_PYTHON, str(NICE), HOST, str(self.udp), *proof])
         running = [
-            subprocess.Popen(each, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) for each in commands
+            subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+            for command in commands
         ]
         for process in running:
             self.stack.enter_context(process)
@@ -122,7 +126,8 @@ class ForeignClients(SynchronousTestCase):
         *outputs, agents = [process.communicate(timeout=WAIT_S)[0] for process in running]
         for output in outputs:
             sent, received = re.findall(r"tot_send_msgs=(\d+), tot_recv_msgs=(\d+)", output)[-1]
-            self.assertEqual((received, int(sent) >= 10), (sent, True), output)
+            self.assertEqual(received, sent, output)
+            self.assertEqual(int(sent) >= 10, True, output)
         self.assertEqual(sorted(agents.splitlines()), ["0 got from 1", "1 got from 0"])
 
     def check_garbage_closes_connection(self) -> None:
@@ -145,19 +150,19 @@ class Descriptors(SynchronousTestCase):
 
         async def allocate_all() -> None:
             async with await connect(node.tcp, user="ann") as client:
-                given = (await client.pull("$turn.credentials")).value
+                login = (await client.pull("$turn.credentials")).value
             allocate = partial(
                 aioice_turn.create_turn_endpoint,
                 lambda: Echo(False),
                 (HOST, port),
-                given["username"],
-                given["credential"],
+                login["username"],
+                login["credential"],
             )
-            made = [(await allocate())[0] for _ in range(50)]
+            allocations = [(await allocate())[0] for _ in range(50)]
             with self.assertRaises(TransactionFailed) as refused:
                 await allocate()
             self.assertIn("508", str(refused.exception))
-            self.assertEqual(node.metrics()["relay_turn_allocations"], len(made))
+            self.assertEqual(node.metrics()["relay_turn_allocations"], len(allocations))
 
         asyncio.run(asyncio.wait_for(allocate_all(), WAIT_S))
         self.assertIn("direct.turn.allocations_max is 50 instead of 10000", node.log)
@@ -166,6 +171,6 @@ class Descriptors(SynchronousTestCase):
 class Benchmark(SynchronousTestCase):
     def test_benchmark_runs(self):
         command = [str(Path(sys.executable).with_name("relay")), "bench", "turn", "--seconds=1", "--connections=20"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)
-        self.assertEqual((done.returncode, done.stderr), (0, ""))
-        self.assertIn("relay: memory per allocation", done.stdout)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)
+        self.assertEqual((result.returncode, result.stderr), (0, ""))
+        self.assertIn("relay: memory per allocation", result.stdout)

@@ -78,16 +78,20 @@ class KafkaOutside(Outside):
 
     def make(self, *topics: str, read: bool = True, config: dict[str, str] | None = None) -> None:
         admin = self._kafka.admin.AdminClient(self.settings)
-        new = [self._kafka.admin.NewTopic(each, 3, config=config or {}) for each in topics]
-        made = admin.create_topics(new, request_timeout=WAIT_S)
-        for each in made.values():
-            each.result()
+        new = [self._kafka.admin.NewTopic(topic, 3, config=config or {}) for topic in topics]
+        futures = admin.create_topics(new, request_timeout=WAIT_S)
+        for future in futures.values():
+            future.result()
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         errors: list[object] = []
-        for each in messages:
+        for message in messages:
             self._producer.produce(
-                topic, each.value, each.key or None, headers=each.headers, on_delivery=lambda e, _: errors.append(e)
+                topic,
+                message.value,
+                message.key or None,
+                headers=message.headers,
+                on_delivery=lambda e, _: errors.append(e),
             )
         if self._producer.flush(2 * WAIT_S) or any(errors):
             raise Away(errors)
@@ -98,20 +102,24 @@ class KafkaOutside(Outside):
             consumer = self._consumers[topic] = self._kafka.Consumer(self.settings | own)
             consumer.assign([self._kafka.TopicPartition(topic, at, self._kafka.OFFSET_BEGINNING) for at in range(3)])
         return [
-            Sent(each.value() or b"", (each.key() or b"").decode(), {k: v.decode() for k, v in each.headers() or ()})
-            for each in self._consumers[topic].consume(10_000, 0.05)
-            if each.error() is None
+            Sent(
+                message.value() or b"",
+                (message.key() or b"").decode(),
+                {k: v.decode() for k, v in message.headers() or ()},
+            )
+            for message in self._consumers[topic].consume(10_000, 0.05)
+            if message.error() is None
         ]
 
     def committed(self, group: str, topic: str) -> list[int]:
         """Return a consumer group's offset in each partition. It is negative where the group has none."""
         with contextlib.closing(self._kafka.Consumer(self.settings | {"group.id": group})) as consumer:
             partitions = [self._kafka.TopicPartition(topic, at) for at in range(3)]
-            return [each.offset for each in consumer.committed(partitions, WAIT_S)]
+            return [partition.offset for partition in consumer.committed(partitions, WAIT_S)]
 
     def close(self) -> None:
-        for each in self._consumers.values():
-            each.close()
+        for consumer in self._consumers.values():
+            consumer.close()
         self._producer.purge()
 
 
@@ -148,16 +156,16 @@ class NatsOutside(Outside):
 
     def make(self, *topics: str, read: bool = True) -> None:
         async def work(streams: Any) -> None:
-            for each in topics:
-                await streams.add_stream(name=each.replace(".", "-").replace("*", "x"), subjects=[each])
+            for topic in topics:
+                await streams.add_stream(name=topic.replace(".", "-").replace("*", "x"), subjects=[topic])
 
         self.run(work)
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         async def work(streams: Any) -> None:
-            for each in messages:
-                headers = each.headers | ({"relay-key": each.key} if each.key else {})
-                await streams.publish(topic, each.value, headers=headers or None)
+            for message in messages:
+                headers = message.headers | ({"relay-key": message.key} if message.key else {})
+                await streams.publish(topic, message.value, headers=headers or None)
 
         self.run(work)
 
@@ -165,8 +173,11 @@ class NatsOutside(Outside):
         async def work(streams: Any) -> list[Sent]:
             name = topic.replace(".", "-")
             last = (await streams.stream_info(name)).state.last_seq
-            found = [await streams.get_msg(name, at) for at in range(len(self._taken[topic]) + 1, last + 1)]
-            return [Sent(each.data or b"", (each.headers or {}).get("relay-key", ""), each.headers) for each in found]
+            messages = [await streams.get_msg(name, at) for at in range(len(self._taken[topic]) + 1, last + 1)]
+            return [
+                Sent(message.data or b"", (message.headers or {}).get("relay-key", ""), message.headers)
+                for message in messages
+            ]
 
         return self.run(work)
 
@@ -187,26 +198,26 @@ class RabbitOutside(Outside):
 
     def make(self, *topics: str, read: bool = True) -> None:
         with self.channel() as channel:
-            for each in topics:
-                channel.queue_declare(each, durable=True)
+            for topic in topics:
+                channel.queue_declare(topic, durable=True)
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         import pika
 
         with self.channel() as channel:
             channel.confirm_delivery()
-            for each in messages:
-                headers = each.headers | ({"relay-key": each.key} if each.key else {})
-                properties = pika.BasicProperties(headers=headers, delivery_mode=2, message_id=each.id or None)
-                channel.basic_publish("", topic, each.value, properties, mandatory=True)
+            for message in messages:
+                headers = message.headers | ({"relay-key": message.key} if message.key else {})
+                properties = pika.BasicProperties(headers=headers, delivery_mode=2, message_id=message.id or None)
+                channel.basic_publish("", topic, message.value, properties, mandatory=True)
 
     def _take(self, topic: str) -> list[Sent]:
-        found = self._taken[topic]  # record each one at once, in case the connection breaks after its ack
+        messages = self._taken[topic]  # record each one at once, in case the connection breaks after its ack
         with self.channel() as channel:
             for method, properties, body in channel.consume(topic, inactivity_timeout=0.05):
                 if method is None:
                     break
-                found.append(Sent(body, properties.headers.get("relay-key", ""), properties.headers))
+                messages.append(Sent(body, properties.headers.get("relay-key", ""), properties.headers))
                 channel.basic_ack(method.delivery_tag)
         return []
 
@@ -246,7 +257,7 @@ class MosquittoOutside(Outside):
             self._readers.append(client)
             client.on_message = on_message
             client.on_subscribe = lambda *answer: answers.append(answer)
-            client.on_connect = lambda *answer: client.subscribe([(each, 1) for each in topics])
+            client.on_connect = lambda *answer: client.subscribe([(topic, 1) for topic in topics])
             self._loop_until(client, lambda: answers)
             client.reconnect_delay_set(0.1, 0.2)
             client.loop_start()
@@ -255,10 +266,10 @@ class MosquittoOutside(Outside):
         client = self._client("")
         try:
             self._loop_until(client, client.is_connected)
-            for each in messages:
-                pairs = [*each.headers.items(), *([("relay-id", each.id)] if each.id else ())]
+            for message in messages:
+                pairs = [*message.headers.items(), *([("relay-id", message.id)] if message.id else ())]
                 properties = _properties(3, UserProperty=pairs) if pairs else None
-                self._loop_until(client, client.publish(topic, each.value, 1, properties=properties).is_published)
+                self._loop_until(client, client.publish(topic, message.value, 1, properties=properties).is_published)
         except RuntimeError as error:
             raise Away(repr(error)) from error
         finally:
@@ -268,9 +279,9 @@ class MosquittoOutside(Outside):
         return list(self._taken[topic])
 
     def close(self) -> None:
-        for each in self._readers:
-            each.disconnect()
-            each.loop_stop()
+        for reader in self._readers:
+            reader.disconnect()
+            reader.loop_stop()
 
 
 def _properties(packet: int, **values: object) -> Any:

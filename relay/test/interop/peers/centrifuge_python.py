@@ -46,9 +46,9 @@ class Recorder(SubscriptionEventHandler):  # type: ignore[misc]  # it has no typ
             self.resubscribing.set()
 
 
-def assert_equal(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise AssertionError(f"{what}: {found!r}, expected {wanted!r}")
+def assert_equal(actual: object, expected: object, what: str) -> None:
+    if actual != expected:
+        raise AssertionError(f"{what}: {actual!r}, expected {expected!r}")
 
 
 async def scenario(form: str) -> None:
@@ -79,14 +79,14 @@ async def scenario(form: str) -> None:
     print(f"{form}: recovery")
 
     history = await client.history(channel, limit=2)
-    assert_equal([history.offset, [each.offset for each in history.publications]], [3, [1, 2]], "history")
+    assert_equal([history.offset, [publication.offset for publication in history.publications]], [3, [1, 2]], "history")
     clients = (await client.presence(channel)).clients
-    assert_equal([each.user for each in clients.values()], ["joe"], "presence")
+    assert_equal([info.user for info in clients.values()], ["joe"], "presence")
     stats = await client.presence_stats(channel)
     assert_equal([stats.num_clients, stats.num_users], [1, 1], "presence_stats")
     await native.register(f"double.{form}", lambda call: call.value * 2)
-    found = (await client.rpc(f"double:{form}", body(21))).data
-    assert_equal(json.loads(found) if protobuf else found, 42, "rpc")
+    result = (await client.rpc(f"double:{form}", body(21))).data
+    assert_equal(json.loads(result) if protobuf else result, 42, "rpc")
     try:
         await client.rpc("nobody", body(None))
     except CentrifugeError as error:

@@ -90,8 +90,8 @@ class PlainFactory(ProtocolDetectorFactory):
         if not self.admits(host):
             return None
         self.listener_context.arrive(host)
-        made: Any = self.kind(self.listener_context, host)
-        return made  # type: ignore[no-any-return]  # Twisted's Protocol provides it
+        protocol: Any = self.kind(self.listener_context, host)
+        return protocol  # type: ignore[no-any-return]  # Twisted's Protocol provides it
 
 
 class LossySocket(DatagramSocket):
@@ -101,7 +101,7 @@ class LossySocket(DatagramSocket):
 
     def send(self, datagrams: Sequence[bytes], place: Address) -> None:
         if self.loss:
-            datagrams = [each for each in datagrams if random.randrange(100) >= self.loss]
+            datagrams = [datagram for datagram in datagrams if random.randrange(100) >= self.loss]
         super().send(datagrams, place)
 
 
@@ -140,8 +140,8 @@ def main(arguments: list[str]) -> None:
 
     reactor: Any = installed
     ports = [
-        listen(reactor, msgspec.convert(each["settings"], Kcp), each.get("serve", "echo"), each.get("loss", 0))
-        for each in json.loads(arguments[0])
+        listen(reactor, msgspec.convert(spec["settings"], Kcp), spec.get("serve", "echo"), spec.get("loss", 0))
+        for spec in json.loads(arguments[0])
     ]
 
     class StopOnEof(Protocol):
@@ -190,7 +190,8 @@ class EchoLine:
 
     def flush(self) -> None:
         assert self.mux is not None
-        output, self.mux.output = self.mux.output, []
+        output = self.mux.output
+        self.mux.output = []
         if output:
             self.transport.write(b"".join(output))
 
@@ -203,8 +204,8 @@ class EchoLine:
                     self.echoes[sid] += piece
                     self.mux.consumed(sid, len(piece))
             self.flush()
-        if all(len(each) >= len(self.sent) for each in self.echoes.values()) and not self.done.done():
-            self.done.set_result(all(each == self.sent for each in self.echoes.values()))
+        if all(len(echo) >= len(self.sent) for echo in self.echoes.values()) and not self.done.done():
+            self.done.set_result(all(echo == self.sent for echo in self.echoes.values()))
 
     def reached(self) -> None:
         pass

@@ -25,15 +25,15 @@ def round_trip(port: str, version: str, qos: str) -> list[str]:
             line = listening.stdout.readline()
         for text in ("21", "22"):
             subprocess.run(["mosquitto_pub", *common, "-t", "home/hall/temp", "-m", text], check=True)
-        return [each for each in listening.stdout.read().splitlines() if each.startswith("home/")]
+        return [line for line in listening.stdout.read().splitlines() if line.startswith("home/")]
 
 
 def main() -> None:
     port = sys.argv[1]
     for version in VERSIONS:
         for qos in "012":
-            found = round_trip(port, version, qos)
-            assert found == ["home/hall/temp 21", "home/hall/temp 22"], (version, qos, found)
+            lines = round_trip(port, version, qos)
+            assert lines == ["home/hall/temp 21", "home/hall/temp 22"], (version, qos, lines)
             print(f"right: {version}, QoS {qos}")
     command = ["mosquitto_sub", "-h", "127.0.0.1", "-p", port, "-t", "$SYS/broker/uptime", "-C", "1", "-W", TIMEOUT_S]
     uptime = subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -88,16 +88,16 @@ class Paho:
 
     def publish(self, topic: str, payload: bytes, qos: int = 0, retain: bool = False, **more: Any) -> None:
         """Publish, and wait for the acknowledgement. ``more`` holds MQTT 5 properties."""
-        given = properties(PacketTypes.PUBLISH, **more) if more else None
-        self.client.publish(topic, payload, qos, retain, given).wait_for_publish(TIMEOUT_S)
+        publish_properties = properties(PacketTypes.PUBLISH, **more) if more else None
+        self.client.publish(topic, payload, qos, retain, publish_properties).wait_for_publish(TIMEOUT_S)
 
     def receive(self, count: int) -> list[MQTTMessage]:
         """Return ``count`` messages, and check that no more arrive."""
-        found = [self.inbox.get(timeout=TIMEOUT_S) for _ in range(count)]
+        messages = [self.inbox.get(timeout=TIMEOUT_S) for _ in range(count)]
         try:
             more = self.inbox.get(timeout=QUIET_S)
         except queue.Empty:
-            return found
+            return messages
         raise AssertionError(f"one too many: {more.topic} {more.payload!r}")
 
     def close(self) -> None:
@@ -112,34 +112,38 @@ class Paho:
 
 
 def properties(kind: int, **values: Any) -> Properties:
-    found = Properties(kind)
+    result = Properties(kind)
     for name, value in values.items():
-        setattr(found, name, value)
-    return found
+        setattr(result, name, value)
+    return result
 
 
 def each_qos(address: str, version: int) -> None:
     """Three messages with each QoS, by wildcard."""
-    one, two = Paho("one", address, version), Paho("two", address, version)
+    one = Paho("one", address, version)
+    two = Paho("two", address, version)
     for qos in (0, 1, 2):
         one.subscribe(f"paho/{qos}/#", qos)
         for number in range(3):
             two.publish(f"paho/{qos}/x", b"%d" % number, qos)
-        found = one.receive(3)
-        assert [(each.payload, each.qos) for each in found] == [(b"0", qos), (b"1", qos), (b"2", qos)], found
+        messages = one.receive(3)
+        assert [(message.payload, message.qos) for message in messages] == [(b"0", qos), (b"1", qos), (b"2", qos)], (
+            messages
+        )
     one.close()
     two.close()
 
 
 def burst(address: str, version: int) -> None:
     """No message of a burst is lost or duplicated."""
-    one, two = Paho("one", address, version), Paho("two", address, version)
+    one = Paho("one", address, version)
+    two = Paho("two", address, version)
     one.subscribe("paho/burst", 2)
     for number in range(BURST):
         two.client.publish("paho/burst", b"%d" % number, 1 + number % 2)
-    found = [int(each.payload) for each in one.receive(BURST)]
-    assert sorted(found) == list(range(BURST))
-    assert [each for each in found if each % 2] == list(range(1, BURST, 2))
+    numbers = [int(message.payload) for message in one.receive(BURST)]
+    assert sorted(numbers) == list(range(BURST))
+    assert [number for number in numbers if number % 2] == list(range(1, BURST, 2))
     one.close()
     two.close()
 
@@ -155,8 +159,10 @@ def native(address: str, version: int) -> None:
             event = await asyncio.wait_for(anext(events), TIMEOUT_S)
             assert (event.name, event.value) == ("paho.native.a%2Eb", {"t": 21}), event
             await client.publish("paho.native.x", {"on": True})
-            _, got = await asyncio.to_thread(mqtt.receive, 2)
-            assert (got.topic, got.payload, got.qos) == ("paho/native/x", b'{"on":true}', 1), got.payload
+            _, message = await asyncio.to_thread(mqtt.receive, 2)
+            assert (message.topic, message.payload, message.qos) == ("paho/native/x", b'{"on":true}', 1), (
+                message.payload
+            )
             await asyncio.to_thread(mqtt.close)
 
     asyncio.run(run())
@@ -174,20 +180,21 @@ def session(address: str, version: int) -> None:
     two.publish("paho/later", b"2", 2)
     one = Paho("lasting", address, version, clean=False)
     assert one.session_present
-    assert [each.payload for each in one.receive(2)] == [b"1", b"2"]
+    assert [message.payload for message in one.receive(2)] == [b"1", b"2"]
     one.close()
     two.close()
 
 
 def retained(address: str, version: int) -> None:
     """A new subscriber gets the retained message, and an empty message clears it."""
-    one, two = Paho("one", address, version), Paho("two", address, version)
+    one = Paho("one", address, version)
+    two = Paho("two", address, version)
     two.publish("paho/last/x", b"1", 1, retain=True)
     two.publish("paho/last/x", b"2", 1, retain=True)
     one.subscribe("paho/last/#", 1)
-    assert [(each.payload, each.retain) for each in one.receive(1)] == [(b"2", True)]
+    assert [(message.payload, message.retain) for message in one.receive(1)] == [(b"2", True)]
     two.publish("paho/last/x", b"", 1, retain=True)
-    assert [(each.payload, each.retain) for each in one.receive(1)] == [(b"", False)]
+    assert [(message.payload, message.retain) for message in one.receive(1)] == [(b"", False)]
     two.subscribe("paho/last/x", 1)
     two.receive(0)
     one.close()
@@ -198,14 +205,14 @@ def shared(address: str, version: int) -> None:
     """Two members of a shared subscription split the messages."""
     workers = [Paho("one", address, version), Paho("two", address, version)]
     three = Paho("three", address, version)
-    for each in workers:
-        each.subscribe("$share/paho/paho/jobs/#", 1)
+    for client in workers:
+        client.subscribe("$share/paho/paho/jobs/#", 1)
     for number in range(6):
         three.publish("paho/jobs/x", b"%d" % number, 1)
-    found = sorted(each.payload for worker in workers for each in worker.receive(3))
-    assert found == [b"%d" % number for number in range(6)], found
-    for each in (*workers, three):
-        each.close()
+    payloads = sorted(message.payload for worker in workers for message in worker.receive(3))
+    assert payloads == [b"%d" % number for number in range(6)], payloads
+    for client in (*workers, three):
+        client.close()
 
 
 def will(address: str, version: int) -> None:
@@ -214,7 +221,7 @@ def will(address: str, version: int) -> None:
     two.subscribe("paho/gone", 1)
     one = Paho("one", address, version, will=("paho/gone", b"bye", 1))
     one.break_connection()
-    assert [each.payload for each in two.receive(1)] == [b"bye"]
+    assert [message.payload for message in two.receive(1)] == [b"bye"]
     two.close()
 
 
@@ -227,7 +234,8 @@ def request_and_response(address: str, version: int) -> None:
     """Properties of MQTT 5 arrive as they were sent."""
     if version != MQTTv5:
         return
-    one, two = Paho("one", address, version), Paho("two", address, version)
+    one = Paho("one", address, version)
+    two = Paho("two", address, version)
     one.subscribe("paho/ask")
     two.publish(
         "paho/ask",
@@ -239,11 +247,11 @@ def request_and_response(address: str, version: int) -> None:
         ContentType="text/plain",
         MessageExpiryInterval=30,
     )
-    (got,) = one.receive(1)
-    found = got.properties
-    assert found is not None
-    assert (found.ResponseTopic, found.CorrelationData) == ("paho/answer", b"\x00\x01")  # type: ignore[attr-defined]  # dynamic
-    assert (found.UserProperty, found.ContentType) == ([("a", "b")], "text/plain")  # type: ignore[attr-defined]  # dynamic
+    (message,) = one.receive(1)
+    received = message.properties
+    assert received is not None
+    assert (received.ResponseTopic, received.CorrelationData) == ("paho/answer", b"\x00\x01")  # type: ignore[attr-defined]  # dynamic
+    assert (received.UserProperty, received.ContentType) == ([("a", "b")], "text/plain")  # type: ignore[attr-defined]  # dynamic
     one.close()
     two.close()
 

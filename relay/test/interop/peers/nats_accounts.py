@@ -18,15 +18,17 @@ def new_keys(prefix=nkeys.PREFIX_BYTE_USER):
 
 def operator_settings(credentials: Path) -> str:
     """Write a user's credentials file, and return the settings of a server that trusts the user's operator."""
-    operator, user = new_keys(nkeys.PREFIX_BYTE_OPERATOR), new_keys()
-    account, system = new_keys(nkeys.PREFIX_BYTE_ACCOUNT), new_keys(nkeys.PREFIX_BYTE_ACCOUNT)
+    operator = new_keys(nkeys.PREFIX_BYTE_OPERATOR)
+    user = new_keys()
+    account = new_keys(nkeys.PREFIX_BYTE_ACCOUNT)
+    system = new_keys(nkeys.PREFIX_BYTE_ACCOUNT)
     unlimited = {"subs": -1, "data": -1, "payload": -1}
     limits = unlimited | {"conn": -1, "wildcards": True}
     credentials.write_text(
         f"-----BEGIN NATS USER JWT-----\n{_jwt(account, user, 'user', **unlimited)}\n------END NATS USER JWT------\n\n"
         f"-----BEGIN USER NKEY SEED-----\n{user.seed.decode()}\n------END USER NKEY SEED------\n"
     )
-    accounts = {each.public_key.decode(): _jwt(operator, each, "account", limits=limits) for each in (account, system)}
+    accounts = {keys.public_key.decode(): _jwt(operator, keys, "account", limits=limits) for keys in (account, system)}
     return f"""operator: "{_jwt(operator, operator, "operator")}"
         system_account: {system.public_key.decode()}
         resolver: MEMORY
@@ -41,7 +43,7 @@ def _jwt(issuer, subject, kind, **more):
         "name": kind,
         "nats": {"type": kind, "version": 2, **more},
     }
-    signed = b".".join(_base64(json.dumps(each).encode()) for each in ({"typ": "JWT", "alg": "ed25519-nkey"}, claims))
+    signed = b".".join(_base64(json.dumps(part).encode()) for part in ({"typ": "JWT", "alg": "ed25519-nkey"}, claims))
     return (signed + b"." + _base64(issuer.sign(signed))).decode()
 
 

@@ -61,7 +61,8 @@ class Flow(Counted):
             size = max(0, size - missing)
             if len(self.head) < 16:
                 return
-            self.to_send, self.to_receive = int.from_bytes(self.head[:8]), int.from_bytes(self.head[8:])
+            self.to_send = int.from_bytes(self.head[:8])
+            self.to_receive = int.from_bytes(self.head[8:])
         self.to_receive -= size
         if self.to_receive <= 0:
             self.resumeProducing()
@@ -140,10 +141,10 @@ def main() -> int:
     reactor: Any = installed
     folder = sys.argv[1]
     make_certificate(folder)
-    wanted = json.loads(sys.argv[2])
+    specs = json.loads(sys.argv[2])
     ports = [
-        listen(reactor, folder, each["serve"], msgspec.convert(each.get("settings", {}), Quic)).getHost().port
-        for each in wanted
+        listen(reactor, folder, spec["serve"], msgspec.convert(spec.get("settings", {}), Quic)).getHost().port
+        for spec in specs
     ]
 
     class StopOnEof(Protocol):

@@ -76,17 +76,17 @@ async def check_resume(url: str, publisher: Any, topic: str) -> None:
     session = ResumingSession()
     await ApplicationRunner(url, "realm1").run(lambda _: session, start_reactor=False, auto_reconnect=True)
     await until_twisted(reactor, lambda: session.resumed)
-    got: list[int] = []
-    await session.subscribe(got.append, topic)
+    received: list[int] = []
+    await session.subscribe(received.append, topic)
     acknowledged = PublishOptions(acknowledge=True)
     await publisher.publish(topic, 1, options=acknowledged)
-    await until_twisted(reactor, lambda: got)
+    await until_twisted(reactor, lambda: received)
     session._transport.transport.abortConnection()
     await publisher.publish(topic, 2, options=acknowledged)
-    await until_twisted(reactor, lambda: 2 in got)
+    await until_twisted(reactor, lambda: 2 in received)
     assert_equal(session.resumed, [False, True], "resumed")
     await publisher.publish(topic, 3, options=acknowledged)
-    await until_twisted(reactor, lambda: 3 in got)
+    await until_twisted(reactor, lambda: 3 in received)
     session.leave()
 
 
@@ -104,24 +104,24 @@ class ReversingCodec:
 async def open_session(url: str, serializer: str, ticket: str = "", realm: str = "realm1") -> Any:
     """Return a new session and its details."""
     extra: dict[str, Any] = {"joined": Deferred(), "ticket": ticket}
-    wanted = [SERIALIZERS[serializer]()] if serializer else None
-    runner = ApplicationRunner(url, realm, extra, serializers=wanted)
+    serializers = [SERIALIZERS[serializer]()] if serializer else None
+    runner = ApplicationRunner(url, realm, extra, serializers=serializers)
     await runner.run(Session, start_reactor=False)
     return await extra["joined"]
 
 
-def assert_equal(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise AssertionError(f"{what}: {found!r}, expected {wanted!r}")
+def assert_equal(actual: object, expected: object, what: str) -> None:
+    if actual != expected:
+        raise AssertionError(f"{what}: {actual!r}, expected {expected!r}")
 
 
 async def failure(promise: Any) -> ApplicationError:
     """Return the error that ``promise`` must fail with."""
     try:
-        found = await promise
+        result = await promise
     except ApplicationError as error:
         return error
-    raise AssertionError(f"no error, but {found!r}")
+    raise AssertionError(f"no error, but {result!r}")
 
 
 async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
@@ -130,9 +130,9 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     two, details = await open_session(url, serializer)
     native = await connect(reactor, native_url, user="ann")
     assert_equal(details.realm, "realm1", "realm")
-    got: list[Any] = []
+    received: list[Any] = []
     native_events: list[Any] = []
-    await one.subscribe(lambda *args, **kwargs: got.append((args, kwargs)), f"{prefix}.py")
+    await one.subscribe(lambda *args, **kwargs: received.append((args, kwargs)), f"{prefix}.py")
     await native.subscribe(f"{prefix}.py", lambda event: native_events.append(event.value))
     acknowledged = PublishOptions(acknowledge=True)
     publication = await two.publish(f"{prefix}.py", "é", b"\0\xff", a=3, options=acknowledged)
@@ -141,17 +141,17 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     await two.publish(f"{prefix}.py", 1, options=PublishOptions(acknowledge=True, exclude=[one._session_id]))
     await native.publish(f"{prefix}.py", {"from": "relay"})
     await native.publish(f"{prefix}.py", b"\1\xfe")
-    await until_twisted(reactor, lambda: len(got) == 4 and len(native_events) == 5)
-    assert_equal(got[0], (("é", b"\0\xff"), {"a": 3}), "event")
-    assert_equal(got[1:], [((b"\0\xff",), {}), (({"from": "relay"},), {}), ((b"\1\xfe",), {})], "events")
+    await until_twisted(reactor, lambda: len(received) == 4 and len(native_events) == 5)
+    assert_equal(received[0], (("é", b"\0\xff"), {"a": 3}), "event")
+    assert_equal(received[1:], [((b"\0\xff",), {}), (({"from": "relay"},), {}), ((b"\1\xfe",), {})], "events")
     assert_equal(native_events[1:], [b"\0\xff", 1, {"from": "relay"}, b"\1\xfe"], "events at relay's client")
 
     def fail() -> None:
         raise ApplicationError(f"{prefix}.no", "no", 1, k=2)
 
     def count(details: Any) -> int:
-        for each in (1, 2):
-            details.progress(each)
+        for step in (1, 2):
+            details.progress(step)
         return 3
 
     waits: list[Deferred[int]] = []
@@ -188,8 +188,8 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     one.set_payload_codec(ReversingCodec())
     two.set_payload_codec(ReversingCodec())
     await two.publish(f"{prefix}.py", "sealed", b=4, options=acknowledged)
-    await until_twisted(reactor, lambda: len(got) == 5)
-    assert_equal(got[4], (("sealed",), {"b": 4}), "sealed event")
+    await until_twisted(reactor, lambda: len(received) == 5)
+    assert_equal(received[4], (("sealed",), {"b": 4}), "sealed event")
     assert_equal(await two.call(f"{prefix}.add", 2, 4), 6, "sealed call")
     error = await failure(two.call(f"{prefix}.fail"))
     assert_equal((error.error, error.args, error.kwargs), (f"{prefix}.no", ("no", 1), {"k": 2}), "sealed error")
@@ -197,9 +197,9 @@ async def scenario(url: str, native_url: str, ticket: str, prefix: str) -> None:
     if url.startswith("ws:") and not serializer:
         await check_resume(url, (await open_session(url, ""))[0], f"{prefix}.back")
 
-    known, details = await open_session(url, serializer, ticket)
+    joe, details = await open_session(url, serializer, ticket)
     assert_equal((details.authid, details.authmethod), ("joe", "ticket"), "ticket")
-    known.leave()
+    joe.leave()
     assert_equal(
         (await failure(open_session(url, serializer, "no"))).error, "wamp.error.authentication_failed", "wrong ticket"
     )

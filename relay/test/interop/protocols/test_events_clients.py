@@ -32,9 +32,9 @@ CONFIG = {
 @functools.cache
 def node() -> NodeProcess:
     """Return the node that the tests share."""
-    found = NodeProcess(CONFIG)
-    atexit.register(found.close)
-    return found.start()
+    server = NodeProcess(CONFIG)
+    atexit.register(server.close)
+    return server.start()
 
 
 class Clients(SynchronousTestCase):
@@ -42,17 +42,17 @@ class Clients(SynchronousTestCase):
         curl = require("curl")
         page = node().page
         command = [curl, "-sN", "--max-time", "20", f"{page}events?channel=lobby"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as heard:
-            assert heard.stdout is not None
-            self.assertEqual(heard.stdout.readline(), ":\n")
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            self.assertEqual(process.stdout.readline(), ":\n")
             urllib.request.urlopen(f"{page}api/v1/publish/lobby", b'{"text":"hi"}', 20).close()
-            self.assertEqual(heard.stdout.readline(), "\n")
-            self.assertEqual(heard.stdout.readline(), 'data: {"channel":"lobby","body":{"text":"hi"}}\n')
-            heard.terminate()
+            self.assertEqual(process.stdout.readline(), "\n")
+            self.assertEqual(process.stdout.readline(), 'data: {"channel":"lobby","body":{"text":"hi"}}\n')
+            process.terminate()
         urllib.request.urlopen(f"{page}api/v1/publish/kept.curl", b"1", 20).close()
         poll = f"{page}events?channel=kept.curl&format=poll&last=1"
-        done = subprocess.run([curl, "-s", poll], capture_output=True, timeout=20)
-        self.assertEqual([each["body"] for each in json.loads(done.stdout)["events"]], [1])
+        result = subprocess.run([curl, "-s", poll], capture_output=True, timeout=20)
+        self.assertEqual([event["body"] for event in json.loads(result.stdout)["events"]], [1])
 
     def test_event_source(self) -> None:
         """EventSource reconnects by itself, and misses nothing."""
@@ -60,5 +60,5 @@ class Clients(SynchronousTestCase):
         program = str(JS / "events_node.mjs")
         token = jwt.encode({"sub": "joe"}, SECRET, "HS256")
         command = ("node", program, str(npm.packages(npm.CENTRIFUGE)), node().page, token)
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
-        self.assertEqual(done.stdout.strip(), "ok", done.stdout + done.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
+        self.assertEqual(result.stdout.strip(), "ok", result.stdout + result.stderr)

@@ -91,7 +91,8 @@ class ProxyTests(SynchronousTestCase):
         self.assertIn(b" 401 ", self.send(port, head + b" " * 1000).recv(4096)[:20])
 
     def test_haproxy_configuration_works(self):
-        port, programs = free_port(), free_port()
+        port = free_port()
+        programs = free_port()
         ports = {
             "bind :80 ": f"bind 127.0.0.1:{port} ",
             "127.0.0.1:8080": f"127.0.0.1:{self.node.web}",

@@ -134,6 +134,6 @@ async def main(reactor):
 
 task.react(lambda reactor: Deferred.fromCoroutine(main(reactor)))
 """
-        with run.process([sys.executable, "-c", program]) as made:
-            assert made.stdout is not None
-            return made.stdout.read()
+        with run.process([sys.executable, "-c", program]) as process:
+            assert process.stdout is not None
+            return process.stdout.read()

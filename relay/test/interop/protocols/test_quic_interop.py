@@ -12,9 +12,9 @@ from relay.test.support.requirements import require
 class PeerTests(SynchronousTestCase):
     def test_quic_go_interoperates(self):
         require("go")
-        found = list(quic_go.outcomes(300_000))
-        self.assertEqual([(row.what, said) for row, said, right in found if not right], [])
-        self.assertEqual(len(found), len(quic_go.ROWS))
+        outcomes = list(quic_go.outcomes(300_000))
+        self.assertEqual([(row.what, summary) for row, summary, right in outcomes if not right], [])
+        self.assertEqual(len(outcomes), len(quic_go.ROWS))
 
 
 class SpoofedTests(SynchronousTestCase):

@@ -38,9 +38,9 @@ class Pair:
     ) -> None:
         self.random = random.Random(seed)
         self.weather = weather
-        made = cipher_of(cipher, KEY)
-        self.left = KcpSession(7, options, made, self.random.randbytes)
-        self.right = KcpSession(7, other or options, made, self.random.randbytes)
+        packet_cipher = cipher_of(cipher, KEY)
+        self.left = KcpSession(7, options, packet_cipher, self.random.randbytes)
+        self.right = KcpSession(7, other or options, packet_cipher, self.random.randbytes)
         self.now = 0
         self.datagrams = 0
         self.steady = False
@@ -61,7 +61,7 @@ class Pair:
 
     def _next(self) -> int:
         """Return the time of the next arrival or timer."""
-        due = [each for each in (self.left.next_timer(), self.right.next_timer()) if each is not None]
+        due = [due for due in (self.left.next_timer(), self.right.next_timer()) if due is not None]
         if self._way:
             due.append(self._way[0][0])
         return max(self.now + 1, min(due, default=0))
@@ -77,7 +77,8 @@ class Pair:
 
     def _send(self, receiver: KcpSession, datagram: bytes) -> None:
         self.datagrams += 1
-        chance, weather = self.random.random, self.weather
+        chance = self.random.random
+        weather = self.weather
         if chance() < weather.loss:
             return
         if chance() < weather.noise:

@@ -47,16 +47,16 @@ class Socket:
     def __init__(self, received: Callable[[bytes, Place], object]) -> None:
         self._received = received
         self._loop = asyncio.get_running_loop()
-        made = self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.setblocking(False)
+        sock = self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock.setblocking(False)
         try:
-            made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_BYTES)
+            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_BYTES)
         except OSError:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
-        made.bind(("127.0.0.1", 0))
-        self.port: int = made.getsockname()[1]
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+        sock.bind(("127.0.0.1", 0))
+        self.port: int = sock.getsockname()[1]
         self.unsent = 0
-        self._loop.add_reader(made, self._read)
+        self._loop.add_reader(sock, self._read)
 
     def _read(self) -> None:
         for _ in range(READS_MAX):
@@ -163,7 +163,8 @@ class BadDatagrams:
 
     def carry(self, flow: Flow, data: bytes, up: bool) -> None:
         """Forward a datagram, randomly dropping, duplicating or delaying it."""
-        loop, rng = asyncio.get_running_loop(), self.rng
+        loop = asyncio.get_running_loop()
+        rng = self.rng
         if loop.time() < flow.silent_until or rng.random() < LOSS:
             self.lost_bytes += len(data)
             return
@@ -183,7 +184,7 @@ class BadDatagrams:
 
     def _forget(self, now: float) -> None:
         """Expire idle flows. This runs each time the number of flows has doubled."""
-        for flow in [each for each in self._flows.values() if now - each.heard_at > FORGET_S]:
+        for flow in [flow for flow in self._flows.values() if now - flow.heard_at > FORGET_S]:
             del self._flows[flow.place]
             flow.close()
         self._forget_from = max(FORGET_FROM, 2 * len(self._flows))

@@ -109,10 +109,10 @@ def rules(kind: str, address: str) -> str:
 
 def _ip(space: str, *commands: str) -> None:
     """Run several ``ip`` commands in one process. Raise ``OSError`` on failure."""
-    told = ["ip", "-n", space, "-batch", "-"]
-    done = subprocess.run(told, input="\n".join(commands), capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise OSError(f"ip: {done.stderr.strip()}")
+    command = ["ip", "-n", space, "-batch", "-"]
+    result = subprocess.run(command, input="\n".join(commands), capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise OSError(f"ip: {result.stderr.strip()}")
 
 
 class Host:
@@ -163,7 +163,7 @@ class Lab:
         _ip(self.network.space(NODE), f"address add {SECOND}/24 dev eth0")
         _ip(switch, f"address add {ROUTER}/24 dev bridge")
         settings = ["ip_forward=1", "conf.all.send_redirects=0", "conf.bridge.send_redirects=0"]
-        run("ip", "netns", "exec", switch, "sysctl", "-qw", *(f"net.ipv4.{each}" for each in settings))
+        run("ip", "netns", "exec", switch, "sysctl", "-qw", *(f"net.ipv4.{setting}" for setting in settings))
 
     def start_node(self, stack: ExitStack, *listeners: dict[str, Any], **turn: Any) -> NodeProcess:
         """Start a node with TURN, STUN on two addresses and two ports, and extra ``listeners``. ``stack`` stops it."""
@@ -182,7 +182,8 @@ class Lab:
                 "direct": {"turn": {"addresses": [self.address], "allow": [f"{NETWORK}.0/24"], **turn}},
             }
         )
-        node.inside, node.socket = self.at_node, f"{folder}/socket"
+        node.inside = self.at_node
+        node.socket = f"{folder}/socket"
         stack.callback(node.close)
         return node.start()
 
@@ -195,7 +196,8 @@ class Lab:
         assert number > NODE and kind in KINDS
         network = self.network
         network.add(number)
-        nat, host = network.space(number), f"{network.space(number)}-host"
+        nat = network.space(number)
+        host = f"{network.space(number)}-host"
         run("ip", "netns", "add", host)
         self._homes[number] = host
         inside = f"192.168.{number}"
@@ -220,10 +222,10 @@ class Lab:
 
     def nft(self, number: int, text: str) -> None:
         """Add nftables rules to a home's NAT."""
-        told = ["ip", "netns", "exec", self.network.space(number), "nft", "-f", "-"]
-        done = subprocess.run(told, input=text, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise OSError(f"nft: {done.stderr.strip()}")
+        command = ["ip", "netns", "exec", self.network.space(number), "nft", "-f", "-"]
+        result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise OSError(f"nft: {result.stderr.strip()}")
 
     def at_node(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs ``argv`` in the node's namespace."""

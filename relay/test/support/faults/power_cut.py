@@ -110,7 +110,7 @@ def cut(log: Path, directory: Path, random: randomness.Random | None = None) -> 
     """
     report = Report()
     synced: dict[int, int] = {}
-    done: list[Change] = []
+    applied: list[Change] = []
     for change in changes(log):
         if change.op == "M":
             raise CannotFollow(change.name)
@@ -119,8 +119,8 @@ def cut(log: Path, directory: Path, random: randomness.Random | None = None) -> 
             synced[change.inode] = max(synced.get(change.inode, 0), change.offset)
         else:
             report.changes += 1
-            done.append(change)
-    lost = [change for change in done if not _covered(change, synced)]
+            applied.append(change)
+    lost = [change for change in applied if not _covered(change, synced)]
     for change in reversed(lost):
         report.lost += _take_back(change, log, directory)
     if random is not None:
@@ -157,18 +157,18 @@ def _take_back(change: Change, log: Path, directory: Path) -> bool:
             file.truncate(change.size)
         return True
     name = Path(change.name)
-    kept = log.with_name(f"{log.name}.{change.number}.kept")
+    saved_copy = log.with_name(f"{log.name}.{change.number}.kept")
     if change.op == "C":
         name.unlink(missing_ok=True)
     elif change.op == "U":
-        if kept.exists() and not name.exists():
-            os.link(kept, name)
+        if saved_copy.exists() and not name.exists():
+            os.link(saved_copy, name)
     else:
         to = Path(change.to)
         if to.exists() and to.stat().st_ino == change.inode:
             to.rename(name)
-            if kept.exists():
-                os.link(kept, to)
+            if saved_copy.exists():
+                os.link(saved_copy, to)
     return True
 
 
@@ -178,7 +178,8 @@ def _write_some(change: Change, directory: Path, random: randomness.Random, shar
         return 0
     count = 0
     with path.open("r+b") as file:
-        at, end = change.offset, change.offset + len(change.after)
+        at = change.offset
+        end = change.offset + len(change.after)
         while at < end:
             stop = min(end, (at // SECTOR_BYTES + 1) * SECTOR_BYTES)
             if random.random() < share:

@@ -37,7 +37,8 @@ class _Inode:
 
     def read(self, offset: int, length: int) -> bytes:
         length = max(0, min(length, self.size - offset))
-        first, last = offset // SECTOR_BYTES, (offset + length + SECTOR_BYTES - 1) // SECTOR_BYTES
+        first = offset // SECTOR_BYTES
+        last = (offset + length + SECTOR_BYTES - 1) // SECTOR_BYTES
         sectors = self.sectors
         data = b"".join([sectors.get(number, ZERO_SECTOR) for number in range(first, last)])
         start = offset - first * SECTOR_BYTES
@@ -255,8 +256,10 @@ class SimulatedFiles:
         other._directories = set(self._directories)
         for path, inode in self._names.items():
             twin = _Inode()
-            twin.sectors, twin.size = dict(inode.sectors), inode.size
-            twin.durable, twin.durable_size = dict(inode.sectors), inode.size
+            twin.sectors = dict(inode.sectors)
+            twin.size = inode.size
+            twin.durable = dict(inode.sectors)
+            twin.durable_size = inode.size
             other._names[path] = other._durable_names[path] = twin
         return other
 

@@ -22,16 +22,16 @@ async def last_values(shell: Shell) -> None:
         await ann.publish(f"pos.{number}", {"lat": number}, flags=RETAINED)
     await ann.publish("pos.1", b"", flags=RETAINED)
     there = await bob.subscribe("pos.*", retained=True)
-    found = [await first(there) for _ in range(2)]
-    shown = {(each.name, each.value["lat"], each.retained) for each in found}
-    Check.equal(shown, {("pos.0", 0, True), ("pos.2", 2, True)})
+    events = [await first(there) for _ in range(2)]
+    summaries = {(event.name, event.value["lat"], event.retained) for event in events}
+    Check.equal(summaries, {("pos.0", 0, True), ("pos.2", 2, True)})
     await ann.publish("pos.7", "live", flags=RETAINED)
     event = await first(there)
     Check.equal((event.name, event.value, event.retained), ("pos.7", "live", False))
     for client in (ann, bob):
         values = await client.last_values("pos.*")
-        Check.equal([(each.name, each.sender_user) for each in values], [(f"pos.{n}", "ann") for n in (0, 2, 7)])
-        Check.equal([each.name for each in await client.last_values("pos.*", limit=1, after="pos.0")], ["pos.2"])
+        Check.equal([(event.name, event.sender_user) for event in values], [(f"pos.{n}", "ann") for n in (0, 2, 7)])
+        Check.equal([event.name for event in await client.last_values("pos.*", limit=1, after="pos.0")], ["pos.2"])
     Check.equal(values[0].fields["accepted_at"] > 10**12, True)
 
 
@@ -54,8 +54,8 @@ async def groups(shell: Shell) -> None:
     while len(both) < 6 or len(everything) < 6:
         await ann.presence("jobs.1")  # a round trip lets in-flight messages arrive
         await bob.presence("jobs.1")
-    Check.equal(sorted(str(each.value) for each in both), ["0", "1", "2", "3", "end", "last"])
-    Check.equal([each.value for each in everything], [0, 1, 2, 3, "last", "end"])
+    Check.equal(sorted(str(event.value) for event in both), ["0", "1", "2", "3", "end", "last"])
+    Check.equal([event.value for event in everything], [0, 1, 2, 3, "last", "end"])
 
 
 @Scenarios.add
@@ -89,16 +89,16 @@ async def members(shell: Shell) -> None:
     for client in (bob, eve):
         await client.subscribe("room")
         Check.equal((await first(room)).kind, "joined")
-    Check.equal([each.user for each in room.members], ["ann", "bob", "eve"])
+    Check.equal([member.user for member in room.members], ["ann", "bob", "eve"])
     await shell.node("lose", "ann", "eve")
     event = await first(room)
     while event.kind != "left" or event.member.user != "eve":
         event = await first(room)
-    Check.equal(sorted({each.user for each in room.members}), ["ann", "bob"])
+    Check.equal(sorted({member.user for member in room.members}), ["ann", "bob"])
     await bob.close()
     while event.member.user != "bob":
         event = await first(room)
-    Check.equal([each.user for each in room.members], ["ann"])
+    Check.equal([member.user for member in room.members], ["ann"])
 
 
 @Scenarios.add

@@ -17,24 +17,24 @@ async def history_is_read_and_recovered(shell: Shell) -> None:
     """``last`` and ``since`` replay before live events, ``history`` reads both ways, and positions advance."""
     ann = await shell.connect(shell.url(), user="ann")
     for number in range(5):
-        done = await ann.publish("lobby", number)
-    assert done is not None
-    Check.equal(done.offset, 5)
+        published = await ann.publish("lobby", number)
+    assert published is not None
+    Check.equal(published.offset, 5)
     bob = await shell.connect(shell.url(form="json"), user="bob")
     inbox = await bob.subscribe("lobby", last=2)
     Check.equal((inbox.recovered, [(await anext(inbox)).value for _ in range(2)]), (True, [3, 4]))
     await ann.publish("lobby", 5)
     event = await anext(inbox)
-    Check.equal((event.value, event.offset, event.epoch), (5, 6, done.epoch))
-    Check.equal(bob.position("lobby"), (6, done.epoch))
+    Check.equal((event.value, event.offset, event.epoch), (5, 6, published.epoch))
+    Check.equal(bob.position("lobby"), (6, published.epoch))
     await Check.raises(Conflict, _subscribe_again(bob))
     eve = await shell.connect(shell.url(), user="eve")
-    later = await eve.subscribe("lobby", since=(4, done.epoch or ""))
+    later = await eve.subscribe("lobby", since=(4, published.epoch or ""))
     Check.equal((later.recovered, [(await anext(later)).value for _ in range(2)]), (True, [4, 5]))
-    found = await eve.history("lobby", limit=4, backwards=True)
-    Check.equal(([each.value for each in found.events], found.next, found.last), ([5, 4, 3, 2], 3, 6))
-    found = await eve.history("lobby", after=2)
-    Check.equal(([each.value for each in found.events], found.next), ([2, 3, 4, 5], 0))
+    page = await eve.history("lobby", limit=4, backwards=True)
+    Check.equal(([event.value for event in page.events], page.next, page.last), ([5, 4, 3, 2], 3, 6))
+    page = await eve.history("lobby", after=2)
+    Check.equal(([event.value for event in page.events], page.next), ([2, 3, 4, 5], 0))
 
 
 async def _subscribe_again(client: object) -> None:
@@ -45,8 +45,8 @@ async def _subscribe_again(client: object) -> None:
 async def a_lost_session_misses_nothing(shell: Shell) -> None:
     """After losing its session, the client receives the missed events once and in order, and is notified."""
     ann = await shell.connect(shell.url(), user="ann")
-    told = shell.future()
-    bob = await shell.connect(shell.url(), user="bob", options=FAST, on_recovered=lambda *what: told.succeed(what))
+    recovered = shell.future()
+    bob = await shell.connect(shell.url(), user="bob", options=FAST, on_recovered=lambda *what: recovered.succeed(what))
     inbox = await bob.subscribe("lobby")
     await ann.publish("lobby", 0)
     Check.equal((await anext(inbox)).value, 0)
@@ -54,14 +54,16 @@ async def a_lost_session_misses_nothing(shell: Shell) -> None:
     for number in range(1, 30):
         await ann.publish("lobby", number, idempotency_key=str(number))
     Check.equal([(await anext(inbox)).value for _ in range(1, 30)], list(range(1, 30)))
-    Check.equal(await told, ("lobby", True))
+    Check.equal(await recovered, ("lobby", True))
 
 
 @Scenarios.add
 async def a_position_counts_what_is_handled(shell: Shell) -> None:
     """Resuming from a saved position replays the events that were still buffered or being handled."""
     ann = await shell.connect(shell.url(), user="ann")
-    began, proceed, finished = shell.future(), shell.future(), shell.future()
+    began = shell.future()
+    proceed = shell.future()
+    finished = shell.future()
     handled: list[Any] = []
     inside: list[tuple[int, str] | None] = []
 
@@ -93,7 +95,7 @@ async def a_position_counts_what_is_handled(shell: Shell) -> None:
         if len(seen) == 3:
             break
     Check.equal(seen, [2, 3, 4])
-    Check.equal(next(each[0] for each in inside if each is not None), 0)
+    Check.equal(next(position[0] for position in inside if position is not None), 0)
     proceed.succeed(None)
     await finished
     Check.equal(bob.position("lobby"), (5, place[1]))

@@ -31,13 +31,14 @@ async def until_empty(client: Any, queue: str) -> dict[str, Any]:
 async def work_queue(shell: Shell) -> None:
     """Two workers, one synchronous and one async, share a queue, and finished jobs are removed."""
     producer = await shell.connect(shell.url("ws", "json"), user="ann")
-    ann, bob = await shell.connect(shell.url()), await shell.connect(shell.url("tcp", "json"))
-    done: list[tuple[str, Any, str, int]] = []
+    ann = await shell.connect(shell.url())
+    bob = await shell.connect(shell.url("tcp", "json"))
+    handled: list[tuple[str, Any, str, int]] = []
     all_done = shell.future()
 
     def note(who: str, delivery: Delivery) -> None:
-        done.append((who, delivery.value, delivery.name, delivery.deliveries))
-        if len(done) == 20:
+        handled.append((who, delivery.value, delivery.name, delivery.deliveries))
+        if len(handled) == 20:
             all_done.succeed(None)
 
     async def slowly(delivery: Delivery) -> None:
@@ -48,9 +49,9 @@ async def work_queue(shell: Shell) -> None:
     offsets = [(await producer.enqueue("quick.jobs", {"n": n}, name=f"job.{n % 2}")).offset for n in range(20)]
     Check.equal(offsets, list(range(1, 21)))
     await all_done
-    Check.equal(sorted(value["n"] for _, value, _, _ in done), list(range(20)))
-    Check.equal({name for _, _, name, _ in done}, {"job.0", "job.1"})
-    Check.equal({who for who, _, _, _ in done}, {"ann", "bob"})
+    Check.equal(sorted(value["n"] for _, value, _, _ in handled), list(range(20)))
+    Check.equal({name for _, _, name, _ in handled}, {"job.0", "job.1"})
+    Check.equal({who for who, _, _, _ in handled}, {"ann", "bob"})
     await until_empty(producer, "quick.jobs")
 
 
@@ -59,7 +60,8 @@ async def failing_handlers(shell: Shell) -> None:
     """A failed job is redelivered, then dead-lettered with its reason, and can be requeued."""
     client = await shell.connect(shell.url(), user="ann")
     seen: list[int] = []
-    healed, gone = shell.future(), shell.future()
+    healed = shell.future()
+    gone = shell.future()
 
     async def fail(delivery: Delivery) -> None:
         seen.append(delivery.deliveries)
@@ -83,7 +85,7 @@ async def failing_handlers(shell: Shell) -> None:
         Check.equal((letter.value, letter.metadata["dead.name"], letter.metadata["k"]), ("y", "never", "v"))
         Check.equal(letter.metadata["dead.reason"], "ValueError: no way, delivery 2")
         dead = await client.queue("quick.two", "dead")
-        Check.equal([(each["offset"], each["deliveries"]) for each in dead["messages"]], [(1, 2)])
+        Check.equal([(message["offset"], message["deliveries"]) for message in dead["messages"]], [(1, 2)])
         Check.equal(await client.queue("quick.two", "requeue", offsets=[1]), {"requeued": 1})
         await gone
         Check.equal(seen, [1, 2, 1])
@@ -118,24 +120,24 @@ async def by_hand(shell: Shell) -> None:
     Check.equal(await client.queue("quick.hand", "purge"), {"removed": 0})
     Check.equal(await client.queue("quick.hand", "remove"), {"removed": 1})
     await consumption.stop()
-    Check.equal([each.value async for each in consumption], [])
+    Check.equal([delivery.value async for delivery in consumption], [])
 
 
 @Scenarios.add
 async def inboxes(shell: Shell) -> None:
     """A level 1 push to an offline user goes to their inbox, and a repeated key is stored once."""
     ann = await shell.connect(shell.url(), user="ann")
-    done = await ann.push("news", "one", user="bob", level=1)
-    Check.equal((done.addressed, done.offset), (0, 1))
+    receipt = await ann.push("news", "one", user="bob", level=1)
+    Check.equal((receipt.addressed, receipt.offset), (0, 1))
     for _ in range(2):
-        done = await ann.push("news", "two", user="bob", level=2, idempotency_key="k")
-        Check.equal(done.offset, 2)
-    Check.equal(done.repeated, True)
+        receipt = await ann.push("news", "two", user="bob", level=2, idempotency_key="k")
+        Check.equal(receipt.offset, 2)
+    Check.equal(receipt.repeated, True)
     await Check.raises(Conflict, ann.push("news", "three", user="bob", level=2, idempotency_key="k"))
     stored = [await ann.enqueue("quick.key", {"n": 1}, idempotency_key="k") for _ in range(2)]
-    Check.equal([(each.offset, each.repeated) for each in stored], [(1, False), (1, True)])
+    Check.equal([(receipt.offset, receipt.repeated) for receipt in stored], [(1, False), (1, True)])
     published = [await ann.publish("lobby", {"n": 1}, idempotency_key="k") for _ in range(2)]
-    Check.equal([each is not None and each.repeated for each in published], [False, True])
+    Check.equal([receipt is not None and receipt.repeated for receipt in published], [False, True])
     await Check.raises(BadBody, ann.push("news", "two", user="bob", level=2))
     await Check.raises(Unsupported, ann.push("news", "two", session="s", level=1))
     bob = await shell.connect(shell.url("ws", "json"), user="bob")
@@ -187,7 +189,8 @@ async def closing_with_deliveries(shell: Shell) -> None:
     """A closing client finishes its running handlers, and returns the deliveries that no iterator has taken."""
     client = await shell.connect(shell.url(), user="ann")
     other = await shell.connect(shell.url(), user="bob")
-    began, proceed = shell.future(), shell.future()
+    began = shell.future()
+    proceed = shell.future()
 
     async def handle(delivery: Delivery) -> None:
         began.succeed(None)
@@ -247,7 +250,8 @@ async def a_long_job_is_begun_once(shell: Shell) -> None:
 @Scenarios.add
 async def what_waits_in_an_iterator_is_kept(shell: Shell) -> None:
     """Deliveries buffered in an iterator keep their leases, even though together they take longer than one lease."""
-    client, other = await shell.connect(shell.url()), await shell.connect(shell.url())
+    client = await shell.connect(shell.url())
+    other = await shell.connect(shell.url())
     for number in range(6):
         await client.enqueue("patient.row", number)
     seen = []
@@ -271,8 +275,10 @@ async def what_waits_in_an_iterator_is_kept(shell: Shell) -> None:
 @Scenarios.add
 async def a_lost_session_begins_nothing_again(shell: Shell) -> None:
     """A job that is redelivered after a lost session does not run again, either concurrently or after it finishes."""
-    client, other = await shell.connect(shell.url(), user="ann"), await shell.connect(shell.url())
-    began, proceed = shell.future(), shell.future()
+    client = await shell.connect(shell.url(), user="ann")
+    other = await shell.connect(shell.url())
+    began = shell.future()
+    proceed = shell.future()
     begun: list[Any] = []
 
     async def work(delivery: Delivery) -> None:
@@ -296,15 +302,16 @@ async def a_lost_session_begins_nothing_again(shell: Shell) -> None:
 @Scenarios.add
 async def slow_plain_handlers(shell: Shell) -> None:
     """The event loop runs between blocking handlers, so each job is acknowledged as soon as it finishes."""
-    client, other = await shell.connect(shell.url()), await shell.connect(shell.url())
+    client = await shell.connect(shell.url())
+    other = await shell.connect(shell.url())
     jobs = 10
     for number in range(jobs):
         await client.enqueue("patient.plain", number)
-    done: list[tuple[int, int]] = []
+    handled: list[tuple[int, int]] = []
     over = shell.future()
 
     def work(delivery: Delivery) -> None:
-        done.append((delivery.value, delivery.deliveries))
+        handled.append((delivery.value, delivery.deliveries))
         time.sleep(0.06)  # simulates an application that blocks
         if delivery.value == jobs - 1:
             over.succeed(None)
@@ -314,5 +321,5 @@ async def slow_plain_handlers(shell: Shell) -> None:
     while not left or left[-1]:
         left.append((await other.queue("patient.plain", "info"))["waiting"])
     await over
-    Check.equal(any(0 < each < jobs for each in left), True)
-    Check.equal(done, [(number, 1) for number in range(jobs)])
+    Check.equal(any(0 < count < jobs for count in left), True)
+    Check.equal(handled, [(number, 1) for number in range(jobs)])

@@ -107,7 +107,8 @@ async def channels(shell: Shell) -> None:
         Check.equal((event.kind, event.member.user), ("joined", "bob"))
         members = await bob.presence("chat")
         Check.equal(
-            (members.count, min((each.user, each.info) for each in members.members)), (2, ("ann", {"mood": "fine"}))
+            (members.count, min((member.user, member.info) for member in members.members)),
+            (2, ("ann", {"mood": "fine"})),
         )
         Check.equal((await ann.online("bob")).sessions, 1)
         for number in range(50):
@@ -128,7 +129,7 @@ async def callbacks(shell: Shell) -> None:
     plain: list[Any] = []
     running = 0
     slow: list[Any] = []
-    done = shell.future()
+    finished = shell.future()
 
     async def slowly(event: Event) -> None:
         nonlocal running
@@ -138,7 +139,7 @@ async def callbacks(shell: Shell) -> None:
         slow.append(event.value)
         running -= 1
         if len(slow) == 3:
-            done.succeed(None)
+            finished.succeed(None)
         if event.value == 1:
             raise ValueError("a callback of the test fails")
 
@@ -146,7 +147,7 @@ async def callbacks(shell: Shell) -> None:
     await client.subscribe("*", slowly)
     for number in range(3):
         await client.publish("c", number)
-    await done
+    await finished
     Check.equal((plain, slow), ([0, 1, 2], [0, 1, 2]))
 
 
@@ -179,7 +180,8 @@ async def pushes(shell: Shell) -> None:
     phone = await shell.connect(shell.url(), user="ann", device="phone", on_unclaimed=unclaimed.append)
     desk = await shell.connect(shell.url("ws", "json"), user="ann", device="desk")
     bob = await shell.connect(shell.url(), user="bob")
-    on_phone, on_desk = phone.on_push("note.*"), desk.on_push("note.*")
+    on_phone = phone.on_push("note.*")
+    on_desk = desk.on_push("note.*")
     sent = await bob.push("note.a", "both", user="ann")
     Check.equal((sent.addressed, sent.reached), (2, 2))
     await bob.push("note.b", "desk", user="ann", device="desk")
@@ -190,7 +192,7 @@ async def pushes(shell: Shell) -> None:
     Check.equal((event.kind, event.name, event.value, event.sender_user), ("push", "note.b", "desk", "bob"))
     await bob.push("note.d", "all", all=True)
     Check.equal((await first(on_phone)).value, "all")
-    Check.equal([each.value for each in unclaimed], ["loose"])
+    Check.equal([event.value for event in unclaimed], ["loose"])
     on_phone.stop()
     Check.equal([event async for event in on_phone], [])
 
@@ -283,7 +285,7 @@ async def pulls_of_a_user(shell: Shell) -> None:
 
 @Scenarios.add
 async def refusals(shell: Shell) -> None:
-    """A denial raises from a call, produces a notice if no reply is expected, and raises when a subscription is used."""
+    """A denial raises from a request or a subscription, and produces a notice if no reply is expected."""
     notices: list[tuple[str, str]] = []
     client = await shell.connect(
         shell.url(), user="limited", on_notice=lambda name, error: notices.append((name, error.label))
@@ -333,7 +335,7 @@ def watched(states: list[Changed], ready: Any) -> Callable[[Changed], None]:
 
     def note(changed: Changed) -> None:
         states.append(changed)
-        if sum(each.state == "ready" for each in states) == 2:
+        if sum(change.state == "ready" for change in states) == 2:
             ready.succeed(None)
 
     return note
@@ -344,19 +346,21 @@ async def a_broken_connection_is_invisible(shell: Shell) -> None:
     """After a resume, messages in both directions arrive once and in order, and pending calls are answered."""
     for scheme in ("tcp", "ws"):
         states: list[Changed] = []
-        ready, asked, go = shell.future(), shell.future(), shell.future()
+        ready = shell.future()
+        called = shell.future()
+        go = shell.future()
         ann = await shell.connect(shell.url(scheme), user="ann", on_state=watched(states, ready))
         bob = await shell.connect(shell.url("unix"), user="bob")
 
-        async def wait(pull: Pull, asked: Any = asked, go: Any = go) -> str:
-            asked.succeed(None)
+        async def wait(pull: Pull, called: Any = called, go: Any = go) -> str:
+            called.succeed(None)
             await go
             return "done"
 
         registration = await bob.register("wait", wait)
         inbox = await ann.subscribe("c")
         result = ann.pull_stream("wait")
-        await asked
+        await called
         for number in range(20):
             if number == 10:
                 await shell.node("break_connections", "ann")
@@ -365,7 +369,7 @@ async def a_broken_connection_is_invisible(shell: Shell) -> None:
         go.succeed(None)
         Check.equal((await first(result)).value, "done")
         Check.equal([(await first(inbox)).value for _ in range(20)], list(range(20)))
-        Check.equal([each.resumed for each in states if each.state == "ready"], [False, True])
+        Check.equal([change.resumed for change in states if change.state == "ready"], [False, True])
         await registration.unregister()
         await ann.close()
 
@@ -376,7 +380,8 @@ async def a_network_that_swallows_loses_nothing(shell: Shell) -> None:
     for form in ("binary", "json"):
         ann = await shell.connect(shell.url("proxied", form), user="ann")
         bob = await shell.connect(shell.url("unix"), user="bob")
-        to_ann, to_bob = await ann.subscribe("to.ann"), await bob.subscribe("to.bob")
+        to_ann = await ann.subscribe("to.ann")
+        to_bob = await bob.subscribe("to.bob")
         lost_bytes = 0
         count = 0
         for _ in range(4):
@@ -413,7 +418,7 @@ async def a_lost_session_is_made_anew(shell: Shell) -> None:
     await ready
     error = await Check.raises(ConnectionClosed, first(pending))
     Check.equal(error.outcome, "unknown")
-    Check.equal([each.resumed for each in states if each.state == "ready"], [False, False])
+    Check.equal([change.resumed for change in states if change.state == "ready"], [False, False])
     await client.publish("c", "again")
     Check.equal((await first(inbox)).value, "again")
     Check.equal((await client.pull("echo", 5)).value, 5)
@@ -445,8 +450,10 @@ async def closing(shell: Shell) -> None:
     inbox = await listener.subscribe("c")
     client = await shell.connect(shell.url("ws"))
     own = await client.subscribe("d")
-    pushes, called = client.on_push("**"), client.on_push("**", never)
-    started, go = shell.future(), shell.future()
+    pushes = client.on_push("**")
+    called = client.on_push("**", never)
+    started = shell.future()
+    go = shell.future()
 
     async def slowly(pull: Pull) -> str:
         started.succeed(None)

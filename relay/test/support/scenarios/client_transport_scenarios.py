@@ -45,8 +45,8 @@ async def every_transport_in_both_forms(shell: Shell) -> None:
         6,
     )
     for client, value in zip(clients, values, strict=True):
-        done = await client.publish("room.1", value, metadata={"k": "v"})
-        Check.equal(done and done.reached, len(clients))
+        published = await client.publish("room.1", value, metadata={"k": "v"})
+        Check.equal(published and published.reached, len(clients))
         for subscription in subscriptions:
             event = await first(subscription)
             Check.equal(
@@ -112,12 +112,12 @@ async def keys_of_the_secure_channel(shell: Shell) -> None:
     error = await Check.raises(CannotConnect, shell.connect(pinned))
     assert "not the one expected" in str(error), error
     first_use = url.partition("key=")[0] + "key=first-use"
-    known: dict[str, str] = {}
-    options = ClientOptions(secure=SecureChannel(known=known))
+    known_keys: dict[str, str] = {}
+    options = ClientOptions(secure=SecureChannel(known=known_keys))
     await shell.connect(first_use, options=options)
-    Check.equal(list(known.values()), [url.partition("key=")[2]])
+    Check.equal(list(known_keys.values()), [url.partition("key=")[2]])
     await shell.connect(first_use, options=options)
-    known.update(dict.fromkeys(known, "SHA256:" + "A" * 43))
+    known_keys.update(dict.fromkeys(known_keys, "SHA256:" + "A" * 43))
     await Check.raises(CannotConnect, shell.connect(first_use, options=options))
 
 

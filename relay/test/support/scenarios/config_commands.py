@@ -13,5 +13,5 @@ from relay.test.support.fixtures.config import ConfigCase
 class CommandCase(ConfigCase):
     def run_command(self, *arguments: str, input: str | None = None, **environ: str) -> Result:
         """Run ``relay config`` in this process, with ``environ`` as its only ``RELAY_`` variables."""
-        known = {name: None for name in os.environ if name.startswith("RELAY_")}
-        return CliRunner(env={**known, **environ}).invoke(config, arguments, input=input, standalone_mode=False)
+        unset = {name: None for name in os.environ if name.startswith("RELAY_")}
+        return CliRunner(env={**unset, **environ}).invoke(config, arguments, input=input, standalone_mode=False)

@@ -83,15 +83,15 @@ class LinkedCase(FramedCase):
 
     def heard(self) -> list[Request]:
         """Return the requests that relay has sent since the last call, answering any handshake."""
-        found: list[Request] = []
+        requests: list[Request] = []
         while self.ours and (data := self.ours[-1].take()):
             for request in map(link.read, link.LinkFrameDecoder(1000).receive(data)):
                 if request.route == link.HANDSHAKE:
                     self.assertEqual((request.kind, request.text), (1 if self.role == "gate" else 2, "relay"))
                     self.ours[-1].feed(link.reply(request, link.OK))
                 else:
-                    found.append(request)
-        return found
+                    requests.append(request)
+        return requests
 
     def ask(self, route: int, *parts: Any, **more: Any) -> str:
         """Send a request, and return the reply's code and result in hexadecimal."""

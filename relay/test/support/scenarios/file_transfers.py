@@ -35,7 +35,8 @@ class Transfers(Scene):
     """Sends files from the directory ``out``, and receives them into ``inbox``."""
 
     def setUp(self) -> None:
-        self.out, self.inbox = temporary(self), temporary(self)
+        self.out = temporary(self)
+        self.inbox = temporary(self)
 
     def file(self, name: str = "a.bin", content: bytes = CONTENT) -> Path:
         """Create a file to send."""

@@ -12,4 +12,4 @@ DATA = random.Random(0).randbytes(3_000_000)
 
 async def listed(admin: Client, name: str) -> list[dict[str, Any]]:
     """Return the admin API's entries for the tunnel ``name``."""
-    return [each for each in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if each["tunnel"] == name]
+    return [entry for entry in (await admin.pull("$admin.tunnel.list", {})).value["tunnels"] if entry["tunnel"] == name]

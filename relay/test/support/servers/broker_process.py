@@ -52,7 +52,8 @@ class BrokerProcess(ServerProcess):
     def __init__(self, more: str = "") -> None:
         self.program = require(self.requirement)
         super().__init__(self.kind)
-        self.port, self.secure_port = free_port(), free_port()
+        self.port = free_port()
+        self.secure_port = free_port()
         self.certificate, self.key = make_certificate(str(self.folder))
         self.more = more
         """Extra lines for the broker's configuration file."""
@@ -96,7 +97,8 @@ class NatsProcess(BrokerProcess):
 
     def __init__(self, more: str = "") -> None:
         super().__init__(more)
-        self._monitor, self.secure_port = self.secure_port, self.port
+        self._monitor = self.secure_port
+        self.secure_port = self.port
 
     def command(self) -> list[str]:
         text = f"""listen: "127.0.0.1:{self.port}"
@@ -164,7 +166,8 @@ class RabbitProcess(BrokerProcess):
 
     def __init__(self, more: str = "") -> None:
         super().__init__(more)
-        self._mapper_port, self._nodes_port = free_port(), free_port()
+        self._mapper_port = free_port()
+        self._nodes_port = free_port()
         self._mapper: subprocess.Popen[bytes] | None = None
         self._prefix = conda_prefix(RABBITMQ)
 
@@ -287,7 +290,7 @@ class KafkaProcess(BrokerProcess):
         return [*java, "kafka.Kafka", file]
 
 
-BROKERS: Final = {each.kind: each for each in (KafkaProcess, NatsProcess, RabbitProcess, MosquittoProcess)}
+BROKERS: Final = {broker.kind: broker for broker in (KafkaProcess, NatsProcess, RabbitProcess, MosquittoProcess)}
 
 
 @contextlib.contextmanager
@@ -305,7 +308,7 @@ def _kafka_jars() -> Path:
         if not (cache / "jars").exists():
             (cache / "pom.xml").write_text(POM)
             goal = "org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies"
-            done = subprocess.run(
+            result = subprocess.run(
                 ["mvn", "-q", "-B", goal, "-DoutputDirectory=coming", "-DincludeScope=runtime"],
                 cwd=cache,
                 stdin=subprocess.DEVNULL,
@@ -313,7 +316,7 @@ def _kafka_jars() -> Path:
                 text=True,
                 check=False,
             )
-            if done.returncode:
-                raise RuntimeError(f"Maven did not fetch Kafka:\n{done.stdout[-4000:]}{done.stderr[-1000:]}")
+            if result.returncode:
+                raise RuntimeError(f"Maven did not fetch Kafka:\n{result.stdout[-4000:]}{result.stderr[-1000:]}")
             (cache / "coming").rename(cache / "jars")
     return cache / "jars"

@@ -38,10 +38,10 @@ class Command(ProcessProtocol):
         return deferred
 
     def _notify_waiters(self) -> None:
-        for wanted in self._waiters[:]:
-            if wanted[0] in self.out or wanted[0] in self.err:
-                self._waiters.remove(wanted)
-                wanted[1].callback(None)
+        for waiter in self._waiters[:]:
+            if waiter[0] in self.out or waiter[0] in self.err:
+                self._waiters.remove(waiter)
+                waiter[1].callback(None)
 
     # --- ProcessProtocol ------------------------------------------------------------------------------------------
 

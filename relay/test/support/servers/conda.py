@@ -24,8 +24,8 @@ def conda_prefix(package: str) -> Path:
         if not (prefix / "done").exists():
             shutil.rmtree(prefix, ignore_errors=True)
             create = [micromamba, "create", "--quiet", "--yes", "--prefix", str(prefix), "--channel", "conda-forge"]
-            done = subprocess.run([*create, package], capture_output=True, text=True, check=False)
-            if done.returncode:
-                raise RuntimeError(f"micromamba did not install {package}:\n{done.stderr[-4000:]}")
+            result = subprocess.run([*create, package], capture_output=True, text=True, check=False)
+            if result.returncode:
+                raise RuntimeError(f"micromamba did not install {package}:\n{result.stderr[-4000:]}")
             (prefix / "done").touch()
     return prefix

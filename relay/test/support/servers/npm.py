@@ -25,29 +25,29 @@ CLIENT: Final = PACKAGE / "client" / "browser"
 """The source directory of relay's own npm package."""
 
 
-def packages(wanted: dict[str, str]) -> Path:
+def packages(versions: dict[str, str]) -> Path:
     """Install the packages (name to version) if needed, and return ``node_modules``. Safe across processes."""
     require("npm")
-    label = "-".join(f"{name}-{version}" for name, version in sorted(wanted.items()))
+    label = "-".join(f"{name}-{version}" for name, version in sorted(versions.items()))
     folder = BENCH / ".build" / "npm" / label.replace("/", "-")
     folder.mkdir(parents=True, exist_ok=True)
-    done = folder / "done"
+    marker = folder / "done"
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not done.exists():
-            (folder / "package.json").write_text(json.dumps({"private": True, "dependencies": wanted}))
+        if not marker.exists():
+            (folder / "package.json").write_text(json.dumps({"private": True, "dependencies": versions}))
             _npm(folder, "install")
-            done.touch()
+            marker.touch()
     return folder / "node_modules"
 
 
-def install(project: Path, wanted: dict[str, str]) -> None:
-    """Create ``node_modules`` in ``project``, with relay's packed client and links to the ``wanted`` packages.
+def install(project: Path, versions: dict[str, str]) -> None:
+    """Create ``node_modules`` in ``project``, with relay's packed client and links to the packages in ``versions``.
 
     The project's own ``package.json`` is not read, and no lock file is written. Programs such as ``tsc`` and ``vite``
     are in ``node_modules/.bin``, so ``npm run`` finds them.
     """
-    shared = packages(wanted)
+    shared = packages(versions)
     modules = project / "node_modules"
     modules.mkdir()
     with tempfile.TemporaryDirectory(dir=project) as name:
@@ -56,14 +56,14 @@ def install(project: Path, wanted: dict[str, str]) -> None:
         archive = _npm(scratch, "pack", str(CLIENT)).strip()
         _npm(scratch, "install", "--offline", f"./{archive}")
         (scratch / "node_modules" / "relay-messaging").rename(modules / "relay-messaging")
-    for each in shared.iterdir():
-        (modules / each.name).symlink_to(each)
+    for package in shared.iterdir():
+        (modules / package.name).symlink_to(package)
 
 
 def _npm(folder: Path, *arguments: str) -> str:
     """Run npm in ``folder`` and return its output."""
     quiet = ["--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts", "--loglevel=error"]
-    done = subprocess.run(["npm", *arguments, *quiet], cwd=folder, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"npm {' '.join(arguments)} failed:\n{done.stderr}")
-    return done.stdout
+    result = subprocess.run(["npm", *arguments, *quiet], cwd=folder, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise RuntimeError(f"npm {' '.join(arguments)} failed:\n{result.stderr}")
+    return result.stdout

@@ -17,12 +17,12 @@ def program(package: str) -> Path:
     """Install ``package`` (``name==version``) if needed, and return the path of its command. Safe across processes."""
     folder = BENCH / ".build" / "python" / package.replace("==", "-")
     folder.mkdir(parents=True, exist_ok=True)
-    done = folder / "done"
+    marker = folder / "done"
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not done.exists():
+        if not marker.exists():
             subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
             pip = [str(folder / "bin" / "python"), "-m", "pip", "install", "--quiet", package]
             subprocess.run(pip, check=True, capture_output=True)
-            done.touch()
+            marker.touch()
     return folder / "bin" / package.partition("==")[0]

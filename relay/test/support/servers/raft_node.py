@@ -71,12 +71,12 @@ class Load:
         self.group.propose(self.data, done)
 
     def tell(self, now: float) -> None:
-        found = sorted(self.latencies) or [0.0]
+        latencies = sorted(self.latencies) or [0.0]
         self.told(
             {
                 "per_s": len(self.latencies) / (now - self.begun),
-                "p50_ms": found[len(found) // 2] * 1000,
-                "p99_ms": found[len(found) * 99 // 100] * 1000,
+                "p50_ms": latencies[len(latencies) // 2] * 1000,
+                "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
                 "errors": self.errors,
             }
         )
@@ -120,8 +120,8 @@ class Commands(LineReceiver):
             group.transfer(int(words[0]), self.outcome)
         elif name == "leading":
             every = self.groups.groups.values()
-            quiet = sum(each.status().quiet for each in every)
-            self.tell({"leading": sum(each.leading for each in every), "quiet": quiet})
+            quiet = sum(group.status().quiet for group in every)
+            self.tell({"leading": sum(group.leading for group in every), "quiet": quiet})
 
     def outcome(self, result: Any, error: Any) -> None:
         if error is None:

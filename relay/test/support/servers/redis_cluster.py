@@ -51,7 +51,8 @@ class RedisClusterProcesses:
 
     def start(self):
         """Start the servers, and wait until they have formed a cluster."""
-        servers, shards = self.servers, len(self.primaries)
+        servers = self.servers
+        shards = len(self.primaries)
         for number, server in enumerate(servers):
             server.start().call("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
         for number, server in enumerate(self.primaries):
@@ -70,12 +71,15 @@ class RedisClusterProcesses:
         """Wait until all servers agree on the roles and slots, and the replicas are synchronized."""
 
         def agree():
-            maps = {repr(sorted(each[:2] + each[2][:2] for each in one.call("CLUSTER", "SLOTS"))) for one in servers}
+            maps = {
+                repr(sorted(slot_range[:2] + slot_range[2][:2] for slot_range in one.call("CLUSTER", "SLOTS")))
+                for one in servers
+            }
             return (
                 len(maps) == 1
-                and all(each.info("CLUSTER", "INFO")["cluster_state"] == "ok" for each in servers)
-                and all(each.call("CLUSTER", "NODES").count(b"slave ") == len(self.replicas) for each in servers)
-                and all(each.info().get("master_link_status") == "up" for each in self.replicas)
+                and all(server.info("CLUSTER", "INFO")["cluster_state"] == "ok" for server in servers)
+                and all(server.call("CLUSTER", "NODES").count(b"slave ") == len(self.replicas) for server in servers)
+                and all(replica.info().get("master_link_status") == "up" for replica in self.replicas)
             )
 
         def settled():
@@ -97,7 +101,7 @@ class RedisClusterProcesses:
         """Return the number of the shard that serves ``slot``."""
         ranges = self.primaries[0].call("CLUSTER", "SLOTS")
         (port,) = [primary[1] for first, last, primary, *_ in ranges if first <= slot <= last]
-        return [each.port for each in self.primaries].index(port)
+        return [primary.port for primary in self.primaries].index(port)
 
     def cut_off_replica(self, shard):
         """Stop a shard's replication, so that a failover loses the writes from now on."""
@@ -106,7 +110,8 @@ class RedisClusterProcesses:
 
     def fail_over(self, shard, hang=False):
         """Kill or suspend a shard's primary until its replica has taken over, and bring it back as the new replica."""
-        old, new = self.primaries[shard], self.replicas[shard]
+        old = self.primaries[shard]
+        new = self.replicas[shard]
         if hang:
             old.send(signal.SIGSTOP)
         else:
@@ -126,9 +131,9 @@ class RedisClusterProcesses:
     def reshard(self, source, target, slots):
         """Move the lowest ``slots`` slots of one shard to another with the server's own tool."""
         server = self.primaries[source]
-        names = [self.primaries[each].call("CLUSTER", "MYID").decode() for each in (source, target)]
+        names = [self.primaries[server].call("CLUSTER", "MYID").decode() for server in (source, target)]
         tool = Path(server.program).with_name("valkey-cli" if self._valkey else "redis-cli")
-        done = subprocess.run(
+        result = subprocess.run(
             [
                 tool,
                 "--cluster",
@@ -146,7 +151,7 @@ class RedisClusterProcesses:
             text=True,
             timeout=10 * WAIT_S,
         )
-        assert done.returncode == 0, done.stdout[-2000:] + done.stderr
+        assert result.returncode == 0, result.stdout[-2000:] + result.stderr
         self.settle()
 
 
@@ -156,7 +161,8 @@ class Migration:
     def __init__(self, cluster, slot):
         shard = cluster.shard_of(slot)
         self.slot = slot
-        self.source, self.target = cluster.primaries[shard], cluster.primaries[(shard + 1) % len(cluster.primaries)]
+        self.source = cluster.primaries[shard]
+        self.target = cluster.primaries[(shard + 1) % len(cluster.primaries)]
         self._cluster = cluster
         self.target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", self.source.call("CLUSTER", "MYID"))
         self.source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", self.target.call("CLUSTER", "MYID"))

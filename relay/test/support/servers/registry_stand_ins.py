@@ -61,12 +61,14 @@ class NacosStandIn(StandIn):
         if self.password and query.get("accessToken") != self.token:
             return 403, b"token invalid!"
         if (method, path) == ("GET", "/nacos/v1/cs/configs"):
-            found = self.configs.get((query.get("tenant", ""), query["group"], query["dataId"]))
-            return (404, b"config data not exist") if found is None else (200, found)
+            content = self.configs.get((query.get("tenant", ""), query["group"], query["dataId"]))
+            return (404, b"config data not exist") if content is None else (200, content)
         service = (query.get("namespaceId", "public"), query["serviceName"])
         if (method, path) == ("GET", "/nacos/v1/ns/instance/list"):
             clusters = query.get("clusters", "")
-            hosts = [each for key, each in self.instances.items() if key[0] == service and clusters in ("", key[1])]
+            hosts = [
+                instance for key, instance in self.instances.items() if key[0] == service and clusters in ("", key[1])
+            ]
             now_ms = int(self.clock.seconds() * 1000)
             return 200, {"name": service[1], "clusters": clusters, "hosts": hosts, "lastRefTime": now_ms}
         key = (service, query.get("clusterName", "DEFAULT"), query["ip"], int(query["port"]))
@@ -111,20 +113,20 @@ class ServiceCombStandIn(StandIn):
         project, rest = re.fullmatch(r"/v4/([^/]+)/registry/(.*)", path).groups()
         match method, rest.split("/"):
             case "POST", ["microservices"]:
-                key = (project, *(request["service"][each] for each in ("appId", "serviceName", "version")))
+                key = (project, *(request["service"][field] for field in ("appId", "serviceName", "version")))
                 return 200, {"serviceId": self._services.setdefault(key, next(self._ids))}
             case "GET", ["instances"]:
-                wanted = (project, query["appId"], query["serviceName"])
-                ids = [id_ for key, id_ in self._services.items() if key[:3] == wanted]
-                found = [each for key, each in self.instances.items() if key[0] in ids]
-                return (200, {"instances": found} if found else {}) if ids else _error(400012)
+                service_key = (project, query["appId"], query["serviceName"])
+                ids = [id_ for key, id_ in self._services.items() if key[:3] == service_key]
+                matching = [instance for key, instance in self.instances.items() if key[0] in ids]
+                return (200, {"instances": matching} if matching else {}) if ids else _error(400012)
             case "POST", ["microservices", service, "instances"]:
                 if not 1 <= len(request["instance"].get("hostName", "")) <= 64:
                     return _error(400001)
                 self.registrations += 1
                 key = (service, next(self._ids))
-                given = {name: value for name, value in request["instance"].items() if value is not None}
-                self.instances[key] = {"status": "UP"} | given | {"serviceId": service, "instanceId": key[1]}
+                fields = {name: value for name, value in request["instance"].items() if value is not None}
+                self.instances[key] = {"status": "UP"} | fields | {"serviceId": service, "instanceId": key[1]}
                 self._beat(key)
                 return 200, {"instanceId": key[1]}
             case _, ["microservices", service, "instances", instance, *action]:
