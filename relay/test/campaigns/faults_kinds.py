@@ -332,7 +332,7 @@ async def _erased(scene: Scene, role: str) -> None:
 
 
 async def _stale(scene: Scene) -> None:
-    """Restore an old copy of a voter's data. Like an erased voter, it lacks acknowledged entries and must not rejoin."""
+    """Restore an old copy of a voter's data. It then lacks acknowledged entries and must not rejoin."""
     node = scene.follower
     old = scene.follower.folder / "old"
     node.kill()

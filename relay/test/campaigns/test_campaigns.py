@@ -16,6 +16,7 @@ from relay.test.campaigns.garbage import CONFIG as GARBAGE_CONFIG
 from relay.test.campaigns.garbage import campaign
 from relay.test.campaigns.soak import CONFIG, WRONG, Load, soak
 from relay.test.campaigns.transports import every_transport
+from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess, running
 
 
@@ -196,8 +197,4 @@ class Running(SynchronousTestCase):
         self.assertIn("the plugin broken failed to start: no database", node.log)
 
     def wait_for(self, node: NodeProcess, words: str) -> None:
-        for _ in range(2000):
-            if words in node.log:
-                return
-            node.ready()
-        self.fail(f"{words!r} is not in\n{node.log}")
+        wait_until(lambda: words in node.log, lambda: f"{words!r} in the log:\n{node.log}")

@@ -150,10 +150,9 @@ class Clients(SynchronousTestCase):
         self.assertEqual([reply.HasField("publish") for reply in replies], [True, False])
 
     def test_errors_carry_code_and_details(self):
-        ask = self.stub
         messages = self.messages
         error = self.assert_rpc_fails(
-            grpc.StatusCode.INVALID_ARGUMENT, ask.Publish, messages.Publish(channel="a.**", text="x")
+            grpc.StatusCode.INVALID_ARGUMENT, self.stub.Publish, messages.Publish(channel="a.**", text="x")
         )
         trailers = dict(error.trailing_metadata())
         values = [trailers[f"relay-{name}"] for name in ("error", "code", "outcome", "at")]
@@ -165,15 +164,15 @@ class Clients(SynchronousTestCase):
         self.assertEqual(info.reason, "BAD_BODY")
         self.assertEqual(info.domain, "relay")
         self.assertEqual(info.metadata["at"], "$.channel")
-        error = self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, ask.Call, messages.Call(name="nowhere", text=""))
+        error = self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, self.stub.Call, messages.Call(name="nowhere", text=""))
         self.assertEqual(dict(error.trailing_metadata())["relay-temporary"], "true")
-        self.assert_rpc_fails(grpc.StatusCode.PERMISSION_DENIED, ask.NodeShow, messages.ShowNode())
+        self.assert_rpc_fails(grpc.StatusCode.PERMISSION_DENIED, self.stub.NodeShow, messages.ShowNode())
         wrong = (("authorization", "Bearer relay_wrong"),)
         self.assert_rpc_fails(
-            grpc.StatusCode.UNAUTHENTICATED, ask.Publish, messages.Publish(channel="a"), metadata=wrong
+            grpc.StatusCode.UNAUTHENTICATED, self.stub.Publish, messages.Publish(channel="a"), metadata=wrong
         )
         huge = messages.Publish(channel="a", data=bytes(1_000_001))
-        error = self.assert_rpc_fails(grpc.StatusCode.RESOURCE_EXHAUSTED, ask.Publish, huge)
+        error = self.assert_rpc_fails(grpc.StatusCode.RESOURCE_EXHAUSTED, self.stub.Publish, huge)
         self.assertIn("api.request_bytes_max", error.details())
         self.assertEqual(self.publish("a"), 0, "the connection goes on")
 
@@ -190,20 +189,26 @@ class Clients(SynchronousTestCase):
         self.assertIn("relay.v1.Relay", database.get_services())
         pool = descriptor_pool.DescriptorPool(database)
         method = pool.FindServiceByName("relay.v1.Relay").FindMethodByName("Publish")
-        request_class, answered = (
+        request_class, response_class = (
             message_factory.GetMessageClass(descriptor) for descriptor in (method.input_type, method.output_type)
         )
-        kinds = {"request_serializer": request_class.SerializeToString, "response_deserializer": answered.FromString}
+        kinds = {
+            "request_serializer": request_class.SerializeToString,
+            "response_deserializer": response_class.FromString,
+        }
         call = self.channel.unary_unary("/relay.v1.Relay/Publish", **kinds)
         self.assertEqual(call(request_class(channel="a", text="x"), timeout=WAIT_S).reached, 0)
 
     def test_health_check_is_served(self):
         pool = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(self.channel))
-        request_class, answered = (
+        request_class, response_class = (
             message_factory.GetMessageClass(pool.FindMessageTypeByName(f"grpc.health.v1.HealthCheck{suffix}"))
             for suffix in ("Request", "Response")
         )
-        kinds = {"request_serializer": request_class.SerializeToString, "response_deserializer": answered.FromString}
+        kinds = {
+            "request_serializer": request_class.SerializeToString,
+            "response_deserializer": response_class.FromString,
+        }
         check = self.channel.unary_unary("/grpc.health.v1.Health/Check", **kinds)
         self.assertEqual(check(request_class(service="relay.v1.Relay"), timeout=WAIT_S).status, 1)
         self.assert_rpc_fails(grpc.StatusCode.NOT_FOUND, check, request_class(service="x"))

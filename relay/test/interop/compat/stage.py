@@ -126,7 +126,7 @@ class Stage(contextlib.AsyncExitStack):
         options = ClientOptions(
             connect_timeout_s=LONG_TIMEOUT_S, request_timeout_s=LONG_TIMEOUT_S, close_timeout_s=SCENARIO_S
         )
-        return await self.enter_async_context(await connect(self.url, user=user or self.name(), options=options))
+        return await self.enter_async_context(await connect(self.url, user=user or self.unique_name(), options=options))
 
     async def provider(self, name: str, answer: Callable[[Event], Any] = lambda pull: pull.body[::-1]) -> Any:
         """Register a procedure, which by default reverses the body. Return a queue of its calls and pushes."""

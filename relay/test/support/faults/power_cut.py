@@ -51,7 +51,7 @@ class Change:
 
 @attrs.define
 class Report:
-    """Counts for one power cut: logged ``changes``, those ``lost``, and the ``sectors`` of those that survived anyway."""
+    """Counts for one power cut: logged ``changes``, those ``lost``, and the ``sectors`` of those that survived."""
 
     changes: int = 0
     syncs: int = 0

@@ -140,7 +140,7 @@ class SimulatedFile:
 
 
 class SimulatedFiles:
-    """One simulated disk. ``on_call(name, path)`` runs before each operation, and may raise OSError or SimulatedCrash."""
+    """A simulated disk. ``on_call(name, path)`` runs before each operation, and may raise OSError or SimulatedCrash."""
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
         self.capacity_bytes = capacity_bytes

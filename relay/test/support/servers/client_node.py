@@ -211,7 +211,7 @@ class ClientNode:
                 peer._io.abortConnection()
 
     def lose(self, watcher: str, user: str) -> None:
-        """End the session of ``watcher``, who reconnects, and meanwhile kick ``user``, so that the watcher misses it."""
+        """End the session of ``watcher``, who reconnects, and meanwhile kick ``user`` so that the watcher misses it."""
         self.end_session(watcher)
         for session in list(self.hub.realms["default"].users[user]):
             self.sessions.close(session, kinds.KICKED)
