@@ -37,7 +37,7 @@ Token = tuple[int, int]
 class Candidacy:
     """Holds a candidate's state in one election.
 
-    The callback ``changed`` is called after each change of state. The callback ``leave`` performs the resignation when
+    The callback ``changed`` is called after each change of state. The callback ``resign`` performs the resignation when
     ``give_up`` is called.
     """
 
@@ -46,7 +46,7 @@ class Candidacy:
         election: str,
         value: bytes,
         changed: Callable[[ICandidacy], object],
-        leave: Callable[[Candidacy], Deferred[None]],
+        resign: Callable[[Candidacy], Deferred[None]],
     ) -> None:
         self.election = election
         self.value = value
@@ -54,16 +54,19 @@ class Candidacy:
         self.duty = ""
         self.token: Token | None = None
         self._on_change = changed
-        self._leave = leave
+        self._resign = resign
 
     def give_up(self) -> Deferred[None]:
-        return self._leave(self)
+        return self._resign(self)
 
     def become(self, state: State, duty: str = "", token: Token | None = None) -> None:
         """Change the state, and call ``changed`` if anything is different. The state ``OUT`` is final."""
         if self.state == OUT or (state, duty, token) == (self.state, self.duty, self.token):
             return
-        self.state, self.duty, self.token = state, duty, token
+
+        self.state = state
+        self.duty = duty
+        self.token = token
         try:
             self._on_change(self)
         except APPLICATION_EXCEPTIONS:  # a bug in one callback must not keep the other candidates from being notified

@@ -52,10 +52,10 @@ class _RemoteCandidate:
 
     __slots__ = ("epoch", "is_leader", "last_heartbeat_s")
 
-    def __init__(self, epoch: int, on_duty: bool, heard_at_s: float) -> None:
+    def __init__(self, epoch: int, is_leader: bool, last_heartbeat_s: float) -> None:
         self.epoch = epoch
-        self.is_leader = on_duty
-        self.last_heartbeat_s = heard_at_s
+        self.is_leader = is_leader
+        self.last_heartbeat_s = last_heartbeat_s
 
 
 class _Election:
@@ -94,7 +94,7 @@ class HeartbeatElections:
         self._timeout_s = interval_s * TIMEOUTS
         self._candidacies_max = candidacies_max
         self._elections: dict[str, _Election] = {}
-        self._tick: IDelayedCall | None = None
+        self._heartbeat_call: IDelayedCall | None = None
 
     # --- IElections -----------------------------------------------------------------------------------------------
 
@@ -107,19 +107,20 @@ class HeartbeatElections:
             raise Conflict(f"{self.candidate} is already a candidate of {election}")
         if len(self._elections) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
+
         candidacy = Candidacy(election, value, changed, self._withdraw)
         state = self._elections[election] = _Election(candidacy, self._clock.seconds())
         self._broadcast(state)
-        if self._tick is None:
-            self._tick = self._clock.callLater(self._interval_s, self._send_heartbeats)
+        if self._heartbeat_call is None:
+            self._heartbeat_call = self._clock.callLater(self._interval_s, self._send_heartbeats)
         return candidacy
 
     def stop(self) -> Deferred[None]:
         for state in list(self._elections.values()):
             self._withdraw(state.candidacy)
-        if self._tick is not None:
-            self._tick.cancel()
-            self._tick = None
+        if self._heartbeat_call is not None:
+            self._heartbeat_call.cancel()
+            self._heartbeat_call = None
         return succeed(None)
 
     def _withdraw(self, candidacy: Candidacy) -> Deferred[None]:
@@ -138,9 +139,11 @@ class HeartbeatElections:
             heartbeat = _decoder.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RemoteProtocolError(f"malformed election heartbeat: {error}") from None
+
         state = self._elections.get(heartbeat.election)
         if state is None or heartbeat.candidate == self.candidate:
             return
+
         if heartbeat.state == OUT:
             state.rivals.pop(heartbeat.candidate, None)
         elif heartbeat.candidate in state.rivals or len(state.rivals) < OTHERS_MAX:
@@ -151,7 +154,9 @@ class HeartbeatElections:
         self._update_leader(state)
 
     def _send_heartbeats(self) -> None:
-        self._tick = self._clock.callLater(self._interval_s, self._send_heartbeats) if self._elections else None
+        self._heartbeat_call = None
+        if self._elections:
+            self._heartbeat_call = self._clock.callLater(self._interval_s, self._send_heartbeats)
         for state in list(self._elections.values()):
             self._update_leader(state)
             self._broadcast(state)
@@ -159,26 +164,25 @@ class HeartbeatElections:
     def _broadcast(self, state: _Election) -> None:
         candidacy = state.candidacy
         epoch = candidacy.token[0] if candidacy.token else state.epoch
-        self._send(
-            msgspec.msgpack.encode(
-                CandidateHeartbeat(VERSION, candidacy.election, self.candidate, epoch, candidacy.state)
-            )
-        )
+        heartbeat = CandidateHeartbeat(VERSION, candidacy.election, self.candidate, epoch, candidacy.state)
+        self._send(msgspec.msgpack.encode(heartbeat))
 
     def _update_leader(self, state: _Election) -> None:
         """Determine the leader from the heartbeats received, and update the candidacy."""
         now_s = self._clock.seconds()
         candidacy = state.candidacy
-        for name in [name for name, each in state.rivals.items() if now_s - each.last_heartbeat_s >= self._timeout_s]:
-            del state.rivals[name]
-        claims = [(-each.epoch, name) for name, each in state.rivals.items() if each.is_leader]
+        for name, rival in list(state.rivals.items()):
+            if now_s - rival.last_heartbeat_s >= self._timeout_s:
+                del state.rivals[name]
+
+        claims = [(-rival.epoch, name) for name, rival in state.rivals.items() if rival.is_leader]
         if candidacy.token is not None:
             claims.append((-candidacy.token[0], self.candidate))
         if claims:
             # The highest epoch wins, then the first name, so nodes with the same heartbeats agree.
-            first = min(claims)[1]
-            if first != self.candidate:
-                candidacy.become(STANDBY, first)
+            _, leader = min(claims)
+            if leader != self.candidate:
+                candidacy.become(STANDBY, leader)
         elif now_s - state.listening_since_s < self._timeout_s:
             candidacy.become(BUSY)  # there may be a leader whose heartbeat has not arrived yet
         elif min([self.candidate, *state.rivals]) == self.candidate:

@@ -104,11 +104,11 @@ class KeyValueClient:
         self._writes_max = writes_max
         self._watches_max = watches_max
         self._session: _Session | None = None
-        self._opening = False
+        self._is_opening_session = False
         self._session_waiters: dict[Deferred[None], None] = {}  # writes waiting for the session to open
-        self._writes = 0
+        self._writes_in_flight = 0
         self._listeners: dict[Listener, str] = {}
-        machine.on_change = self._changed
+        machine.on_change = self._notify_listeners
 
     @property
     def state(self) -> KeyValueState:
@@ -130,22 +130,26 @@ class KeyValueClient:
 
     async def execute(self, operation: Operation) -> Result:
         """Apply ``operation`` once, using this node's session, and return its result. Raises ``RelayError``."""
-        until_s = self.clock.seconds() + self._write_timeout_s
+        deadline_s = self.clock.seconds() + self._write_timeout_s
         while True:
-            session = self._session or await self._open_session(until_s)
+            session = self._session or await self._open_session(deadline_s)
             if session.unacknowledged_count >= self.state.limits.session_results_max:
                 # One slow write forces the state to retain all later results, and it would reject more. Switch to a new
                 # session; the writes in flight finish on the old one.
                 if self._session is session:
                     self._session = None
                 continue
+
             seq = session.next_seq()
             try:
-                result, repeated = await self._command(operation, session.id, seq, session.acknowledged, until_s)
+                result, repeated = await self._propose_with_retries(
+                    operation, session.id, seq, session.acknowledged, deadline_s
+                )
             finally:
                 session.mark_finished(seq)
             if result.error != "no_session":
                 return check(result, repeated)
+
             # This node's session was evicted. This attempt was not applied, but an earlier one may have been.
             if self._session is session:
                 self._session = None
@@ -154,44 +158,49 @@ class KeyValueClient:
 
     async def execute_for(self, operation: Operation, client: int, seq: int, ack: int) -> Result:
         """Apply ``operation`` like ``execute``, but with a client's own session and sequence number."""
-        until_s = self.clock.seconds() + self._write_timeout_s
-        result, repeated = await self._command(operation, client, seq, lambda: ack, until_s)
+        deadline_s = self.clock.seconds() + self._write_timeout_s
+        result, repeated = await self._propose_with_retries(operation, client, seq, lambda: ack, deadline_s)
         return check(result, repeated)
 
-    async def _command(
-        self, operation: Operation, client: int, seq: int, ack: Callable[[], int], until_s: float
+    async def _propose_with_retries(
+        self, operation: Operation, client: int, seq: int, ack: Callable[[], int], deadline_s: float
     ) -> tuple[Result, bool]:
         """Propose a command, with retries. Return its result and whether an earlier attempt had an unknown outcome.
 
         If ``client`` is 0, the command is not deduplicated. It is then unsafe to repeat, so it is not retried after an
         attempt whose outcome is unknown.
         """
-        if self._writes >= self._writes_max:
+        if self._writes_in_flight >= self._writes_max:
             raise errors.Full(
                 f"this node has {self._writes_max} unfinished writes, the limit (cluster.keys.writes_max)"
             )
-        self._writes += 1
-        unknown = False
+
+        self._writes_in_flight += 1
+        is_outcome_unknown = False
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
         try:
             while True:
                 try:
-                    return await self._propose(encode(Command(operation, client, seq, ack()))), unknown
+                    command = Command(operation, client, seq, ack())
+                    result = await self._propose(encode(command))
+                    return result, is_outcome_unknown
                 except errors.RelayError as error:
-                    unknown = unknown or error.outcome == "unknown"
+                    is_outcome_unknown = is_outcome_unknown or error.outcome == "unknown"
                     # Opening an extra session is harmless, because idle ones are evicted.
-                    may_repeat = error.temporary and (client or not unknown or isinstance(operation, OpenSession))
-                    if not may_repeat or self.clock.seconds() + backoff.delay_s >= until_s:
-                        if unknown and error.outcome != "unknown":
+                    may_repeat = error.temporary and (
+                        client or not is_outcome_unknown or isinstance(operation, OpenSession)
+                    )
+                    if not may_repeat or self.clock.seconds() + backoff.delay_s >= deadline_s:
+                        if is_outcome_unknown and error.outcome != "unknown":
                             raise errors.Unavailable(str(error), outcome="unknown") from None
                         raise
                 await deferLater(self.clock, backoff.next_s())
         finally:
-            self._writes -= 1
+            self._writes_in_flight -= 1
 
-    async def _open_session(self, until_s: float) -> _Session:
+    async def _open_session(self, deadline_s: float) -> _Session:
         while self._session is None:
-            if self._opening:
+            if self._is_opening_session:
                 if len(self._session_waiters) + 1 >= self._writes_max:
                     raise errors.Full(
                         f"{self._writes_max} writes are waiting for this node's session (cluster.keys.writes_max)"
@@ -200,19 +209,22 @@ class KeyValueClient:
                 opened: Deferred[None] = Deferred(self._remove_waiter)
                 self._session_waiters[opened] = None
                 await opened
-                if self._session is None and self.clock.seconds() >= until_s:
+                if self._session is None and self.clock.seconds() >= deadline_s:
                     raise errors.Unavailable("this node could not open its session in time")
                 continue
-            self._opening = True
+
+            self._is_opening_session = True
             try:
-                result, _ = await self._command(OpenSession(own=True), 0, 0, lambda: 0, until_s)
+                result, _ = await self._propose_with_retries(
+                    OpenSession(own=True), client=0, seq=0, ack=lambda: 0, deadline_s=deadline_s
+                )
                 self._session = _Session(check(result).ids[0])
             finally:
-                self._opening = False
-                waiting, self._session_waiters = self._session_waiters, {}
-                for each in waiting:
-                    if not each.called:
-                        each.callback(None)
+                self._is_opening_session = False
+                waiters, self._session_waiters = self._session_waiters, {}
+                for waiter in waiters:
+                    if not waiter.called:
+                        waiter.callback(None)
         return self._session
 
     def _remove_waiter(self, opened: Deferred[None]) -> None:
@@ -220,18 +232,18 @@ class KeyValueClient:
         self._session_waiters.pop(opened, None)
 
     def _propose(self, data: bytes) -> Deferred[Result]:
-        waiting: Deferred[Result] = Deferred()
+        deferred: Deferred[Result] = Deferred()
 
         def done(result: Result, error: errors.RelayError | None) -> None:
-            if waiting.called:
+            if deferred.called:
                 return  # cancelled
             if error is None:
-                waiting.callback(result)
+                deferred.callback(result)
             else:
-                waiting.errback(error)
+                deferred.errback(error)
 
         self.group.propose(data, done)
-        return waiting
+        return deferred
 
     def propose_unnumbered(
         self, operation: Operation, done: Callable[[Result, errors.RelayError | None], None]
@@ -247,18 +259,18 @@ class KeyValueClient:
         Reading ``state`` is then linearizable until the next ``await``. If the barrier fails, the error is a
         ``RelayError``.
         """
-        waiting: Deferred[None] = Deferred()
+        deferred: Deferred[None] = Deferred()
 
         def done(_: None, error: errors.RelayError | None) -> None:
-            if waiting.called:
+            if deferred.called:
                 return
             if error is None:
-                waiting.callback(None)
+                deferred.callback(None)
             else:
-                waiting.errback(error)
+                deferred.errback(error)
 
         self.group.read_index(done)
-        return waiting
+        return deferred
 
     # --- watching -------------------------------------------------------------------------------------------------
 
@@ -274,22 +286,24 @@ class KeyValueClient:
             )
         self._listeners[listener] = prefix
 
-        def end() -> None:
+        def unregister() -> None:
             self._listeners.pop(listener, None)
 
-        return end
+        return unregister
 
     def watch(self, prefix: str, revision: int) -> Watch:
         """Watch the keys under ``prefix``, starting at ``revision`` (0 means now). Raises ``LimitExceeded``."""
         return Watch(self, prefix, revision or self.state.keys.revision + 1)
 
-    def _changed(self, events: list[Event] | None) -> None:
+    def _notify_listeners(self, events: list[Event] | None) -> None:
         for listener, prefix in list(self._listeners.items()):
-            found = None if events is None else [event for event in events if event.pair.key.startswith(prefix)]
-            if found == []:
-                continue
+            matching = None
+            if events is not None:
+                matching = [event for event in events if event.pair.key.startswith(prefix)]
+                if not matching:
+                    continue
             try:
-                listener(found)
+                listener(matching)
             except APPLICATION_EXCEPTIONS:
                 # The entries are already applied, and the other listeners must still be called.
                 log.failure("a listener for keys under {prefix!r} failed", prefix=prefix)
@@ -320,7 +334,8 @@ class _Session:
 
     def acknowledged(self) -> int:
         """Return the highest sequence number up to which all commands have finished."""
-        return next(iter(self._unanswered), self._seq + 1) - 1
+        oldest_unanswered = next(iter(self._unanswered), self._seq + 1)
+        return oldest_unanswered - 1
 
 
 class Watch:
@@ -333,11 +348,11 @@ class Watch:
     def __init__(self, keys: KeyValueClient, prefix: str, revision: int) -> None:
         self.revision = revision
         """The revision to resume from: the first one that has not been read completely."""
-        self._skip = 0  # the number of events of that revision already read
+        self._events_read = 0  # the number of events of that revision already read
         self._keys = keys
         self._prefix = prefix
         self._waiting: Deferred[None] | None = None
-        self._end = keys.listen(prefix, self._wake)
+        self._stop_listening = keys.listen(prefix, self._wake)
 
     async def read(self, events_max: int, bytes_max: int = WHOLE_BYTES) -> list[Event]:
         """Wait for the next events, and return as many as fit the count and size limits, but at least one.
@@ -346,18 +361,19 @@ class Watch:
         """
         while True:
             history = self._keys.state.keys.history
-            found, self.revision, self._skip = history.since(
-                self.revision, self._prefix, events_max, bytes_max, self._skip
+            events, self.revision, self._events_read = history.since(
+                self.revision, self._prefix, events_max, bytes_max, self._events_read
             )
-            if visible := [each for each in found if not is_internal(each.pair.key)]:
+            visible = [event for event in events if not is_internal(event.pair.key)]
+            if visible:
                 return visible
-            if not found:
+            if not events:
                 self._waiting = Deferred()
                 await self._waiting
 
     def close(self) -> None:
         """Stop watching."""
-        self._end()
+        self._stop_listening()
 
     def _wake(self, events: list[Event] | None) -> None:
         waiting, self._waiting = self._waiting, None

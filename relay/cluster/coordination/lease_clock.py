@@ -58,6 +58,7 @@ class LeaseClock:
             self._next_poll.cancel()
             self._next_poll = None
         self._proposed = None
+
         if term:
             self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000
             self._next_poll = self._clock.callLater(POLL_S, self._poll)
@@ -66,6 +67,7 @@ class LeaseClock:
         self._next_poll = self._clock.callLater(POLL_S, self._poll)
         if self._proposed is not None:
             return
+
         state = self._machine.state
         now_ms = self.now_ms()
         if state.limits != self._limits:

@@ -49,8 +49,7 @@ from twisted.internet.defer import Deferred
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.feature_level import LEVEL_1, FeatureLevel
-from relay.cluster.kv import commands as c
-from relay.cluster.kv import elections
+from relay.cluster.kv import commands, elections
 from relay.cluster.kv.internal_keys import covers_internal, is_internal
 from relay.cluster.raft.types import ConfState
 
@@ -189,18 +188,21 @@ class KeyValueProcedures:
         """
         compare = []
         if absent:
-            compare.append(c.Compare(key, "create", "=", 0))
+            compare.append(commands.Compare(key, "create", "=", 0))
         if revision is not None:
-            compare.append(c.Compare(key, "mod", "=", revision))
+            compare.append(commands.Compare(key, "mod", "=", revision))
         if equals is not None:
-            compare.append(c.Compare(key, "value", "=", equals.encode()))
-        put = c.Put(key, _bytes(value, data), lease)
-        otherwise = (c.Get(key),) if compare else ()
-        result = await self._write(c.Txn((put,), tuple(compare), otherwise), client, seq, ack)
+            compare.append(commands.Compare(key, "value", "=", equals.encode()))
+
+        put = commands.Put(key, _request_bytes(value, data), lease)
+        otherwise = (commands.Get(key),) if compare else ()
+        result = await self._write(commands.Txn((put,), tuple(compare), otherwise), client, seq, ack)
         if not result.succeeded:
-            found = result.outputs[0]
-            why = f"was changed at revision {found.mod_revision}" if isinstance(found, c.Pair) else "does not exist"
-            raise errors.Conflict(f"{key} {why}")
+            current = result.outputs[0]
+            if isinstance(current, commands.Pair):
+                raise errors.Conflict(f"{key} was changed at revision {current.mod_revision}")
+            raise errors.Conflict(f"{key} does not exist")
+
         previous = result.outputs[0]
         assert isinstance(previous, int)
         return {"revision": result.revision, "previous": previous}
@@ -223,9 +225,12 @@ class KeyValueProcedures:
             raise errors.BadBody("give either key or prefix")
         if prefix is not None and revision is not None:
             raise errors.BadBody("revision applies to one key, not to a prefix; use txn for a conditional deletion")
-        step: c.Step = c.Delete(key) if key is not None else c.DeletePrefix(prefix or "")
-        compare = (c.Compare(key, "mod", "=", revision),) if key is not None and revision is not None else ()
-        result = await self._write(c.Txn((step,), compare), client, seq, ack)
+
+        step: commands.Step = commands.Delete(key) if key is not None else commands.DeletePrefix(prefix or "")
+        compare: tuple[commands.Compare, ...] = ()
+        if key is not None and revision is not None:
+            compare = (commands.Compare(key, "mod", "=", revision),)
+        result = await self._write(commands.Txn((step,), compare), client, seq, ack)
         if not result.succeeded:
             raise errors.Conflict(f"{key} was not last changed at revision {revision}")
         deleted = result.outputs[0]
@@ -247,15 +252,19 @@ class KeyValueProcedures:
         If every condition in ``compare`` holds, the steps in ``then`` are run. If not, the steps in ``otherwise`` are
         run.
         """
-        operation = c.Txn(
-            tuple(map(_step, then)), tuple(map(_compare, compare or ())), tuple(map(_step, otherwise or ()))
+        operation = commands.Txn(
+            then=tuple(map(_decode_step, then)),
+            compare=tuple(map(_decode_condition, compare or ())),
+            otherwise=tuple(map(_decode_step, otherwise or ())),
         )
         result = await self._write(operation, client, seq, ack)
-        outputs = [pair_response(each) if isinstance(each, c.Pair) else each for each in result.outputs]
+        outputs = [pair_response(output) if isinstance(output, commands.Pair) else output for output in result.outputs]
         return {"revision": result.revision, "succeeded": result.succeeded, "outputs": outputs}
 
-    async def _write(self, operation: c.Operation, client: int = 0, seq: int = 0, ack: int = 0) -> c.Result:
-        if isinstance(operation, c.Txn):
+    async def _write(
+        self, operation: commands.Operation, client: int = 0, seq: int = 0, ack: int = 0
+    ) -> commands.Result:
+        if isinstance(operation, commands.Txn):
             operation = self._restrict_to_user_keys(operation)
         if not client:
             return await self._keys.execute(operation)
@@ -263,20 +272,20 @@ class KeyValueProcedures:
             raise errors.BadBody("a command in a session needs a seq of at least 1 and an ack below its seq")
         return await self._keys.execute_for(operation, client, seq, ack)
 
-    def _restrict_to_user_keys(self, txn: c.Txn) -> c.Txn:
+    def _restrict_to_user_keys(self, txn: commands.Txn) -> commands.Txn:
         """Return ``txn`` in a form that cannot touch an internal key. Raises ``Denied`` if it names one."""
 
-        def confined(step: c.Step) -> c.Step:
-            if not isinstance(step, c.DeletePrefix):
+        def restrict(step: commands.Step) -> commands.Step:
+            if not isinstance(step, commands.DeletePrefix):
                 _check_key(step.key)
             elif covers_internal(step.prefix):
                 self._level.require(LEVEL_1, f"deleting all keys under {step.prefix!r}")
-                return c.DeleteClientKeys(step.prefix)
+                return commands.DeleteClientKeys(step.prefix)
             return step
 
-        for each in txn.compare:
-            _check_key(each.key)
-        return c.Txn(tuple(map(confined, txn.then)), txn.compare, tuple(map(confined, txn.otherwise)))
+        for condition in txn.compare:
+            _check_key(condition.key)
+        return commands.Txn(tuple(map(restrict, txn.then)), txn.compare, tuple(map(restrict, txn.otherwise)))
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -306,8 +315,8 @@ class KeyValueProcedures:
         """
         if not stale:
             await self._keys.barrier()
-        pairs, following = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX, internal=False)
-        return {"revision": self._keys.state.keys.revision, "pairs": [*map(pair_response, pairs)], "next": following}
+        pairs, next_key = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX, internal=False)
+        return {"revision": self._keys.state.keys.revision, "pairs": [*map(pair_response, pairs)], "next": next_key}
 
     @app.pull
     async def watch(self, prefix: Text = "", revision: Number = 0) -> AsyncGenerator[dict[str, object], None]:
@@ -323,34 +332,38 @@ class KeyValueProcedures:
             while True:
                 events = await watch.read(EVENTS_MAX, ANSWER_BYTES_MAX)
                 # ``revision`` is where a new watch would resume after these events.
-                yield {"revision": watch.revision, "events": [*map(_event, events)]}
+                yield {"revision": watch.revision, "events": [*map(_event_response, events)]}
 
     # --- leases and sessions --------------------------------------------------------------------------------------
 
     @app.pull
     async def lease_grant(self, request: TtlRequest) -> dict[str, int]:
         """Create a lease. Its keys are deleted if it is not renewed within ``ttl_s``."""
-        return {"lease": (await self._write(c.Grant(int(request.ttl_s * 1000)))).ids[0]}
+        result = await self._write(commands.Grant(int(request.ttl_s * 1000)))
+        return {"lease": result.ids[0]}
 
     @app.pull
     async def lease_keep(self, request: LeasesRequest) -> dict[str, object]:
         """Renew leases. The ``lost`` field of the response lists the leases that no longer exist."""
-        return {"lost": list((await self._write(c.KeepAlive(tuple(request.leases)))).ids)}
+        result = await self._write(commands.KeepAlive(tuple(request.leases)))
+        return {"lost": list(result.ids)}
 
     @app.pull
     async def lease_revoke(self, request: LeaseRequest) -> dict[str, object]:
         """Revoke a lease, and return the number of keys deleted with it."""
-        return {"deleted": (await self._write(c.Revoke(request.lease))).outputs[0]}
+        result = await self._write(commands.Revoke(request.lease))
+        return {"deleted": result.outputs[0]}
 
     @app.pull
     async def session_open(self) -> dict[str, int]:
         """Open a session for deduplicated writes. Pass its ID as ``client`` in each write."""
-        return {"session": (await self._write(c.OpenSession())).ids[0]}
+        result = await self._write(commands.OpenSession())
+        return {"session": result.ids[0]}
 
     @app.pull
     async def session_close(self, request: SessionRequest) -> dict[str, int]:
         """Close a session."""
-        await self._write(c.CloseSession(request.session))
+        await self._write(commands.CloseSession(request.session))
         return {"session": request.session}
 
     # --- elections ------------------------------------------------------------------------------------------------
@@ -363,13 +376,13 @@ class KeyValueProcedures:
 
         The candidacy ends when ``lease`` expires or is revoked. Watch ``$election/NAME/`` for changes.
         """
-        await self._write(c.Campaign(election, candidate, lease, _bytes(value, data, optional=True)))
+        await self._write(commands.Campaign(election, candidate, lease, _request_bytes(value, data, optional=True)))
         return self._election_status(election, candidate)
 
     @app.pull
     async def resign(self, election: Text, candidate: Text, lease: Number = 0) -> dict[str, object]:
         """Leave an election. The next candidate is already the leader when this returns."""
-        await self._write(c.Resign(election, candidate, lease))
+        await self._write(commands.Resign(election, candidate, lease))
         return self._election_status(election, candidate)
 
     @app.pull
@@ -382,14 +395,13 @@ class KeyValueProcedures:
     def _election_status(self, election: str, candidate: str) -> dict[str, object]:
         keys = self._keys.state.keys
         leader_record = elections.leader_of(keys, election)
-        queue = [
-            pair.key.removeprefix(elections.candidates_prefix(election))
-            for pair in keys.with_prefix(elections.candidates_prefix(election))
-        ]
+        prefix = elections.candidates_prefix(election)
+        candidates = [pair.key.removeprefix(prefix) for pair in keys.with_prefix(prefix)]
+
         state = "out"
         if leader_record is not None and leader_record.candidate == candidate:
             state = "on-duty"
-        elif candidate in queue:
+        elif candidate in candidates:
             state = "standby"
         return {
             "election": election,
@@ -397,7 +409,7 @@ class KeyValueProcedures:
             "token": None if leader_record is None else leader_record.token,
             "value": "" if leader_record is None else leader_record.value.decode(errors="replace"),
             "state": state,
-            "candidates": queue[:PAIRS_MAX],
+            "candidates": candidates[:PAIRS_MAX],
         }
 
 
@@ -420,17 +432,17 @@ class ClusterProcedures:
     @app.pull
     async def member_add(self, request: NodeRequest) -> dict[str, object]:
         """Add a node as a learner, which receives the log but does not vote."""
-        return _members(await as_deferred(lambda done: self._group.add_learner(request.node, done)))
+        return _members_response(await as_deferred(lambda done: self._group.add_learner(request.node, done)))
 
     @app.pull
     async def member_promote(self, request: NodeRequest) -> dict[str, object]:
         """Make a learner a voter. The learner must have caught up with the log."""
-        return _members(await as_deferred(lambda done: self._group.promote(request.node, done)))
+        return _members_response(await as_deferred(lambda done: self._group.promote(request.node, done)))
 
     @app.pull
     async def member_remove(self, request: NodeRequest) -> dict[str, object]:
         """Remove a node permanently."""
-        return _members(await as_deferred(lambda done: self._group.remove(request.node, done)))
+        return _members_response(await as_deferred(lambda done: self._group.remove(request.node, done)))
 
     @app.pull
     async def transfer(self, request: TransferRequest) -> dict[str, int]:
@@ -449,44 +461,52 @@ def _check_key(key: str) -> None:
         raise errors.Denied(f"{key} is one of relay's internal keys, which clients cannot use; choose another name")
 
 
-def _members(found: ConfState) -> dict[str, object]:
-    return {"members": {"voters": found.voters, "learners": found.learners, "outgoing": found.voters_outgoing}}
+def _members_response(members: ConfState) -> dict[str, object]:
+    return {"members": {"voters": members.voters, "learners": members.learners, "outgoing": members.voters_outgoing}}
 
 
-def as_deferred(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], object]) -> Deferred[Any]:
-    """Call ``ask`` with a ``done(result, error)`` callback, and return the outcome as a Deferred."""
-    waiting: Deferred[Any] = Deferred()
+def as_deferred(function: Callable[[Callable[[Any, errors.RelayError | None], object]], object]) -> Deferred[Any]:
+    """Call ``function`` with a ``done(result, error)`` callback, and return the outcome as a Deferred."""
+    deferred: Deferred[Any] = Deferred()
 
     def done(result: Any, error: errors.RelayError | None) -> None:
-        if waiting.called:
+        if deferred.called:
             return  # cancelled: the caller has gone
         if error is None:
-            waiting.callback(result)
+            deferred.callback(result)
         else:
-            waiting.errback(error)
+            deferred.errback(error)
 
-    ask(done)
-    return waiting
+    function(done)
+    return deferred
 
 
 # --- wire conversions ---------------------------------------------------------------------------------------------
 
 
-def pair_response(pair: c.Pair) -> PairResponse:
+def pair_response(pair: commands.Pair) -> PairResponse:
     """Convert a stored pair to its response form."""
-    text, data = _value(pair.value)
-    return PairResponse(pair.key, pair.mod_revision, pair.create_revision, pair.version, text, data, pair.lease)
+    text, data = _as_text_or_data(pair.value)
+    return PairResponse(
+        key=pair.key,
+        revision=pair.mod_revision,
+        create_revision=pair.create_revision,
+        version=pair.version,
+        value=text,
+        data=data,
+        lease=pair.lease,
+    )
 
 
-def _event(event: c.Event) -> EventResponse:
+def _event_response(event: commands.Event) -> EventResponse:
     pair = event.pair
     if event.deleted:
         return EventResponse("delete", pair.key, pair.mod_revision)
-    text, data = _value(pair.value)
+    text, data = _as_text_or_data(pair.value)
     return EventResponse("put", pair.key, pair.mod_revision, text, data, pair.version, pair.lease)
 
 
-def _value(value: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
+def _as_text_or_data(value: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -494,7 +514,7 @@ def _value(value: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
     return (UNSET, value) if _CONTROL.search(text) else (text, UNSET)
 
 
-def _bytes(value: str | None, data: bytes | None, optional: bool = False) -> bytes:
+def _request_bytes(value: str | None, data: bytes | None, optional: bool = False) -> bytes:
     if value is not None and data is not None:
         raise errors.BadBody("give either value or data, not both")
     if value is not None:
@@ -504,18 +524,18 @@ def _bytes(value: str | None, data: bytes | None, optional: bool = False) -> byt
     return data or b""
 
 
-def _step(request: TxnStepRequest) -> c.Step:
+def _decode_step(request: TxnStepRequest) -> commands.Step:
     match request.do:
         case "put":
-            return c.Put(request.key, _bytes(request.value, request.data), request.lease)
+            return commands.Put(request.key, _request_bytes(request.value, request.data), request.lease)
         case "delete":
-            return c.Delete(request.key)
+            return commands.Delete(request.key)
         case "delete_prefix":
-            return c.DeletePrefix(request.key)
+            return commands.DeletePrefix(request.key)
         case "get":
-            return c.Get(request.key)
+            return commands.Get(request.key)
 
 
-def _compare(request: CompareRequest) -> c.Compare:
-    operand = _bytes(request.value, request.data) if request.what == "value" else request.number
-    return c.Compare(request.key, request.what, request.relation, operand)
+def _decode_condition(request: CompareRequest) -> commands.Compare:
+    operand = _request_bytes(request.value, request.data) if request.what == "value" else request.number
+    return commands.Compare(request.key, request.what, request.relation, operand)

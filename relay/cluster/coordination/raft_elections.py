@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, gatherResults, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -77,11 +77,11 @@ class RaftElections:
         self._candidacies: dict[str, Candidacy] = {}
         self._lease = 0
         self._valid_until_s = 0.0
-        self._granting = False
+        self._is_acquiring_lease = False
         self._joining: set[str] = set()
-        self._renewal: IDelayedCall | None = None
-        self._expiry: IDelayedCall | None = None
-        self._end: Callable[[], None] | None = None
+        self._renewal_call: IDelayedCall | None = None
+        self._expiry_call: IDelayedCall | None = None
+        self._stop_listening: Callable[[], None] | None = None
         self._log_throttle = LogThrottle(keys.clock)
 
     # --- IElections -----------------------------------------------------------------------------------------------
@@ -94,47 +94,55 @@ class RaftElections:
             raise Conflict(f"{self.candidate} is already a candidate of {election}")
         if len(self._candidacies) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
-        if self._end is None:
-            self._end = self._keys.listen(PREFIX, self._keys_changed)
+
+        if self._stop_listening is None:
+            self._stop_listening = self._keys.listen(PREFIX, self._keys_changed)
         candidacy = self._candidacies[election] = Candidacy(election, value, changed, self._withdraw)
-        self._background(self._join(candidacy) if self._lease else self._grant())
+        if self._lease:
+            self._run_in_background(self._join(candidacy))
+        else:
+            self._run_in_background(self._acquire_lease())
         return candidacy
 
     def stop(self) -> Deferred[None]:
         """Resign from every election and revoke the lease."""
-        leaving = gatherResults([each.give_up() for each in list(self._candidacies.values())], consumeErrors=True)
+        resignations = [candidacy.give_up() for candidacy in list(self._candidacies.values())]
 
         def finished(_: object) -> Deferred[None]:
             lease = self._lease
             self._clear_lease()
-            if self._end is not None:
-                self._end()
-                self._end = None
-            return Deferred.fromCoroutine(self._revoke(lease) if lease else _noop())
+            if self._stop_listening is not None:
+                self._stop_listening()
+                self._stop_listening = None
+            if not lease:
+                return succeed(None)
+            return Deferred.fromCoroutine(self._revoke(lease))
 
-        return leaving.addBoth(finished)
+        return gatherResults(resignations, consumeErrors=True).addBoth(finished)
 
     # --- the lease ------------------------------------------------------------------------------------------------
 
-    async def _grant(self) -> None:
+    async def _acquire_lease(self) -> None:
         """Acquire a lease, then join every pending election with it."""
-        if self._granting:
+        if self._is_acquiring_lease:
             return
-        self._granting = True
+
+        self._is_acquiring_lease = True
         try:
             while not self._lease and self._candidacies:
                 sent_at_s = self._now()
                 try:
                     granted = await self._keys.execute(Grant(int(self._ttl_s * 1000)))
                 except RelayError as error:
-                    await self._wait("acquiring the election lease", error)
+                    await self._wait_before_retry("acquiring the election lease", error)
                     continue
                 self._lease = granted.ids[0]
                 self._renewed(sent_at_s)
         finally:
-            self._granting = False
+            self._is_acquiring_lease = False
+
         for candidacy in list(self._candidacies.values()):
-            self._background(self._join(candidacy))
+            self._run_in_background(self._join(candidacy))
 
     def _renewed(self, sent_at_s: float) -> None:
         """Record that a grant or renewal sent at ``sent_at_s`` has succeeded, and schedule the next renewal.
@@ -144,18 +152,18 @@ class RaftElections:
         """
         self._stop_timers()
         self._valid_until_s = sent_at_s + self._ttl_s * (1 - DRIFT)
-        left_s = self._valid_until_s - self._now()
-        after_s = self._ttl_s / RENEWALS if left_s > 0 else 0
-        self._renewal = self._clock.callLater(after_s, lambda: self._background(self._renew(self._lease)))
+        remaining_s = self._valid_until_s - self._now()
+        delay_s = self._ttl_s / RENEWALS if remaining_s > 0 else 0
+        self._renewal_call = self._clock.callLater(delay_s, lambda: self._run_in_background(self._renew(self._lease)))
         self._watch_lease()
 
     def _watch_lease(self) -> None:
         """Poll the lease, and put all candidacies in the ``busy`` (leader unknown) state once it may have expired."""
-        left_s = self._valid_until_s - self._now()
-        if left_s > 0:
-            self._expiry = self._clock.callLater(min(left_s, POLL_INTERVAL_S), self._watch_lease)
+        remaining_s = self._valid_until_s - self._now()
+        if remaining_s > 0:
+            self._expiry_call = self._clock.callLater(min(remaining_s, POLL_INTERVAL_S), self._watch_lease)
             return
-        self._expiry = None
+        self._expiry_call = None
         for candidacy in list(self._candidacies.values()):
             candidacy.become(BUSY)
 
@@ -165,16 +173,19 @@ class RaftElections:
             self._clear_lease()
             await self._revoke(lease)
             return
+
         while lease == self._lease and self._lease:
             sent_at_s = self._now()
             try:
                 renewal = await self._keys.execute(KeepAlive((lease,)))
             except RelayError as error:
-                await self._wait("renewing the election lease", error)
+                await self._wait_before_retry("renewing the election lease", error)
                 continue
+
             if lease != self._lease:
                 return
-            if renewal.ids:
+            lost_leases = renewal.ids
+            if lost_leases:
                 self._lease_expired()
                 return
             self._renewed(sent_at_s)
@@ -186,7 +197,7 @@ class RaftElections:
         self._clear_lease()
         for candidacy in list(self._candidacies.values()):
             candidacy.become(BUSY)
-        self._background(self._grant())
+        self._run_in_background(self._acquire_lease())
 
     def _clear_lease(self) -> None:
         self._lease = 0
@@ -194,10 +205,10 @@ class RaftElections:
         self._stop_timers()
 
     def _stop_timers(self) -> None:
-        for call in (self._renewal, self._expiry):
+        for call in (self._renewal_call, self._expiry_call):
             if call is not None and call.active():
                 call.cancel()
-        self._renewal = self._expiry = None
+        self._renewal_call = self._expiry_call = None
 
     async def _revoke(self, lease: int) -> None:
         try:
@@ -211,11 +222,13 @@ class RaftElections:
         election = candidacy.election
         if election in self._joining:
             return
+
         self._joining.add(election)
         try:
             await self._campaign(election, candidacy)
         finally:
             self._joining.discard(election)
+
         if candidacy.state == OUT and election not in self._candidacies:
             # It resigned while joining, and the resignation may have been applied first.
             await self._resign(election, self._lease)
@@ -232,13 +245,13 @@ class RaftElections:
                     self._lease_expired()
                 return
             except RelayError as error:
-                await self._wait(f"joining the election {election}", error)
+                await self._wait_before_retry(f"joining the election {election}", error)
                 continue
             return
 
     def _withdraw(self, candidacy: Candidacy) -> Deferred[None]:
         if candidacy.state == OUT:
-            return Deferred.fromCoroutine(_noop())
+            return succeed(None)
         candidacy.become(OUT)
         if self._candidacies.get(candidacy.election) is candidacy:
             del self._candidacies[candidacy.election]
@@ -255,7 +268,7 @@ class RaftElections:
             except NotFound:
                 return
             except RelayError as error:
-                await self._wait(f"resigning from {election}", error)
+                await self._wait_before_retry(f"resigning from {election}", error)
                 continue
             return
 
@@ -278,13 +291,14 @@ class RaftElections:
         candidacy = self._candidacies.get(election)
         if candidacy is None or not self._lease:
             return
+
         keys = self._keys.state.keys
         leader_record = leader_of(keys, election)
         own_pair = keys.get(candidate_key(election, self.candidate))
         if own_pair is None:
             # It has not joined yet, or a delayed earlier resignation removed it.
             candidacy.become(BUSY)
-            self._background(self._join(candidacy))
+            self._run_in_background(self._join(candidacy))
         elif leader_record is None or own_pair.lease != self._lease or self._now() >= self._valid_until_s:
             candidacy.become(BUSY)
         elif leader_record.candidate == self.candidate:
@@ -294,15 +308,16 @@ class RaftElections:
 
     # --- in the background ----------------------------------------------------------------------------------------
 
-    async def _wait(self, what: str, error: RelayError) -> None:
-        others = self._log_throttle.check(what)
-        if others is not None:
-            log.info("{what}: {error}; retrying ({others} more suppressed)", what=what, error=error, others=others)
+    async def _wait_before_retry(self, action: str, error: RelayError) -> None:
+        suppressed_count = self._log_throttle.check(action)
+        if suppressed_count is not None:
+            log.info(
+                "{what}: {error}; retrying ({others} more suppressed)",
+                what=action,
+                error=error,
+                others=suppressed_count,
+            )
         await deferLater(self._clock, RETRY_S)
 
-    def _background(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:
+    def _run_in_background(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:
         Deferred.fromCoroutine(coroutine).addErrback(lambda failure: log.failure("an election failed", failure))
-
-
-async def _noop() -> None:
-    """Complete immediately."""

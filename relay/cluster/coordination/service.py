@@ -39,7 +39,7 @@ class CoordinationService:
     """
 
     def __init__(self, config: Cluster, hub: Hub, shared: ReplicatedTables | None = None) -> None:
-        self._shared = shared
+        self._shared_tables = shared
         self.machine = KeyValueMachine()
         # Typed as Any because ``kv_client`` declares the interface at run time, where mypy cannot see it.
         self.machines: dict[int, Any] = {GROUP: self.machine}
@@ -63,14 +63,16 @@ class CoordinationService:
             writes_max=settings.writes_max,
             watches_max=settings.watches_max,
         )
-        if self._shared is not None:
-            self._shared.start(keys)
+        if self._shared_tables is not None:
+            self._shared_tables.start(keys)
         self._lease_clock = LeaseClock(self.machine, keys, clock, settings.limits())
+
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
         heartbeat_elections = self.heartbeat_elections = HeartbeatElections(
             f"node.{group.node}", clock, groups.broadcast, candidacies_max=settings.candidacies_max
         )
         groups.set_broadcast_handler(heartbeat_elections.receive)
+
         application.add(KeyValueProcedures(keys, level), own=True)
         application.add(ClusterProcedures(keys, lambda: self._status(group)), own=True)
         self._hub.provide(application.providers())
@@ -82,30 +84,30 @@ class CoordinationService:
         Return a Deferred that fires when the resignations have finished.
         """
         self._set_access("the node is stopping")
-        if self._shared is not None:
-            self._shared.stop()
+        if self._shared_tables is not None:
+            self._shared_tables.stop()
         if self._lease_clock is not None:
             self._lease_clock.stop()
         if self.heartbeat_elections is not None:
             self.heartbeat_elections.stop()
         return succeed(None) if self.elections is None else self.elections.stop()
 
-    def _set_access(self, closed: str) -> None:
+    def _set_access(self, rejection_reason: str) -> None:
         """Enable or disable the ``$raft`` procedures.
 
-        ``closed`` is the error message with which to reject calls, or "" to accept them.
+        ``rejection_reason`` is the error message with which to reject calls, or "" to accept them.
         """
-        self._hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
+        self._hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", rejection_reason)
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:
         """Build the response to ``$raft.status``."""
-        found: dict[str, object] = attrs.asdict(group.status())
-        found["role"] = str(found["role"]).removeprefix("State").lower()
+        status: dict[str, object] = attrs.asdict(group.status())
+        status["role"] = str(status["role"]).removeprefix("State").lower()
         state = self.machine.state
         return {
             "cluster": self._config.name,
             "leading": group.leading,
-            **found,
+            **status,
             "revision": state.keys.revision,
             "compacted": state.keys.history.compacted,
             "keys": len(state.keys),

@@ -60,21 +60,21 @@ class ReplicatedTables:
         self._values: dict[str, bytes] = {}
         self._pending: dict[str, bytes | None] = {}
         self._writing: Deferred[None] | None = None
-        self._end: Callable[[], None] | None = None
+        self._stop_listening: Callable[[], None] | None = None
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self, keys: KeyValueClient) -> None:
         """Load the tables from the key-value store and start following changes."""
         self._keys = keys
-        self._end = keys.listen(PREFIX, self._changed)
-        self._changed(None)
-        self._write()
+        self._stop_listening = keys.listen(PREFIX, self._keys_changed)
+        self._keys_changed(None)
+        self._start_writing()
 
     def stop(self) -> None:
         """Stop following changes, and cancel the background write."""
-        if self._end is not None:
-            self._end()
+        if self._stop_listening is not None:
+            self._stop_listening()
         if self._writing is not None:
             self._writing.cancel()
 
@@ -93,7 +93,7 @@ class ReplicatedTables:
             raise errors.Full(f"{PENDING_MAX} changes are waiting for a majority of the cluster; try again later")
         self._pending.pop(key, None)
         self._pending[key] = value
-        self._write()
+        self._start_writing()
 
     def write_for_worker(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write on behalf of a worker process.
@@ -107,14 +107,15 @@ class ReplicatedTables:
 
     # --- writing --------------------------------------------------------------------------------------------------
 
-    def _write(self) -> None:
+    def _start_writing(self) -> None:
         if self._keys is not None and self._pending and self._writing is None:
             writing = self._writing = Deferred.fromCoroutine(self._write_all(self._keys))
-            writing.addBoth(self._written)
+            writing.addBoth(self._writing_finished)
 
     async def _write_all(self, keys: KeyValueClient) -> None:
         while self._pending:
-            batch = dict(list(self._pending.items())[: keys.state.limits.txn_operations_max])
+            oldest_writes = list(self._pending.items())[: keys.state.limits.txn_operations_max]
+            batch = dict(oldest_writes)
             steps = tuple(Delete(key) if value is None else Put(key, value) for key, value in batch.items())
             try:
                 await keys.execute(Txn(steps))
@@ -122,24 +123,26 @@ class ReplicatedTables:
                 log.warn("could not replicate shared table changes; retrying: {error}", error=error)
                 await deferLater(self._clock, RETRY_S)
                 continue
+
             for key, value in batch.items():
                 if key in self._pending and self._pending[key] == value:
                     del self._pending[key]
                     if self._values.get(key) != value:
                         self._notify(key, self._values.get(key), value)  # a later write from another node won
 
-    def _written(self, result: object) -> None:
+    def _writing_finished(self, result: object) -> None:
         self._writing = None
-        if isinstance(result, Failure) and self._end is not None:
+        if isinstance(result, Failure) and self._stop_listening is not None:
             log.failure("replicating shared table changes failed", failure=result)
 
     # --- change notifications -------------------------------------------------------------------------------------
 
-    def _changed(self, events: list[Event] | None) -> None:
+    def _keys_changed(self, events: list[Event] | None) -> None:
         if events is not None:
             for event in events:
-                self._set(event.pair.key, None if event.deleted else event.pair.value)
+                self._update_row(event.pair.key, None if event.deleted else event.pair.value)
             return
+
         # At start-up, or after a snapshot replaced the state, compare everything.
         assert self._keys is not None
         current: dict[str, bytes] = {}
@@ -147,12 +150,13 @@ class ReplicatedTables:
         while start:
             pairs, start = self._keys.range(PREFIX, start, None, PAGE, PAGE_BYTES)
             current.update((pair.key, pair.value) for pair in pairs)
-        for key in self._values.keys() - current.keys():
-            self._set(key, None)
-        for key, value in current.items():
-            self._set(key, value)
 
-    def _set(self, key: str, value: bytes | None) -> None:
+        for key in self._values.keys() - current.keys():
+            self._update_row(key, None)
+        for key, value in current.items():
+            self._update_row(key, value)
+
+    def _update_row(self, key: str, value: bytes | None) -> None:
         before = self._values.get(key)
         if value == before:
             return
@@ -160,16 +164,21 @@ class ReplicatedTables:
             del self._values[key]
         else:
             self._values[key] = value
-        for each in self.on_changed:
-            each(key.split(".")[2], key, value)
+
+        for callback in self.on_changed:
+            callback(_table_name(key), key, value)
         if key not in self._pending:  # otherwise this node has a newer write pending
             self._notify(key, value, before)
 
     def _notify(self, key: str, value: bytes | None, before: bytes | None) -> None:
-        changed = self._tables.get(key.split(".")[2])
-        if changed is not None:  # otherwise the table belongs to a newer version of relay
+        on_change = self._tables.get(_table_name(key))
+        if on_change is not None:  # otherwise the table belongs to a newer version of relay
             # Deferred, because entries are being applied right now.
-            self._clock.callLater(0, changed, value, before)
+            self._clock.callLater(0, on_change, value, before)
+
+
+def _table_name(key: str) -> str:
+    return key.removeprefix(PREFIX).partition(".")[0]
 
 
 def key_of(table: str, name: str) -> str:

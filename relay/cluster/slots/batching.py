@@ -32,14 +32,14 @@ class _Batch:
     """A batch whose result has not been reported yet.
 
     ``remaining`` is the number of its commands that have not finished. Each Raft group has a queue of unreported
-    batches, and ``lines`` lists the queues that contain this batch.
+    batches, and ``queues`` lists the queues that contain this batch.
     """
 
-    __slots__ = ("lines", "remaining", "report")
+    __slots__ = ("queues", "remaining", "report")
 
-    def __init__(self, remaining: int, lines: list[deque[_Batch]], report: Callable[[], object]) -> None:
+    def __init__(self, remaining: int, queues: list[deque[_Batch]], report: Callable[[], object]) -> None:
         self.remaining = remaining
-        self.lines = lines
+        self.queues = queues
         self.report = report
 
 
@@ -69,18 +69,18 @@ class CommandBatcher(Generic[Item]):
         self._slots = slots
         self._bytes_max = bytes_max
         self._locate = locate
-        self._operation = operation
+        self._build_operation = operation
         self._record_result = record_result
         self._checked = checked
-        self._lines: defaultdict[int, deque[_Batch]] = defaultdict(deque)
+        self._queues_by_group: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
         """Propose ``batch``, and call ``done(batch)`` once every item is stored or has its ``error`` set."""
         groups: dict[int, tuple[SlotGroup, list[tuple[Item, int]]]] = {}
         clock = self._slots.time
-        skewed = self._checked and clock.skew_s
-        for each in batch:
-            realm, name, size = self._locate(each)
+        is_clock_skewed = self._checked and clock.skew_s
+        for item in batch:
+            realm, name, size = self._locate(item)
             try:
                 slot = self._slots.group_for(realm, name)
                 if size > self._bytes_max:
@@ -88,56 +88,60 @@ class CommandBatcher(Generic[Item]):
                         f"the cluster replicates at most {self._bytes_max} bytes at once (cluster.proposal_bytes_max)"
                     )
                 # Only this process follows the cluster's time. Its workers and bridges read the system clock.
-                if skewed and clock.is_from_system_clock(each.at_ms):  # type: ignore[attr-defined]  # see ``checked``
+                if is_clock_skewed and clock.is_from_system_clock(item.at_ms):  # type: ignore[attr-defined]  # see ``checked``
                     raise Unavailable("this node's clock is wrong, so it assigns no timestamps; use another node")
                 slot.check(realm, size if self._checked else 0)
             except RelayError as error:
-                each.error = error  # type: ignore[attr-defined]  # all records have it
+                item.error = error  # type: ignore[attr-defined]  # all records have it
                 continue
-            groups.setdefault(slot.number, (slot, []))[1].append((each, size))
+            _, sized_items = groups.setdefault(slot.number, (slot, []))
+            sized_items.append((item, size))
+
         limit = min(PIECE_BYTES, self._bytes_max)
         pieces = [(slot, piece) for slot, items in groups.values() for piece in split_by_size(items, limit)]
         if not pieces:
             done(batch)
             return
-        waiting = _Batch(len(pieces), [self._lines[number] for number in groups], partial(done, batch))
-        for line in waiting.lines:
-            line.append(waiting)
+
+        pending = _Batch(len(pieces), [self._queues_by_group[number] for number in groups], partial(done, batch))
+        for queue in pending.queues:
+            queue.append(pending)
 
         def stored(piece: Sequence[Item], entry: AppliedEntry | None, error: RelayError | None) -> None:
             if entry is None:
-                for each in piece:
-                    each.error = error  # type: ignore[attr-defined]  # as above
+                for item in piece:
+                    item.error = error  # type: ignore[attr-defined]  # as above
             else:
-                for each, found in zip(piece, entry.batch, strict=True):
-                    self._record_result(each, found)
-            waiting.remaining -= 1
-            _report(waiting)
+                for item, result in zip(piece, entry.batch, strict=True):
+                    self._record_result(item, result)
+            pending.remaining -= 1
+            _report_in_order(pending)
 
         for slot, piece in pieces:
-            slot.proposer.send(self._operation(piece), partial(stored, piece))
+            slot.proposer.send(self._build_operation(piece), partial(stored, piece))
 
 
-def _report(ended: _Batch) -> None:
+def _report_in_order(ended: _Batch) -> None:
     """Report the result of each finished batch that has no earlier, unreported batch in any of its Raft groups."""
-    due = [line[0] for line in ended.lines]
-    while due:
-        batch = due.pop()
-        if not batch.remaining and all(line and line[0] is batch for line in batch.lines):
-            for line in batch.lines:
-                line.popleft()
-            due += [line[0] for line in batch.lines if line]
+    candidates = [queue[0] for queue in ended.queues]
+    while candidates:
+        batch = candidates.pop()
+        if not batch.remaining and all(queue and queue[0] is batch for queue in batch.queues):
+            for queue in batch.queues:
+                queue.popleft()
+            candidates += [queue[0] for queue in batch.queues if queue]
             batch.report()
 
 
 def split_by_size(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
     """Split ``(item, size)`` pairs into lists that each fit in one command."""
     piece: list[Item] = []
-    total = 0
-    for each, size in items:
-        total += size
-        if piece and (total > limit or len(piece) >= PIECE_ITEMS):
+    piece_bytes = 0
+    for item, size in items:
+        piece_bytes += size
+        if piece and (piece_bytes > limit or len(piece) >= PIECE_ITEMS):
             yield piece
-            piece, total = [], size
-        piece.append(each)
+            piece = []
+            piece_bytes = size
+        piece.append(item)
     yield piece

@@ -39,19 +39,24 @@ class DiskWatch:
         Requests are rejected for that reason only if the log is full in two consecutive checks, because a snapshot may
         free space in between.
         """
-        store_full = next((each.view.full for each in slots if each.view.full), "")
-        was_full, self._log_was_full = self._log_was_full, log_full is not None
-        why = store_full or (f"this node's log is full: {log_full}" if was_full and log_full else "")
+        store_full = next((slot.view.full for slot in slots if slot.view.full), "")
+        reason = store_full
+        if not reason and log_full and self._log_was_full:
+            reason = f"this node's log is full: {log_full}"
+        self._log_was_full = log_full is not None
+
         for slot in slots:
             if store_full and slot.group.leading:
                 slot.group.transfer(0, _noop)  # this moves its queues too; MultiRaft does it for a full log
-            slot.refuse(why)
+            slot.refuse(reason)
 
 
-def free_log_space(slots: Collection[SlotGroup], keys: KeyValueClient, holding: Container[int], log_bytes: int) -> None:
+def free_log_space(
+    slots: Collection[SlotGroup], keys: KeyValueClient, pinning_groups: Container[int], log_bytes: int
+) -> None:
     """Take snapshots of some Raft groups, so that the oldest segment of the log can be deleted.
 
-    ``holding`` contains the numbers of the groups that still need that segment. ``log_bytes`` is the current size of
+    ``pinning_groups`` are the numbers of the groups that need that segment. ``log_bytes`` is the current size of
     the log.
 
     Each group is allowed to retain some log entries, so that a lagging member can catch up without a snapshot. This
@@ -60,13 +65,13 @@ def free_log_space(slots: Collection[SlotGroup], keys: KeyValueClient, holding: 
     if log_bytes < sum(slot.group.log_allowance_bytes for slot in slots):
         return
     for slot in slots:
-        if slot.number in holding:
-            slot.proposer.send(ForgetKeys(0), partial(_applied, slot.group))
-    if keys.group.number in holding:
-        keys.propose_unnumbered(Txn(()), partial(_applied, keys.group))
+        if slot.number in pinning_groups:
+            slot.proposer.send(ForgetKeys(0), partial(_take_snapshot, slot.group))
+    if keys.group.number in pinning_groups:
+        keys.propose_unnumbered(Txn(()), partial(_take_snapshot, keys.group))
 
 
-def _applied(group: IRaftGroup, result: object, error: RelayError | None) -> None:
+def _take_snapshot(group: IRaftGroup, result: object, error: RelayError | None) -> None:
     if error is None:  # otherwise it is retried at a later check
         group.take_snapshot(_noop)
 

@@ -40,7 +40,7 @@ class SlotHistory:
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._command_bytes_max = command_bytes_max
-        self._batcher = CommandBatcher(slots, command_bytes_max, _routing_key, appends_of, _record_result)
+        self._batcher = CommandBatcher(slots, command_bytes_max, _locate_append, appends_of, _record_result)
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
@@ -51,7 +51,7 @@ class SlotHistory:
 
         They can if every node supports runs and the publications fit in one command.
         """
-        size += _overhead(len(realm) + len(channel), count - 1)
+        size += _overhead_bytes(len(realm) + len(channel), count - 1)
         return self._slots.allows(LEVEL_2) and size <= self._command_bytes_max
 
     def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
@@ -59,16 +59,16 @@ class SlotHistory:
         try:
             slot = self._slots.group_for(query.realm, query.channel)
         except RelayError as error:
-            done(HistoryResult("", 1, 0, error=error))
+            done(HistoryResult(epoch="", first=1, last=0, error=error))
             return
 
         def read_local(error: RelayError | None) -> None:
             if error is None:
                 slot.view.history.read(query, done)
             elif slot.group.leader and not slot.caught_up:
-                done(_unavailable(f"this node is still catching up with the others: {error}"))
+                done(_unavailable_result(f"this node is still catching up with the others: {error}"))
             else:
-                slot.view.history.read(query, lambda page: done(_unconfirmed(page, query, error)))
+                slot.view.history.read(query, lambda page: done(_stale_result(page, query, error)))
 
         if query.limit or not slot.caught_up or slot.cannot_catch_up():
             slot.catch_up(read_local)
@@ -85,7 +85,7 @@ class SlotHistory:
         slot.proposer.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
 
 
-def _unconfirmed(page: HistoryResult, query: HistoryQuery, error: RelayError) -> HistoryResult:
+def _stale_result(page: HistoryResult, query: HistoryQuery, error: RelayError) -> HistoryResult:
     """Return the result of a read from a replica that could not catch up.
 
     The page is marked as stale. If it is empty, or ends before the reader's position, it would suggest that
@@ -94,23 +94,26 @@ def _unconfirmed(page: HistoryResult, query: HistoryQuery, error: RelayError) ->
     if page.error is not None:
         return page
     if page.first > page.last or page.last < query.after:
-        return _unavailable(f"this node cannot catch up with the others: {error}")
+        return _unavailable_result(f"this node cannot catch up with the others: {error}")
     return structs.replace(page, stale=True)
 
 
-def _unavailable(why: str) -> HistoryResult:
-    return HistoryResult("", 1, 0, error=Unavailable(why))
+def _unavailable_result(reason: str) -> HistoryResult:
+    return HistoryResult(epoch="", first=1, last=0, error=Unavailable(reason))
 
 
-def _routing_key(append: HistoryAppend) -> tuple[str, str, int]:
-    overhead = _overhead(len(append.realm) + len(append.channel) + len(append.key), len(append.more))
+def _locate_append(append: HistoryAppend) -> tuple[str, str, int]:
+    overhead = _overhead_bytes(len(append.realm) + len(append.channel) + len(append.key), len(append.more))
     return append.realm, append.channel, len(append.frame) + sum(map(len, append.more)) + overhead
 
 
-def _overhead(name_characters: int, extra_frames: int) -> int:
+def _overhead_bytes(name_characters: int, extra_frames: int) -> int:
     return ROW_BYTES + 4 * name_characters + FRAME_BYTES * extra_frames
 
 
-def _record_result(append: HistoryAppend, found: HistoryAppend) -> None:
-    append.offset, append.epoch, append.repeated, append.error = found.offset, found.epoch, found.repeated, found.error
-    append.partly_stored = found.partly_stored
+def _record_result(append: HistoryAppend, result: HistoryAppend) -> None:
+    append.offset = result.offset
+    append.epoch = result.epoch
+    append.repeated = result.repeated
+    append.error = result.error
+    append.partly_stored = result.partly_stored

@@ -15,7 +15,7 @@ window.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from relay.cluster.slots.interfaces import ReplicaStore
 from relay.interfaces import IRaftGroup
@@ -33,28 +33,36 @@ an enqueue for 10 seconds, and the key must still exist then.
 """
 
 
+class _Checkpoint(NamedTuple):
+    at_s: float
+    applied_index: int
+
+
 class IdempotencyExpiry:
     """Decides when one group's keys expire: after ``window_s``, or when there are more than about ``keys_max``."""
 
-    def __init__(self, group: IRaftGroup, view: ReplicaStore, window_s: float, keys_max: int) -> None:
+    def __init__(self, group: IRaftGroup, store: ReplicaStore, window_s: float, keys_max: int) -> None:
         self._group = group
-        self._view = view
+        self._store = store
         self._window_s = window_s
         self._keys_max = keys_max
-        self._step_s = min(max(CHECKPOINT_INTERVAL_S, window_s / CHECKPOINTS_MAX), window_s / CHECKPOINTS_MIN)
-        self._checkpoints: deque[tuple[float, int]] = deque()
+        self._checkpoint_interval_s = min(
+            max(CHECKPOINT_INTERVAL_S, window_s / CHECKPOINTS_MAX), window_s / CHECKPOINTS_MIN
+        )
+        self._checkpoints: deque[_Checkpoint] = deque()
 
     def poll(self, now_s: float) -> ForgetKeys | None:
         """Return the expiry command to propose, if one is due. Call this once a second."""
         checkpoints = self._checkpoints
-        if not self._view.keys:
+        if not self._store.keys:
             checkpoints.clear()
             return None
-        if not checkpoints or now_s - checkpoints[-1][0] >= self._step_s:
-            checkpoints.append((now_s, self._group.applied))
+        if not checkpoints or now_s - checkpoints[-1].at_s >= self._checkpoint_interval_s:
+            checkpoints.append(_Checkpoint(now_s, self._group.applied))
+
         index = 0
-        if self._view.keys > self._keys_max and checkpoints[0][0] <= now_s - CHECKPOINT_INTERVAL_S:
-            index = checkpoints.popleft()[1]
-        while checkpoints and checkpoints[0][0] <= now_s - self._window_s:
-            index = checkpoints.popleft()[1]
+        if self._store.keys > self._keys_max and checkpoints[0].at_s <= now_s - CHECKPOINT_INTERVAL_S:
+            index = checkpoints.popleft().applied_index
+        while checkpoints and checkpoints[0].at_s <= now_s - self._window_s:
+            index = checkpoints.popleft().applied_index
         return ForgetKeys(index) if index and self._group.leading else None

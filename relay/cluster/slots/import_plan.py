@@ -20,6 +20,7 @@ import msgspec
 from relay.cluster.kv import internal_keys
 from relay.cluster.kv.commands import Put
 from relay.errors import Unavailable
+from relay.util.node_ids import NodeId
 
 if TYPE_CHECKING:
     from relay.cluster.coordination.kv_client import KeyValueClient
@@ -51,7 +52,7 @@ def importers(features: Mapping[int, Collection[str]], voters: Sequence[int]) ->
     return [node for node in voters if FEATURE in features[node]]
 
 
-def put_plan(node: int, state: PlannedImport) -> Put:
+def put_plan(node: NodeId, state: PlannedImport) -> Put:
     """Return the key-value transaction step that stores the state of ``node``'s import."""
     return Put(f"{PREFIX}{node}", msgspec.json.encode(state))
 
@@ -71,4 +72,4 @@ def unfinished(keys: KeyValueClient) -> dict[int, PlannedImport]:
     """
     status = keys.group.status()
     members = {*status.voters, *status.outgoing, *status.learners}
-    return {node: each for node, each in sorted(planned(keys).items()) if not each.finished and node in members}
+    return {node: plan for node, plan in sorted(planned(keys).items()) if not plan.finished and node in members}

@@ -42,32 +42,33 @@ class SlotLastValues:
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._bytes_max = command_bytes_max
-        self._early: dict[Key, LastValue] | None = {}
+        self._values_before_start: dict[Key, LastValue] | None = {}
         """The values that are waiting for the cluster to start. It is None once the cluster has started."""
 
-    def begin(self, learn: OnValues, found: OnFound, known: Callable[[], object]) -> None:
+    def begin(self, learn: OnValues, on_stored: OnFound, on_loaded: Callable[[], object]) -> None:
         """Start reporting the values of all Raft groups. Call this before the groups apply any entries.
 
         Args:
             learn: Called with values as they are replicated.
-            found: Called with two arguments: the values in one group's store, and a function that it must call once it
-                has processed them.
-            known: Called when the stored values of all groups have been processed.
+            on_stored: Called with two arguments: the values in one group's store, and a function that it must call once
+                it has processed them.
+            on_loaded: Called when the stored values of all groups have been processed.
         """
         slots = list(self._slots)
-        left = len(slots)
+        remaining = len(slots)
 
         def processed() -> None:
-            nonlocal left
-            left -= 1
-            if not left:
-                known()
+            nonlocal remaining
+            remaining -= 1
+            if not remaining:
+                on_loaded()
 
         for slot in slots:
             read = slot.view.last_values.read
-            slot.follow(learn, partial(read, lambda values: found(values, _noop)))
-            read(lambda values: found(values, processed))
-        early, self._early = self._early, None
+            slot.follow(learn, partial(read, lambda values: on_stored(values, _noop)))
+            read(lambda values: on_stored(values, processed))
+
+        early, self._values_before_start = self._values_before_start, None
         if early:
             self.keep(list(early.values()), _log_failure)
 
@@ -81,14 +82,17 @@ class SlotLastValues:
         If this node cannot catch up with a Raft group, the channels of that group are skipped.
         """
 
-        def found(slot: SlotGroup, values: Sequence[LastValue]) -> None:
-            keys = {key: LastValue(*key, b"", 0) for key in get_keys() if self._slots.group_for(*key) is slot}
-            keys.update(((each.realm, each.channel), each) for each in values if (each.realm, each.channel) in keys)
-            learn(list(keys.values()))
+        def values_read(slot: SlotGroup, values: Sequence[LastValue]) -> None:
+            keys = [key for key in get_keys() if self._slots.group_for(*key) is slot]
+            committed = {key: LastValue(*key, b"", 0) for key in keys}  # an empty frame is a deletion
+            for value in values:
+                if (value.realm, value.channel) in committed:
+                    committed[value.realm, value.channel] = value
+            learn(list(committed.values()))
 
         def caught_up(slot: SlotGroup, error: RelayError | None) -> None:
             if error is None:
-                slot.view.last_values.read(partial(found, slot))
+                slot.view.last_values.read(partial(values_read, slot))
 
         for slot in dict.fromkeys(self._slots.group_for(*key) for key in get_keys()):
             slot.catch_up(partial(caught_up, slot))
@@ -104,48 +108,53 @@ class SlotLastValues:
         replica. It need not be replicated: every replica expires values by itself, using the time recorded in the Raft
         log.
         """
-        if self._early is not None:
-            self._early.update({(each.realm, each.channel): each for each in batch})
+        if self._values_before_start is not None:
+            self._values_before_start.update({(value.realm, value.channel): value for value in batch})
             done(Unavailable("the cluster has not started yet: last values are stored when it has"))
             return
-        parts: dict[int, tuple[SlotGroup, list[tuple[LastValue, int]]]] = {}
-        expired: dict[int, tuple[SlotGroup, list[LastValue]]] = {}
-        failed: RelayError | None = None
-        for each in batch:
+
+        writes_by_group: dict[int, tuple[SlotGroup, list[tuple[LastValue, int]]]] = {}
+        expired_by_group: dict[int, tuple[SlotGroup, list[LastValue]]] = {}
+        batch_error: RelayError | None = None
+        for value in batch:
             try:
-                slot = self._slots.group_for(each.realm, each.channel)
-                if not each.frame and each.expires_ms:
-                    expired.setdefault(slot.number, (slot, []))[1].append(each)
+                slot = self._slots.group_for(value.realm, value.channel)
+                if not value.frame and value.expires_ms:
+                    _, expired = expired_by_group.setdefault(slot.number, (slot, []))
+                    expired.append(value)
                     continue
-                size = _size(each)
+                size = _size(value)
                 if size > self._bytes_max:
                     raise LimitExceeded(
-                        f"the last value has {len(each.frame)} bytes; the cluster replicates at most {self._bytes_max} "
-                        "at once (cluster.proposal_bytes_max)"
+                        f"the last value has {len(value.frame)} bytes; the cluster replicates at most "
+                        f"{self._bytes_max} at once (cluster.proposal_bytes_max)"
                     )
-                slot.check(each.realm, size if each.frame else 0)
+                slot.check(value.realm, size if value.frame else 0)
             except RelayError as error:
-                failed = error
+                batch_error = error
                 continue
-            parts.setdefault(slot.number, (slot, []))[1].append((each, size))
-        for slot, values in expired.values():
+            _, writes = writes_by_group.setdefault(slot.number, (slot, []))
+            writes.append((value, size))
+
+        for slot, values in expired_by_group.values():
             slot.view.last_values.keep(values, _log_failure)
+
         limit = min(PIECE_BYTES, self._bytes_max)
-        pieces = [(slot, piece) for slot, part in parts.values() for piece in split_by_size(part, limit)]
-        left = len(pieces)
-        if not left:
-            done(failed)
+        pieces = [(slot, piece) for slot, writes in writes_by_group.values() for piece in split_by_size(writes, limit)]
+        remaining = len(pieces)
+        if not remaining:
+            done(batch_error)
             return
 
         def stored(entry: AppliedEntry | None, error: RelayError | None) -> None:
-            nonlocal left, failed
-            failed = failed or error
-            left -= 1
-            if not left:
-                done(failed)
+            nonlocal remaining, batch_error
+            batch_error = batch_error or error
+            remaining -= 1
+            if not remaining:
+                done(batch_error)
 
         for slot, piece in pieces:
-            slot.proposer.send(_command(piece), stored)
+            slot.proposer.send(_build_command(piece), stored)
 
 
 def _noop() -> None:
@@ -157,9 +166,9 @@ def _log_failure(error: RelayError | None) -> None:
         log.warn("last values are in memory, but not in the cluster's log: {error}", error=error)
 
 
-def _command(piece: list[LastValue]) -> SetLastValues:
+def _build_command(piece: list[LastValue]) -> SetLastValues:
     return SetLastValues(
-        [ValueRow(each.realm, each.channel, each.frame, each.at_ms, each.expires_ms) for each in piece]
+        [ValueRow(value.realm, value.channel, value.frame, value.at_ms, value.expires_ms) for value in piece]
     )
 
 

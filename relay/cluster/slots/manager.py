@@ -55,6 +55,8 @@ log = Logger(namespace="relay.cluster.slots.slots")
 
 KEY: Final = "relay.slots"
 SLOTS: Final = 256
+FIRST_SLOT_GROUP: Final = 2
+"""The lowest number of a Raft group that stores slots. Group 1 is the key-value store."""
 GROUPS_MIN: Final = 3
 """The minimum number of Raft groups among which the slots are divided.
 
@@ -107,17 +109,17 @@ class SlotGroup:
     def __init__(
         self,
         group: RaftGroup,
-        view: ReplicaStore,
+        store: ReplicaStore,
         machine: SlotMachine,
         proposer: OrderedProposer,
-        ages: IdempotencyExpiry,
+        key_expiry: IdempotencyExpiry,
         supervisor: ReplicaSupervisor,
     ) -> None:
         self.supervisor = supervisor
         self.number = group.number
-        self.ages = ages
+        self.ages = key_expiry
         self.group = group
-        self.view = view
+        self.view = store
         self.proposer = proposer
         self.caught_up = False
         self.on_imported: list[Callable[[], object]] = []
@@ -141,8 +143,9 @@ class SlotGroup:
         """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
         if self._machine.leaderless_s > LEADERLESS_S:
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
-        if why := self.supervisor.refusal():
-            raise Unavailable(why)
+        reason = self.supervisor.refusal()
+        if reason:
+            raise Unavailable(reason)
         refusal = self.proposer.refusal or self.view.refusal(realm, size)
         if refusal:
             raise Full(refusal)
@@ -151,39 +154,44 @@ class SlotGroup:
         """Return the reason why this replica cannot receive new writes at the moment, or "" if it can."""
         if self.view.needs_copy:
             return REBUILDING
-        return "no leader is known" if self._machine.leaderless_s > LEADERLESS_S else self.proposer.refusal
+        if self._machine.leaderless_s > LEADERLESS_S:
+            return "no leader is known"
+        return self.proposer.refusal
 
     def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
         """Call ``done`` once the local store has every write that any node acknowledged before this call."""
-        if why := self.cannot_catch_up():
-            done(Unavailable(why))
+        reason = self.cannot_catch_up()
+        if reason:
+            done(Unavailable(reason))
             return
+
         key = object()  # using ``end`` as the key would create a reference cycle
 
         def end(error: RelayError | None) -> None:
             if self._catching_up.pop(key, None) is not None:
-                self.caught_up = self.caught_up or error is None
+                if error is None:
+                    self.caught_up = True
                 done(error)
 
-        def read(_: None, error: RelayError | None) -> None:
+        def index_confirmed(_: None, error: RelayError | None) -> None:
             if error is not None:
                 end(error)
             else:
                 self.view.settle(lambda: end(None))
 
         self._catching_up[key] = done
-        self.group.read_index(read)
+        self.group.read_index(index_confirmed)
 
-    def refuse(self, why: str) -> None:
-        """Fail pending and new requests with the message ``why``, because the disk is full.
+    def refuse(self, reason: str) -> None:
+        """Fail pending and new requests with the message ``reason``, because the disk is full.
 
         Pass an empty string to accept requests again.
         """
-        self.proposer.refuse(why)
-        if why:
+        self.proposer.refuse(reason)
+        if reason:
             waiting, self._catching_up = self._catching_up, {}
             for done in waiting.values():
-                done(Unavailable(why))
+                done(Unavailable(reason))
 
 
 @attrs.frozen
@@ -210,7 +218,7 @@ class SlotManager:
     """Starts the Raft groups that store the slots, and finds the group that owns a channel or queue.
 
     Args:
-        open_view: Opens a group's replica store.
+        open_store: Opens a group's replica store.
         call_in_loop: Schedules a call in the reactor thread. It is passed to each replica store's ``start``.
         on_publication: Delivers each stored publication to local subscribers.
         new_incarnation: Returns a random ID with which an ``OrderedProposer`` identifies its sequence of commands.
@@ -222,7 +230,7 @@ class SlotManager:
     def __init__(
         self,
         clock: IReactorTime,
-        open_view: Callable[[int], ReplicaStore],
+        open_store: Callable[[int], ReplicaStore],
         call_in_loop: Callable[..., object],
         on_publication: OnPublication,
         new_incarnation: Callable[[], int],
@@ -232,13 +240,14 @@ class SlotManager:
         time: ClusterClock,
     ) -> None:
         self._clock = clock
-        self._open_view = open_view
+        self._open_store = open_store
         self._call_in_loop = call_in_loop
         self._on_publication = on_publication
         self._new_incarnation = new_incarnation
         self._options = options
-        self._refuse = refuse
+        self._abort_startup = refuse
         self._on_serving = on_serving
+
         self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
         """Callbacks to run when restoring a snapshot has skipped publications.
 
@@ -247,26 +256,28 @@ class SlotManager:
         self.time = time
         self._maintenance_count = 0
         self._disk = DiskWatch()
-        self._log_bytes: Callable[[], int] = int
+        self._log_bytes: Callable[[], int] = lambda: 0
         self.on_leader: list[Callable[[int], object]] = []
         """Called with a group's number when its leader changes, while entries are being applied."""
         self.on_foreign_entry: list[Callable[[SlotGroup, AppliedEntry], object]] = []
         """Called with each applied entry that another node or an import proposed."""
+
         self._by_slot: list[SlotGroup] = []
         self.table: tuple[int, ...] = ()
         """The group number of each slot, once the groups serve requests."""
-        self._map = SlotMap((), ())
+        self._slot_map = SlotMap((), ())
         self._stored_groups: Collection[int] = ()
-        self._opening = False
+        self._is_catching_up = False
         self.by_number: dict[int, SlotGroup] = {}
         """The running groups, by number."""
+
         self._startup_done = False
         self._stopped = False
         self._groups: MultiRaft | None = None
         self._stores: RaftStores | None = None
         self._keys: KeyValueClient | None = None
         self._unsubscribers: list[Callable[[], None]] = []
-        self._founding: Deferred[None] | None = None
+        self._bootstrapping: Deferred[None] | None = None
         self._maintenance: LoopingCall | None = None
 
     @property
@@ -285,15 +296,17 @@ class SlotManager:
 
     def group_for(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a channel or queue. Raises ``Unavailable`` unless the groups are serving."""
-        if not self._by_slot:
-            raise Unavailable("the node is stopping" if self._stopped else IMPORTING if self.by_number else NOT_YET)
-        return self._by_slot[slot_number(realm, name)]
+        if self._by_slot:
+            return self._by_slot[slot_number(realm, name)]
+        if self._stopped:
+            raise Unavailable("the node is stopping")
+        raise Unavailable(IMPORTING if self.by_number else NOT_YET)
 
     def owner(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a name, even during an import. Raises ``Unavailable`` if it is not running."""
         if not self.importing:
             return self.group_for(realm, name)
-        return self.by_number[self._map.groups[slot_number(realm, name)]]
+        return self.by_number[self._slot_map.groups[slot_number(realm, name)]]
 
     def __iter__(self) -> Iterator[SlotGroup]:
         return iter(self.by_number.values())
@@ -317,26 +330,30 @@ class SlotManager:
         """
         self._stored_groups = stored_groups
         self._log_bytes = log_bytes
-        self._groups, self._stores, self._keys = groups, stores, keys
+        self._groups = groups
+        self._stores = stores
+        self._keys = keys
+
         # Each prefix needs a listener of its own.
-        self._unsubscribers = [keys.listen(each, partial(self._changed)) for each in (KEY, PLAN_PREFIX)]
+        self._unsubscribers = [keys.listen(prefix, partial(self._keys_changed)) for prefix in (KEY, PLAN_PREFIX)]
         self._check_startup()
         if not self._startup_done:
-            self._founding = Deferred.fromCoroutine(self._bootstrap(keys, importers))
-            self._founding.addErrback(self._not_founded)
+            self._bootstrapping = Deferred.fromCoroutine(self._bootstrap(keys, importers))
+            self._bootstrapping.addErrback(self._bootstrap_failed)
 
     def stop(self) -> None:
         """Stop proposing commands. Call this before the Raft groups stop."""
         self._stopped = True
-        for end in self._unsubscribers:
-            end()
-        if self._founding is not None:
-            self._founding.cancel()
+        for unsubscribe in self._unsubscribers:
+            unsubscribe()
+        if self._bootstrapping is not None:
+            self._bootstrapping.cancel()
         if self._maintenance is not None and self._maintenance.running:
             self._maintenance.stop()
         for slot in self:
             slot.proposer.stop()
-        self._by_slot, self.by_number = [], {}
+        self._by_slot = []
+        self.by_number = {}
         self._startup_done = True
 
     async def _bootstrap(self, keys: KeyValueClient, importers: Importers) -> None:
@@ -345,19 +362,21 @@ class SlotManager:
             voters = keys.group.status().voters
             try:
                 if voters:
-                    table = SlotMap(voters, tuple(2 + slot % max(len(voters), GROUPS_MIN) for slot in range(SLOTS)))
+                    group_count = max(len(voters), GROUPS_MIN)
+                    slot_map = SlotMap(voters, tuple(FIRST_SLOT_GROUP + slot % group_count for slot in range(SLOTS)))
                     plan = [put_plan(node, PlannedImport(self._new_incarnation())) for node in importers(voters)]
-                    new = (Put(KEY, msgspec.json.encode(table)), *plan)
-                    await keys.execute(Txn(new, (Compare(KEY, "create", "=", 0),)))
+                    puts = (Put(KEY, msgspec.json.encode(slot_map)), *plan)
+                    is_absent = Compare(KEY, "create", "=", 0)
+                    await keys.execute(Txn(puts, compare=(is_absent,)))
             except RelayError as error:
                 log.info("the cluster's histories are not available yet: {error}", error=str(error))
             await deferLater(self._clock, RETRY_S)
 
-    def _not_founded(self, failure: Failure) -> None:
+    def _bootstrap_failed(self, failure: Failure) -> None:
         if not self._startup_done:
             log.failure("starting the cluster's histories has failed", failure=failure)
 
-    def _changed(self, events: list[Event] | None) -> None:
+    def _keys_changed(self, events: list[Event] | None) -> None:
         # Deferred, because entries are being applied right now.
         self._clock.callLater(0, self._check_startup)
 
@@ -368,11 +387,11 @@ class SlotManager:
         if pair is not None:
             self._startup_done = True
             try:
-                self._begin(_decode_slot_map(pair, self._stored_groups))
+                self._prepare_logs(_decode_slot_map(pair, self._stored_groups))
             except RelayError as error:
-                self._refuse(str(error))
-        elif self.importing and not self._opening and not unfinished(self._keys):
-            self._opening = True
+                self._abort_startup(str(error))
+        elif self.importing and not self._is_catching_up and not unfinished(self._keys):
+            self._is_catching_up = True
             self._serve_after(list(self))
 
     def _serve_after(self, lagging: list[SlotGroup]) -> None:
@@ -383,88 +402,98 @@ class SlotManager:
 
         def caught_up(error: RelayError | None) -> None:
             if error is not None or self._stopped:
-                self._opening = False  # the next maintenance check tries again
+                self._is_catching_up = False  # the next maintenance check tries again
             else:
                 self._serve_after(lagging[1:])
 
         if lagging:
             lagging[0].catch_up(caught_up)
         else:
-            self._serve()
+            self._start_serving()
 
-    def _begin(self, table: SlotMap) -> None:
+    def _prepare_logs(self, slot_map: SlotMap) -> None:
         """Prepare the logs, then add the groups."""
         assert self._groups is not None and self._stores is not None
-        stores, node = self._stores, self._groups.node
-        numbers = sorted(set(table.groups))
-        founders = table.voters if node in table.voters else ()
+        stores = self._stores
+        node = self._groups.node
+        numbers = sorted(set(slot_map.groups))
+        founders = slot_map.voters if node in slot_map.voters else ()
         writes = [write for number in numbers for write in prepare(stores, number, founders)]
         if writes:
-            stores.log.submit(writes, lambda: self._add(table, numbers))
+            stores.log.submit(writes, lambda: self._start_groups(slot_map, numbers))
         else:
-            self._add(table, numbers)
+            self._start_groups(slot_map, numbers)
 
-    def _add(self, table: SlotMap, numbers: list[int]) -> None:
+    def _start_groups(self, slot_map: SlotMap, numbers: list[int]) -> None:
         assert self._groups is not None
         if self._groups.batcher.stopped:
             return
-        slots: dict[int, SlotGroup] = {}
+
         try:
-            for number in numbers:
-                view = self._open_view(number)
-                machine = SlotMachine(view, self._on_publication, self._clock.seconds)
-                group = self._groups.add(number, machine)
-                view.start(self._call_in_loop)
-                options = self._options
-                proposer = OrderedProposer(
-                    group, self._clock, self._new_incarnation, options.timeout_s, options.bytes_max
-                )
-                ages = IdempotencyExpiry(group, view, self._options.keys_s, self._options.keys_max)
-                supervisor = ReplicaSupervisor(
-                    group, view, proposer, self._groups.level, self.time, self._clock.seconds
-                )
-                slot = slots[number] = SlotGroup(group, view, machine, proposer, ages, supervisor)
-                machine.on_applied = partial(self._applied, slot)
-                machine.on_leader = partial(self._leader_changed, number)
-                machine.on_restored.append(partial(self._skipped, slot))
+            slots = {number: self._start_group(self._groups, number) for number in numbers}
         except RelayError as error:
-            self._refuse(str(error))
+            self._abort_startup(str(error))
             return
-        self._map, self.by_number = table, slots
+        self._slot_map = slot_map
+        self.by_number = slots
+
         maintenance = self._maintenance = LoopingCall(self._maintain, self._groups)
         maintenance.clock = self._clock
         maintenance.start(POLL_S, now=False).addErrback(
             lambda failure: log.failure("checking the slots has failed", failure)
         )
+
         assert self._keys is not None
         if not unfinished(self._keys):
-            self._serve()
+            self._start_serving()
 
-    def _serve(self) -> None:
-        self.table = self._map.groups
+    def _start_group(self, groups: MultiRaft, number: int) -> SlotGroup:
+        store = self._open_store(number)
+        machine = SlotMachine(store, self._on_publication, self._clock.seconds)
+        group = groups.add(number, machine)
+        store.start(self._call_in_loop)
+
+        options = self._options
+        proposer = OrderedProposer(group, self._clock, self._new_incarnation, options.timeout_s, options.bytes_max)
+        key_expiry = IdempotencyExpiry(group, store, options.keys_s, options.keys_max)
+        supervisor = ReplicaSupervisor(group, store, proposer, groups.level, self.time, self._clock.seconds)
+        slot = SlotGroup(group, store, machine, proposer, key_expiry, supervisor)
+
+        machine.on_applied = partial(self._entry_applied, slot)
+        machine.on_leader = partial(self._leader_changed, number)
+        machine.on_restored.append(partial(self._report_skipped_publications, slot))
+        return slot
+
+    def _start_serving(self) -> None:
+        self.table = self._slot_map.groups
         self._by_slot = [self.by_number[number] for number in self.table]
         for number in self.by_number:
             self._leader_changed(number)  # the leader may already be known
         self._on_serving()
 
-    def _applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
+    def _entry_applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         is_own = slot.proposer.applied(entry)
-        operation = entry.command.operation if entry.taken and entry.command is not None else None
-        if operation is not None and (not is_own or type(operation) is ImportRecords):
-            for each in self.on_foreign_entry:
-                each(slot, entry)
+        if not entry.taken or entry.command is None:
+            return
+
+        operation = entry.command.operation
+        if not is_own or type(operation) is ImportRecords:
+            for callback in self.on_foreign_entry:
+                callback(slot, entry)
         if type(operation) is ImportRecords and operation.end is not None and self._by_slot:
-            self._skipped(slot)
+            self._report_skipped_publications(slot)
             for imported in slot.on_imported:
                 imported()
 
-    def _skipped(self, slot: SlotGroup) -> None:
-        for each in self.on_skipped if self._by_slot else ():
-            each(lambda realm, name: self.group_for(realm, name) is slot)
+    def _report_skipped_publications(self, slot: SlotGroup) -> None:
+        if not self._by_slot:
+            return
+        for callback in self.on_skipped:
+            callback(lambda realm, name: self.group_for(realm, name) is slot)
 
     def _leader_changed(self, number: int) -> None:
-        for each in self.on_leader:
-            each(number)
+        for callback in self.on_leader:
+            callback(number)
 
     def _maintain(self, groups: MultiRaft) -> None:
         """Run periodic maintenance: disk space, membership, expiry, audits, idempotency keys and idle channels."""
@@ -472,11 +501,13 @@ class SlotManager:
         self._disk.check(list(self), self._stores.log.disk_full if groups.batcher.blocked else None)
         follow(groups, [slot.number for slot in self])
         self._check_startup()
+
         for slot in self:
             slot.supervisor.poll()
-            forgotten = slot.ages.poll(self._clock.seconds())
-            if forgotten is not None:
-                slot.proposer.send(forgotten, _noop)
+            expiry_command = slot.ages.poll(self._clock.seconds())
+            if expiry_command is not None:
+                slot.proposer.send(expiry_command, _noop)
+
         self._maintenance_count += 1
         if self._maintenance_count % LOG_SIZE_POLLS == 0 and self._log_bytes() > self._options.log_bytes_max:
             free_log_space(list(self), self._keys, self._stores.log.holding_oldest(), self._log_bytes())
@@ -494,16 +525,20 @@ def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     groups that this node does not have yet, because the node may still be joining the cluster.
     """
     try:
-        table = msgspec.json.decode(pair.value, type=SlotMap)
+        slot_map = msgspec.json.decode(pair.value, type=SlotMap)
     except msgspec.DecodeError:
-        table = SlotMap((), ())
-    stored, mapped = set(stored_groups), set(table.groups)
-    if len(table.groups) != SLOTS or stored - mapped or (stored and stored != mapped and pair.version > 1):
+        slot_map = SlotMap((), ())
+
+    stored = set(stored_groups)
+    mapped = set(slot_map.groups)
+    lacks_stored_group = not stored <= mapped
+    was_changed = bool(stored) and stored != mapped and pair.version > 1
+    if len(slot_map.groups) != SLOTS or lacks_stored_group or was_changed:
         raise ConfigError(
             f"the key {KEY} was overwritten and no longer matches this node's Raft groups, so histories and queues "
             "would appear empty; stop all nodes and run `relay cluster recover` on one of them"
         )
-    return table
+    return slot_map
 
 
 def _delete_idle(slot: SlotGroup, rows: list[tuple[str, str, int]]) -> None:

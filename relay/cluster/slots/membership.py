@@ -26,32 +26,35 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
 
     Groups that this node does not lead are skipped.
     """
-    first = groups.groups[FIRST].status()
-    if first.outgoing or not first.voters:
+    reference = groups.groups[FIRST].status()
+    if reference.outgoing or not reference.voters:
         return
-    desired = {*first.voters, *first.learners}
+
+    desired = {*reference.voters, *reference.learners}
     for number in numbers:
         group = groups.groups[number]
         status = group.status()
         if not group.leading or status.outgoing:
             continue
+
         current = {*status.voters, *status.learners}
-        done = partial(_done, groups, number)
+        done = partial(_change_finished, groups, number)
         # Non-voting members go last, so that their churn cannot delay the replacement of a voter.
         to_add = sorted(desired - current, key=lambda node: (node in MEMBERS, node))
         to_remove = sorted(current - desired, key=lambda node: (node in MEMBERS, node))
-        waiting = sorted(set(status.learners) & set(first.voters))
+        to_promote = sorted(set(status.learners) & set(reference.voters))
+
         if to_add and to_add[0] not in MEMBERS:
             group.add_learner(to_add[0], done)
-        elif waiting:
-            group.promote(waiting[0], done)  # refused until it has caught up
+        elif to_promote:
+            group.promote(to_promote[0], done)  # refused until it has caught up
         elif to_remove and not (to_add and to_remove[0] in MEMBERS):
             group.remove(to_remove[0], done)
         elif to_add:
             group.add_learner(to_add[0], done)
 
 
-def _done(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:
+def _change_finished(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:
     """Continue with the next change. A change that failed is retried at the next check."""
     if error is None:
         follow(groups, [number])

@@ -24,6 +24,7 @@ from relay.cluster.routing.remote_history import PageRow, Stored, page_of, recor
 from relay.errors import Conflict, RelayError, Unavailable
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
+from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import LED
 
@@ -51,14 +52,14 @@ class LeaderLookup(Protocol):
 
 
 class Request:
-    """A request for a group's leader. ``content()`` builds its body, and ``reply`` is the type of its response."""
+    """A request for a group's leader. ``build_content()`` builds its body each time that it is sent."""
 
-    __slots__ = ("content", "done", "method", "number", "reply", "sequence", "since_s")
+    __slots__ = ("build_content", "done", "method", "number", "result_type", "sequence", "since_s")
 
-    def __init__(self, method: str, content: Callable[[], object], reply: Any, done: Done) -> None:
+    def __init__(self, method: str, build_content: Callable[[], object], result_type: Any, done: Done) -> None:
         self.method = method
-        self.content = content
-        self.reply = reply
+        self.build_content = build_content
+        self.result_type = result_type
         self.done = done
         self.number = 0
         self.sequence = 0
@@ -72,21 +73,21 @@ class GroupRequests:
         self,
         group: int,
         leaders: LeaderLookup,
-        work: InternalRpc,
+        rpc: InternalRpc,
         wheel: TimerWheel,
         now_s: Callable[[], float],
         is_reachable: Callable[[int], bool],
     ) -> None:
         self._group = group
         self._leaders = leaders
-        self._work = work
+        self._rpc = rpc
         self._wheel = wheel
         self._now_s = now_s
         self._is_reachable = is_reachable
         self._waiting: deque[Request] = deque()
         self._in_flight: dict[Request, None] = {}
         self._retries: list[Request] = []
-        self._count = 0
+        self._last_sequence = 0
         self._target = (0, 0)
         self._rejected_by = (0, 0)
         """The leader and term that last rejected a request."""
@@ -94,55 +95,64 @@ class GroupRequests:
         """When this node began failing to find a reachable leader, or None if its last attempt succeeded."""
         self._tried_s = 0.0
         self._poll_scheduled = False
-        self._sends = False
+        self._is_sending = False
 
     def send(self, request: Request) -> None:
         """Queue a request after all earlier ones."""
-        self._count += 1
-        request.sequence, request.since_s = self._count, self._now_s()
+        self._last_sequence += 1
+        request.sequence = self._last_sequence
+        request.since_s = self._now_s()
         self._waiting.append(request)
-        self._resume()
+        self._send_waiting()
 
-    def _resume(self) -> None:
-        if self._sends:
+    def _send_waiting(self) -> None:
+        if self._is_sending:
             return
-        self._sends = True
+        self._is_sending = True
         try:
-            while (self._waiting or self._retries) and self._step():
+            while (self._waiting or self._retries) and self._process_next():
                 pass
         finally:
-            self._sends = False
+            self._is_sending = False
         if not self._poll_scheduled and (self._waiting or self._retries or self._in_flight):
             self._poll_scheduled = True
             self._wheel.after(POLL_INTERVAL_S, self._poll)
 
-    def _step(self) -> bool:
+    def _process_next(self) -> bool:
         """Send or fail the next request. Return False if it must wait."""
-        to, now_s = self._leaders.leader(self._group), self._now_s()
-        if self._in_flight and (self._retries or to != self._target):
+        target = self._leaders.leader(self._group)
+        now_s = self._now_s()
+        if self._in_flight and (self._retries or target != self._target):
             return False
-        self._waiting.extendleft(sorted(self._retries, key=lambda each: -each.sequence))
+        self._waiting.extendleft(sorted(self._retries, key=lambda retry: retry.sequence, reverse=True))
         self._retries = []
-        if to[0] and to != self._rejected_by and self._is_reachable(to[0]):
+
+        leader, term = target
+        if leader and target != self._rejected_by and self._is_reachable(leader):
             request = self._waiting.popleft()
-            self._target, self._leaderless_since_s = to, None
+            self._target = target
+            self._leaderless_since_s = None
             self._in_flight[request] = None
             request.since_s = now_s
-            content = (self._group, to[1], request.content())
-            request.number = self._work.request(
-                to[0], request.method, content, request.reply, partial(self._ended, request)
-            )
+            content = (self._group, term, request.build_content())
+            done = partial(self._request_finished, request)
+            request.number = self._rpc.request(leader, request.method, content, request.result_type, done)
             return True
+
         if self._leaderless_since_s is None or now_s - self._tried_s > FIRST_WAIT_S:
             self._leaderless_since_s = now_s
         self._tried_s = now_s
-        if now_s - self._leaderless_since_s < (WAIT_S if self._target[0] else FIRST_WAIT_S):
+        previous_leader, _ = self._target
+        timeout_s = WAIT_S if previous_leader else FIRST_WAIT_S
+        if now_s - self._leaderless_since_s < timeout_s:
             return False
+
         text = "the leader of the channel's history is unreachable: this node is cut off, or too many are down"
-        self._waiting.popleft().done(None, Unavailable(text))
+        request = self._waiting.popleft()
+        request.done(None, Unavailable(text))
         return True
 
-    def _ended(self, request: Request, result: object, error: RelayError | None) -> None:
+    def _request_finished(self, request: Request, result: object, error: RelayError | None) -> None:
         del self._in_flight[request]
         if isinstance(error, Conflict):
             self._rejected_by = self._target
@@ -151,7 +161,7 @@ class GroupRequests:
             self._retries.append(request)
         else:
             request.done(result, error)
-        self._resume()
+        self._send_waiting()
 
     def _leader_unchanged(self) -> bool:
         """Return whether the node that received the last request is still the leader and is still reachable."""
@@ -159,24 +169,26 @@ class GroupRequests:
 
     def _poll(self) -> None:
         self._poll_scheduled = False
-        oldest_s = self._now_s() - (ANSWER_S if self._leader_unchanged() else FORMER_LEADER_TIMEOUT_S)
-        for each in [each for each in self._in_flight if each.since_s <= oldest_s]:
-            self._work.abandon(each.number)
-        self._resume()
+        timeout_s = ANSWER_S if self._leader_unchanged() else FORMER_LEADER_TIMEOUT_S
+        cutoff_s = self._now_s() - timeout_s
+        timed_out = [request for request in self._in_flight if request.since_s <= cutoff_s]
+        for request in timed_out:
+            self._rpc.abandon(request.number)
+        self._send_waiting()
 
 
 @implementer(ISharedHistory)
 class LeaderHostedHistory:
     """A proxy for the in-memory histories, which are hosted by the leaders of the Raft groups.
 
-    ``work`` is the RPC channel over which requests are sent to any node, including this one.
+    ``rpc`` is the RPC channel over which requests are sent to any node, including this one.
     """
 
     def __init__(
         self,
         leaders: LeaderLookup,
         exchange: MessageExchange,
-        work: InternalRpc,
+        rpc: InternalRpc,
         wheel: TimerWheel,
         now_s: Callable[[], float],
     ) -> None:
@@ -184,11 +196,11 @@ class LeaderHostedHistory:
         self._exchange = exchange
         self._wheel = wheel
         self._now_s = now_s
-        self._route = partial(
-            GroupRequests, leaders=leaders, work=work, wheel=wheel, now_s=now_s, is_reachable=self._is_reachable
+        self._create_group_requests = partial(
+            GroupRequests, leaders=leaders, rpc=rpc, wheel=wheel, now_s=now_s, is_reachable=self._is_reachable
         )
-        self._routes: dict[int, GroupRequests] = {}
-        self._early: deque[tuple[float, Callable[[], None], Callable[[RelayError], object]]] = deque()
+        self._requests_by_group: dict[int, GroupRequests] = {}
+        self._waiting_for_start: deque[tuple[float, Callable[[], None], Callable[[RelayError], object]]] = deque()
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
@@ -201,16 +213,16 @@ class LeaderHostedHistory:
 
     def _append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         groups: dict[int, list[HistoryAppend]] = {}
-        for each in batch:
-            groups.setdefault(self._leaders.group(each.realm, each.channel), []).append(each)
+        for append in batch:
+            groups.setdefault(self._leaders.group(append.realm, append.channel), []).append(append)
         pieces = [(group, piece) for group, appends in groups.items() for piece in split_batch(appends)]
-        left = len(pieces)
+        remaining = len(pieces)
 
         def stored(piece: Sequence[HistoryAppend], result: list[Stored] | None, error: RelayError | None) -> None:
-            nonlocal left
+            nonlocal remaining
             record_results(piece, result, error)
-            left -= 1
-            if not left:
+            remaining -= 1
+            if not remaining:
                 done(batch)
 
         for group, piece in pieces:
@@ -237,37 +249,41 @@ class LeaderHostedHistory:
         self._when_ready(lambda: self._send(self._leaders.group(realm, channel), request), partial(request.done, None))
 
     def _send(self, group: int, request: Request) -> None:
-        if group not in self._routes:
-            self._routes[group] = self._route(group)
-        self._routes[group].send(request)
+        if group not in self._requests_by_group:
+            self._requests_by_group[group] = self._create_group_requests(group)
+        self._requests_by_group[group].send(request)
 
-    def _is_reachable(self, node: int) -> bool:
+    def _is_reachable(self, node: NodeId) -> bool:
         if node == self._exchange.delivery.node:
             return True
         peers = self._exchange.peers
         peer = peers.by_node.get(node)
-        return bool(peer and peer.interest.bit & peers.usable and peer.info and LED in peer.info.knows)
+        if peer is None or peer.info is None:
+            return False
+        return bool(peer.interest.bit & peers.usable) and LED in peer.info.knows
 
     def _when_ready(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
         """Call ``proceed`` once this node knows which Raft group owns each name.
 
         The wait is needed because a node starts accepting clients before it has this information.
         """
-        if not self._early and self._leaders.group("", "") != STARTING:
+        if not self._waiting_for_start and self._leaders.group("", "") != STARTING:
             proceed()
             return
-        if not self._early:
+        if not self._waiting_for_start:
             self._wheel.after(POLL_INTERVAL_S, self._poll)
-        self._early.append((self._now_s() + FIRST_WAIT_S, proceed, failed))
+        self._waiting_for_start.append((self._now_s() + FIRST_WAIT_S, proceed, failed))
 
     def _poll(self) -> None:
         ready = self._leaders.group("", "") != STARTING
-        while self._early and (ready or self._early[0][0] <= self._now_s()):
-            _, proceed, failed = self._early[0]
+        while self._waiting_for_start:
+            deadline_s, proceed, failed = self._waiting_for_start[0]
             if ready:
                 proceed()
-            else:
+            elif deadline_s <= self._now_s():
                 failed(Unavailable("the cluster has not started yet: this node is waiting for the others"))
-            self._early.popleft()
-        if self._early:
+            else:
+                break
+            self._waiting_for_start.popleft()
+        if self._waiting_for_start:
             self._wheel.after(POLL_INTERVAL_S, self._poll)

@@ -32,6 +32,7 @@ from relay.cluster.routing.remote_history import HistoryServer, Row
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import Conflict, RelayError
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
+from relay.util.node_ids import NodeId
 
 log = Logger()
 
@@ -98,82 +99,87 @@ class GroupHistoryState:
     def release(self) -> None:
         """Retry the waiting requests."""
         waiting, self.waiting = self.waiting, []
-        for each in waiting:
-            each()
+        for retry in waiting:
+            retry()
 
     def replace(self, store: TransferableStore | None, term: int) -> None:
         """Replace this node's copy."""
         if self.store is not None and self.store is not store:
             self.store.clear()
-        self.store, self.term, self.transfer = store, term, None
+        self.store = store
+        self.term = term
+        self.transfer = None
 
 
 class MemoryLeader:
     """Serves history requests while this node leads, and takes part in handovers.
 
     Args:
-        new: Creates an empty history store.
-        others: Returns the other nodes that take part in handovers.
-        settle: Calls a function once those nodes have received everything that this node has sent.
+        new_store: Creates an empty history store.
+        peer_nodes: Returns the other nodes that take part in handovers.
+        when_flushed: Calls a function once those nodes have received everything that this node has sent.
     """
 
     def __init__(
         self,
         slots: SlotManager,
-        work: InternalRpc,
+        rpc: InternalRpc,
         fanout: HistoryFanout,
         clock: IReactorTime,
-        new: Callable[[], TransferableStore],
-        others: Callable[[], Sequence[int]],
-        settle: Callable[[Callable[[], object]], object],
+        new_store: Callable[[], TransferableStore],
+        peer_nodes: Callable[[], Sequence[int]],
+        when_flushed: Callable[[Callable[[], object]], object],
     ) -> None:
         self.states: dict[int, GroupHistoryState] = {}
         self._slots = slots
-        self._work = work
+        self._rpc = rpc
         self._fanout = fanout
         self._clock = clock
-        self._new_store = new
-        self._peer_nodes = others
-        self._settle = settle
-        self._stops = False
+        self._new_store = new_store
+        self._peer_nodes = peer_nodes
+        self._when_flushed = when_flushed
+        self._is_stopping = False
+
         slots.on_leader.append(lambda group: clock.callLater(0, self._leader_changed, group))
-        work.register("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.handle_append))
-        work.register(
-            "read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.handle_read)
-        )
-        work.register("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.handle_purge))
-        work.register("elected", tuple[int, int], self._handle_elected)
-        work.register("give", tuple[int, int], self._handle_fetch)
-        work.register("serves", tuple[int, int], self._handle_serving)
+        rpc.register("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.handle_append))
+        rpc.register("read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.handle_read))
+        rpc.register("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.handle_purge))
+        rpc.register("elected", tuple[int, int], self._handle_elected)
+        rpc.register("give", tuple[int, int], self._handle_fetch)
+        rpc.register("serves", tuple[int, int], self._handle_serving)
 
     def sweep(self) -> None:
         """Call ``sweep`` on each history that this node is serving, to delete some of its old publications."""
-        for each in self.states.values():
-            if each.open is not None and each.store is not None:
-                each.store.sweep()
+        for state in self.states.values():
+            if state.open is not None and state.store is not None:
+                state.store.sweep()
 
-    def send_served_terms(self, node: int) -> None:
+    def send_served_terms(self, node: NodeId) -> None:
         """Tell a returning node the last term in which each group's histories were served.
 
         The node uses this to discard any obsolete copies that it still has.
         """
-        for group, each in self.states.items():
-            if each.served_term:
-                self._work.notify(node, "serves", (group, each.served_term))
+        for group, state in self.states.items():
+            if state.served_term:
+                self._rpc.notify(node, "serves", (group, state.served_term))
 
     async def hand_over(self) -> None:
         """Before shutdown, transfer leadership and wait until the new leaders have fetched the histories."""
-        leaderless = 0
-        while leaderless < LEADERLESS_POLLS and (
-            numbers := [group for group, each in self.states.items() if each.store]
-        ):
-            groups = [self._slots.by_number[number].group for number in numbers]
-            leaderless = 0 if any(each.leader for each in groups) else leaderless + 1
-            for each in groups:
-                if each.leading:
-                    each.transfer(0, lambda result, error: None)
+        leaderless_polls = 0
+        while leaderless_polls < LEADERLESS_POLLS:
+            groups = [self._slots.by_number[number].group for number, state in self.states.items() if state.store]
+            if not groups:
+                break
+
+            if any(group.leader for group in groups):
+                leaderless_polls = 0
+            else:
+                leaderless_polls += 1
+            for group in groups:
+                if group.leading:
+                    group.transfer(0, lambda result, error: None)
             await deferLater(self._clock, HAND_OVER_S)
-        self._stops = True
+        self._is_stopping = True
 
     def _state_of(self, group: int) -> GroupHistoryState:
         if group not in self.states:
@@ -184,7 +190,9 @@ class MemoryLeader:
         slot = self._slots.by_number.get(group)
         return slot is not None and slot.group.leading and slot.group.term == term >= self._state_of(group).elected_term
 
-    def _serve(self, operation: Callable[..., None], node: int, request: tuple[int, int, Any], answer: Answer) -> None:
+    def _serve(
+        self, operation: Callable[..., None], node: NodeId, request: tuple[int, int, Any], answer: Answer
+    ) -> None:
         """Run a request, or queue it while a handover is in progress.
 
         The request is rejected unless this node is the leader in the term that the request names.
@@ -193,6 +201,7 @@ class MemoryLeader:
         if not self._is_leader(group, term):
             answer(None, Conflict(NOT_LEADING))
             return
+
         state = self._state_of(group)
         if state.open is None or state.term != term:
             state.waiting.append(partial(self._serve, operation, node, request, answer))
@@ -211,58 +220,64 @@ class MemoryLeader:
         elif slot.group.term > state.elected_term:
             state.elected_term = slot.group.term
             state.close()
-            self._find(slot, state, state.elected_term)
+            self._find_newest_copy(slot, state, state.elected_term)
 
-    def _request(self, node: int, method: str, content: object, reply: Any, done: Done) -> None:
-        number = self._work.request(node, method, content, reply, done)
-        self._clock.callLater(STEP_S, self._work.abandon, number)
+    def _request(self, node: NodeId, method: str, content: object, result_type: Any, done: Done) -> None:
+        number = self._rpc.request(node, method, content, result_type, done)
+        self._clock.callLater(STEP_S, self._rpc.abandon, number)
 
-    def _find(self, slot: SlotGroup, state: GroupHistoryState, term: int) -> None:
+    def _find_newest_copy(self, slot: SlotGroup, state: GroupHistoryState, term: int) -> None:
         """Ask all nodes which one has the newest copy, then fetch it or start empty."""
-        others = self._peer_nodes()
-        left = len(others) + 1
-        terms: dict[int, int] = {}
+        peers = self._peer_nodes()
+        remaining = len(peers) + 1
+        holder_by_term: dict[int, int] = {}
 
-        def answered(node: int, result: tuple[int, int] | None, error: RelayError | None) -> None:
-            nonlocal left
+        def answered(node: NodeId, result: tuple[int, int] | None, error: RelayError | None) -> None:
+            nonlocal remaining
             if result is not None:
-                state.served_term, terms[result[1]] = max(state.served_term, result[0]), node
-            left -= 1
-            if left or not self._is_leader(slot.number, term):
+                served_term, copy_term = result
+                state.served_term = max(state.served_term, served_term)
+                holder_by_term[copy_term] = node
+            remaining -= 1
+            if remaining or not self._is_leader(slot.number, term):
                 return
-            if state.store is not None and state.term == state.served_term:
-                self._begin(slot, state, term, state.store, 0)
-            elif state.served_term and state.served_term in terms:
-                state.replace(None, 0)
-                self._fetch(slot, state, term, terms[state.served_term], self._new_store())
-            else:
-                self._begin(slot, state, term, None, 0)
 
-        for node in others:
+            if state.store is not None and state.term == state.served_term:
+                self._start_serving(slot, state, term, state.store, source=0)
+            elif state.served_term and state.served_term in holder_by_term:
+                state.replace(None, 0)
+                self._fetch_copy(slot, state, term, holder_by_term[state.served_term], self._new_store())
+            else:
+                self._start_serving(slot, state, term, store=None, source=0)
+
+        for node in peers:
             self._request(node, "elected", (slot.number, term), tuple[int, int], partial(answered, node))
         answered(0, None, None)
 
-    def _fetch(self, slot: SlotGroup, state: GroupHistoryState, term: int, node: int, store: TransferableStore) -> None:
+    def _fetch_copy(
+        self, slot: SlotGroup, state: GroupHistoryState, term: int, node: NodeId, store: TransferableStore
+    ) -> None:
         def piece_received(piece: bytes | None, error: RelayError | None) -> None:
             try:
                 if piece:
                     store.take(piece)
-            except msgspec.DecodeError as unread:
-                error = Conflict(f"its data cannot be read: {unread}")
+            except msgspec.DecodeError as decode_error:
+                error = Conflict(f"its data cannot be read: {decode_error}")
+
             if not self._is_leader(slot.number, term):
                 store.clear()
             elif error is not None:
                 log.warn("node {node} did not hand over its in-memory histories: {error}", node=node, error=error)
                 store.clear()
-                self._begin(slot, state, term, None, 0)
+                self._start_serving(slot, state, term, store=None, source=0)
             elif piece:
-                self._fetch(slot, state, term, node, store)
+                self._fetch_copy(slot, state, term, node, store)
             else:
-                self._begin(slot, state, term, store, node)
+                self._start_serving(slot, state, term, store, node)
 
         self._request(node, "give", (slot.number, term), bytes, piece_received)
 
-    def _begin(
+    def _start_serving(
         self, slot: SlotGroup, state: GroupHistoryState, term: int, store: TransferableStore | None, source: int
     ) -> None:
         """Start serving the histories in ``store``.
@@ -285,7 +300,7 @@ class MemoryLeader:
 
         for node in self._peer_nodes():
             if node != source:
-                self._work.notify(node, "serves", (slot.number, term))
+                self._rpc.notify(node, "serves", (slot.number, term))
         if source:
             self._request(source, "serves", (slot.number, term), None, serve)
         else:
@@ -293,33 +308,37 @@ class MemoryLeader:
 
     # --- the other nodes --------------------------------------------------------------------------------------------
 
-    def _handle_elected(self, node: int, request: tuple[int, int], answer: Answer) -> None:
+    def _handle_elected(self, node: NodeId, request: tuple[int, int], answer: Answer) -> None:
         group, term = request
         state = self._state_of(group)
         if term > state.elected_term:
             state.elected_term = term
             state.close()
-        # A stopping node does not wait to hand over an empty copy, so it must not offer one.
-        offered = bool(state.store) if self._stops else state.store is not None
-        found = state.served_term, state.term if offered else 0
-        if state.store:
-            self._settle(lambda: answer(found, None))  # the new leader's events must not overtake ours
-        else:
-            answer(found, None)
 
-    def _handle_fetch(self, node: int, request: tuple[int, int], answer: Answer) -> None:
+        # A stopping node does not wait to hand over an empty copy, so it must not offer one.
+        offers_copy = bool(state.store) if self._is_stopping else state.store is not None
+        copy_term = state.term if offers_copy else 0
+        terms = (state.served_term, copy_term)
+        if state.store:
+            self._when_flushed(lambda: answer(terms, None))  # the new leader's events must not overtake ours
+        else:
+            answer(terms, None)
+
+    def _handle_fetch(self, node: NodeId, request: tuple[int, int], answer: Answer) -> None:
         group, term = request
         state = self._state_of(group)
         if state.store is None or state.open is not None or term != state.elected_term:
             raise Conflict("the node no longer has these histories")
         if state.transfer is None or state.transfer[0] != term:
             state.transfer = term, state.store.pieces()
-        answer(next(state.transfer[1], b""), None)
+        _, pieces = state.transfer
+        answer(next(pieces, b""), None)
 
-    def _handle_serving(self, node: int, request: tuple[int, int], answer: Answer) -> None:
+    def _handle_serving(self, node: NodeId, request: tuple[int, int], answer: Answer) -> None:
         group, term = request
         state = self._state_of(group)
-        state.served_term, state.elected_term = max(state.served_term, term), max(state.elected_term, term)
+        state.served_term = max(state.served_term, term)
+        state.elected_term = max(state.elected_term, term)
         if state.term < term and state.store is not None:
             state.replace(None, 0)
             state.close()

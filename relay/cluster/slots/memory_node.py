@@ -18,6 +18,7 @@ from relay.cluster.slots.memory_history import LeaderHostedHistory, LeaderLookup
 from relay.cluster.slots.memory_leader import MemoryLeader, TransferableStore
 from relay.core.channels.histories import HistoryManager
 from relay.errors import RelayError
+from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import LED
 
@@ -60,23 +61,26 @@ class MemoryNode:
         self._exchange = exchange
         self._histories = histories
         self._clock = clock
-        work = self._work = InternalRpc(exchange, int, int, (LED_WORK, LED_WORKED), early=False)
-        self._fanout = HistoryFanout(exchange, work, wheel, histories.deliver_locally)
-        self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
+        rpc = self._rpc = InternalRpc(exchange, node_of=int, process_id=int, ops=(LED_WORK, LED_WORKED), early=False)
+        self._fanout = HistoryFanout(exchange, rpc, wheel, histories.deliver_locally)
+        self.history = LeaderHostedHistory(leaders, exchange, rpc, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
-        self._lost: dict[int, tuple[int, float]] = {}
+        self._lost_nodes: dict[int, tuple[int, float]] = {}
         """For each lost node, its boot ID and the time from which it may have missed publications.
 
         The boot ID changes whenever that node restarts.
         """
-        work.register("stored", list[StoredPublication], self._stored)
-        work.register("missed", list[int], self._missed)
-        work.register("settle", None, lambda node, _, answer: answer(None, None))
+
+        rpc.register("stored", list[StoredPublication], self._handle_stored)
+        rpc.register("missed", list[int], self._handle_missed)
+        rpc.register("settle", None, lambda node, _, answer: answer(None, None))
         exchange.follow(self._node_lost, self._node_ready)
 
-    def lead(self, slots: SlotManager, new: Callable[[], TransferableStore]) -> MemoryLeader:
-        """Set up the leader side, on a process that runs the slot groups. ``new`` creates an empty history."""
-        self.leader = MemoryLeader(slots, self._work, self._fanout, self._clock, new, self._members, self.settle)
+    def lead(self, slots: SlotManager, new_store: Callable[[], TransferableStore]) -> MemoryLeader:
+        """Set up the leader side, on a process that runs the slot groups. ``new_store`` creates an empty history."""
+        self.leader = MemoryLeader(
+            slots, self._rpc, self._fanout, self._clock, new_store, self._peer_nodes, self.settle
+        )
         return self.leader
 
     def settle(self, callback: Callable[[], object]) -> None:
@@ -84,51 +88,53 @@ class MemoryNode:
 
         This takes a round trip to each peer. The wait lasts at most ``SETTLE_S``.
         """
-        nodes = self._members()
-        left = len(nodes) + 1
+        nodes = self._peer_nodes()
+        remaining = len(nodes) + 1
 
         def answered(_: object = None, error: RelayError | None = None) -> None:
-            nonlocal left
-            left -= 1
-            if not left:
+            nonlocal remaining
+            remaining -= 1
+            if not remaining:
                 callback()
 
         for node in nodes:
-            self._clock.callLater(
-                SETTLE_S, self._work.abandon, self._work.request(node, "settle", None, None, answered)
-            )
+            number = self._rpc.request(node, "settle", None, None, answered)
+            self._clock.callLater(SETTLE_S, self._rpc.abandon, number)
         answered()
 
-    def _members(self) -> Sequence[int]:
+    def _peer_nodes(self) -> Sequence[int]:
         peers = self._exchange.peers
-        return [each.node for each in peers.in_mask(peers.usable) if each.info and LED in each.info.knows]
+        return [peer.node for peer in peers.in_mask(peers.usable) if peer.info and LED in peer.info.knows]
 
-    def _stored(self, node: int, rows: list[StoredPublication], answer: Answer) -> None:
+    def _handle_stored(self, node: NodeId, rows: list[StoredPublication], answer: Answer) -> None:
         for row in rows:
             self._histories.deliver_locally(*row)
 
-    def _missed(self, node: int, groups: list[int], answer: Answer) -> None:
+    def _handle_missed(self, node: NodeId, groups: list[int], answer: Answer) -> None:
         self._histories.skipped(partial(_is_in_groups, self._leaders, groups), "memory")
 
-    def _node_lost(self, node: int) -> None:
-        self._work.process_lost(node)
+    def _node_lost(self, node: NodeId) -> None:
+        self._rpc.process_lost(node)
         peers = self._exchange.peers
         peer = peers.by_node[node]
         # Drop the entries of nodes that never returned.
-        self._lost = {each: since for each, since in self._lost.items() if each in peers.by_node}
-        if peer.info is not None and self._lost.get(node, (0,))[0] != peer.info.boot:
-            self._lost[node] = peer.info.boot, self._clock.seconds() - peers.options.silent_s
+        self._lost_nodes = {other: loss for other, loss in self._lost_nodes.items() if other in peers.by_node}
 
-    def _node_ready(self, node: int) -> None:
+        lost_boot, _ = self._lost_nodes.get(node, (0, 0.0))
+        if peer.info is not None and lost_boot != peer.info.boot:
+            self._lost_nodes[node] = peer.info.boot, self._clock.seconds() - peers.options.silent_s
+
+    def _node_ready(self, node: NodeId) -> None:
         """Notify a returning node if it missed publications, so that its clients reconnect and recover."""
         info = self._exchange.peers.by_node[node].info
-        boot, since_s = self._lost.pop(node, (0, 0.0))
+        boot, since_s = self._lost_nodes.pop(node, (0, 0.0))
         if self.leader is None or info is None:
             return
+
         self.leader.send_served_terms(node)
-        groups = [group for group, each in self.leader.states.items() if each.stored_s >= since_s]
+        groups = [group for group, state in self.leader.states.items() if state.stored_s >= since_s]
         if groups and boot == info.boot:
-            self._work.notify(node, "missed", groups)
+            self._rpc.notify(node, "missed", groups)
 
 
 def _is_in_groups(leaders: LeaderLookup, groups: list[int], realm: str, name: str) -> bool:

@@ -24,6 +24,7 @@ from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import RelayError
 from relay.interfaces.records import OwnedSession, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.slots.orphans")
 
@@ -75,88 +76,93 @@ class OrphanAdopter:
         self._clock = clock
         self._holder = holder
         self._on_adopted = adopted
-        self._due: dict[int, dict[str, float]] = {}
+        self._adoption_deadlines: dict[int, dict[str, float]] = {}
         """For each group, the unreachable holders and when their sessions will be adopted."""
         self._reachable_holders: dict[int, set[str]] = {}
         """For each group, the holders that were reachable at the last poll."""
-        self._unchecked: set[int] = set()
+        self._unchecked_groups: set[int] = set()
         """The groups that have not been checked since a node was lost."""
-        self._working: set[int] = set()
-        self._adopting: set[int] = set()
+        self._adopting_groups: set[int] = set()
+        self._adopting_sessions: set[int] = set()
         """The sessions whose adoption is in flight."""
         self._alert_until_s = 0.0
-        self._next: IDelayedCall | None = None
+        self._poll_call: IDelayedCall | None = None
         exchange.follow(self._node_lost, lambda node: None)
 
     @property
     def may_have_orphans(self) -> bool:
         """Whether there may be orphaned sessions."""
-        return bool(self._unchecked) or self._clock.seconds() < self._alert_until_s
+        return bool(self._unchecked_groups) or self._clock.seconds() < self._alert_until_s
 
     def start(self) -> None:
         """Start polling, once the slot groups are running."""
-        self._next = self._clock.callLater(0, self._poll)
+        self._poll_call = self._clock.callLater(0, self._poll)
 
     def stop(self) -> None:
         """Stop adopting sessions."""
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
+        if self._poll_call is not None:
+            self._poll_call.cancel()
+            self._poll_call = None
 
     def _is_reachable(self, holder: str) -> bool:
         return holder == self._holder or bool(self._peers.owner(f"{holder}-"))
 
     # --- adoption by the leader -------------------------------------------------------------------------------------
 
-    def _node_lost(self, node: int) -> None:
+    def _node_lost(self, node: NodeId) -> None:
         info = self._peers.by_node[node].info
-        if self._next is None or info is None:
+        if self._poll_call is None or info is None:
             return
         for slot in self._slots:
-            self._unchecked.add(slot.number)
+            self._unchecked_groups.add(slot.number)
             self._reachable_holders.setdefault(slot.number, set()).add(info.prefix)
-        self._next.reset(0)
+        self._poll_call.reset(0)
 
     def _poll(self) -> None:
-        self._next = self._clock.callLater(FAST_POLL_S if self.may_have_orphans else POLL_INTERVAL_S, self._poll)
+        self._poll_call = self._clock.callLater(FAST_POLL_S if self.may_have_orphans else POLL_INTERVAL_S, self._poll)
         for slot in self._slots:
-            slot.view.held_sessions.holders(partial(self._holders, slot))
+            slot.view.held_sessions.holders(partial(self._check_holders, slot))
 
-    def _holders(self, slot: SlotGroup, holders: list[str] | RelayError) -> None:
-        if isinstance(holders, RelayError) or self._next is None:
+    def _check_holders(self, slot: SlotGroup, holders: list[str] | RelayError) -> None:
+        if isinstance(holders, RelayError) or self._poll_call is None:
             return
-        self.any_stored = self.any_stored or bool(holders)
-        now_s, number = self._clock.seconds(), slot.number
-        seen, before = self._reachable_holders.get(number, ()), self._due.get(number, {})
+        if holders:
+            self.any_stored = True
+
+        now_s = self._clock.seconds()
+        number = slot.number
+        previously_reachable = self._reachable_holders.get(number, ())
         reachable = self._reachable_holders[number] = set(filter(self._is_reachable, holders))
-        due = self._due[number] = {
-            each: before.get(each, now_s + (UNREACHABLE_S if each in seen else UNKNOWN_S))
-            for each in holders
-            if each not in reachable
-        }
-        self._unchecked.discard(number)
-        if due:
+        previous_deadlines = self._adoption_deadlines.get(number, {})
+        deadlines: dict[str, float] = {}
+        for holder in holders:
+            if holder not in reachable:
+                grace_s = UNREACHABLE_S if holder in previously_reachable else UNKNOWN_S
+                deadlines[holder] = previous_deadlines.get(holder, now_s + grace_s)
+        self._adoption_deadlines[number] = deadlines
+        self._unchecked_groups.discard(number)
+        if deadlines:
             self._alert_until_s = now_s + AFTER_S
-        lost_holder = next((each for each, at_s in due.items() if at_s <= now_s), None)
+
+        lost_holder = next((holder for holder, at_s in deadlines.items() if at_s <= now_s), None)
+        if lost_holder is None or not slot.group.leading or number in self._adopting_groups:
+            return
         # A node that does not know the time cannot tell which of the sessions have expired.
-        if (
-            lost_holder is not None
-            and slot.group.leading
-            and number not in self._working
-            and not slot.supervisor.refusal()
-        ):
-            self._working.add(number)
-            self._step(slot, lost_holder)
+        if not slot.supervisor.refusal():
+            self._adopting_groups.add(number)
+            self._adopt_next_batch(slot, lost_holder)
 
-    def _step(self, slot: SlotGroup, lost_holder: str) -> None:
-        def found(numbers: list[int] | RelayError) -> None:
-            free = [] if isinstance(numbers, RelayError) else [each for each in numbers if each not in self._adopting]
-            if free and self._next is not None and slot.group.leading and not self._is_reachable(lost_holder):
-                self._adopt(slot, lost_holder, free, lambda: self._step(slot, lost_holder))
+    def _adopt_next_batch(self, slot: SlotGroup, lost_holder: str) -> None:
+        def sessions_listed(numbers: list[int] | RelayError) -> None:
+            orphans = []
+            if not isinstance(numbers, RelayError):
+                orphans = [number for number in numbers if number not in self._adopting_sessions]
+            if orphans and self._poll_call is not None and slot.group.leading and not self._is_reachable(lost_holder):
+                self._adopt(slot, lost_holder, orphans, lambda: self._adopt_next_batch(slot, lost_holder))
             else:
-                self._working.discard(slot.number)
+                self._adopting_groups.discard(slot.number)
 
-        slot.view.held_sessions.held_by(lost_holder, STEP, found)
+        slot.view.held_sessions.held_by(lost_holder, STEP, sessions_listed)
 
     def _adopt(self, slot: SlotGroup, lost_holder: str, numbers: list[int], callback: Callable[[], object]) -> None:
         """Propose an adoption, retrying until its outcome is known, so that no session is left without a holder.
@@ -164,35 +170,38 @@ class OrphanAdopter:
         The adopted sessions are then read from the local replica. ``callback`` runs after the first attempt to
         read them, even if that attempt fails.
         """
-        self._adopting.update(numbers)
+        self._adopting_sessions.update(numbers)
 
-        def ask(command: AdoptSessions) -> None:
-            if self._next is not None:
+        def propose(command: AdoptSessions) -> None:
+            if self._poll_call is not None:
                 slot.proposer.send(command, answered)
 
         def answered(entry: AppliedEntry | None, error: RelayError | None) -> None:
             if entry is None:
                 # Retry with an empty command, only to learn the outcome. The holder may be back by then.
-                self._clock.callLater(FAST_POLL_S, ask, AdoptSessions(lost_holder, self._holder, []))
+                self._clock.callLater(FAST_POLL_S, propose, AdoptSessions(lost_holder, self._holder, []))
             else:
-                self._read(slot, numbers, callback)
+                self._load_adopted(slot, numbers, callback)
 
-        ask(AdoptSessions(lost_holder, self._holder, numbers))
+        propose(AdoptSessions(lost_holder, self._holder, numbers))
 
-    def _read(self, slot: SlotGroup, numbers: list[int], callback: Callable[[], object]) -> None:
-        def read(found: list[StoredSession] | RelayError) -> None:
-            if not isinstance(found, RelayError):
-                self._adopting.difference_update(numbers)
-                for each in () if self._next is None else found:
-                    self._on_adopted(each)
-            elif self._next is not None:
+    def _load_adopted(self, slot: SlotGroup, numbers: list[int], callback: Callable[[], object]) -> None:
+        def sessions_read(result: list[StoredSession] | RelayError) -> None:
+            if not isinstance(result, RelayError):
+                self._adopting_sessions.difference_update(numbers)
+                if self._poll_call is not None:
+                    for session in result:
+                        self._on_adopted(session)
+            elif self._poll_call is not None:
                 log.warn(
-                    "reading {count} sessions that this node has adopted: {error}", count=len(numbers), error=str(found)
+                    "reading {count} sessions that this node has adopted: {error}",
+                    count=len(numbers),
+                    error=str(result),
                 )
-                self._clock.callLater(POLL_INTERVAL_S, self._read, slot, numbers, lambda: None)
+                self._clock.callLater(POLL_INTERVAL_S, self._load_adopted, slot, numbers, lambda: None)
             callback()
 
-        slot.view.held_sessions.read(numbers, self._holder, read)
+        slot.view.held_sessions.read(numbers, self._holder, sessions_read)
 
     # --- adoption for a reconnecting client -------------------------------------------------------------------------
 
@@ -212,21 +221,24 @@ class OrphanAdopter:
             done(error)
             return
 
-        def caught_up(lag_error: RelayError | None) -> None:
-            def found(owned: list[OwnedSession] | RelayError) -> None:
-                if isinstance(owned, RelayError):
-                    done(owned)
-                elif not owned:
-                    done(None)
-                elif owned[0].number in self._adopting or (
-                    owned[0].number != abandoned and self._is_reachable(owned[0].holder)
-                ):
-                    done(owned[0])
-                elif lag_error is not None:
-                    done(lag_error)
-                else:
-                    self._adopt(slot, owned[0].holder, [owned[0].number], lambda: done(owned[0]))
+        def looked_up(lag_error: RelayError | None, result: list[OwnedSession] | RelayError) -> None:
+            if isinstance(result, RelayError):
+                done(result)
+                return
+            if not result:
+                done(None)
+                return
 
-            slot.view.held_sessions.of_device(device, found)
+            session = result[0]
+            has_live_holder = session.number != abandoned and self._is_reachable(session.holder)
+            if has_live_holder or session.number in self._adopting_sessions:
+                done(session)
+            elif lag_error is not None:
+                done(lag_error)
+            else:
+                self._adopt(slot, session.holder, [session.number], lambda: done(session))
+
+        def caught_up(lag_error: RelayError | None) -> None:
+            slot.view.held_sessions.of_device(device, partial(looked_up, lag_error))
 
         slot.catch_up(caught_up)

@@ -42,7 +42,7 @@ COPIES_MAX: Final = 2
 Done = Callable[[AppliedEntry | None, RelayError | None], object]
 
 
-class _Sent:
+class _PendingCommand:
     """A pending command.
 
     A command may be proposed more than once. ``in_flight`` counts the proposals that may still succeed.
@@ -75,8 +75,8 @@ class OrderedProposer:
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
         self._incarnation = new_incarnation()
-        self._last = 0
-        self._sent: dict[int, _Sent] = {}  # by number, in order
+        self._last_number = 0
+        self._sent: dict[int, _PendingCommand] = {}  # by number, in order
         self._retry_call: IDelayedCall | None = None
         self._stopped = False
         self.refusal = ""
@@ -93,26 +93,30 @@ class OrderedProposer:
         if self.refusal:
             done(None, Full(self.refusal))
             return
-        data = encode(Command(self._incarnation, self._last + 1, operation))
+
+        data = encode(Command(self._incarnation, self._last_number + 1, operation))
         if len(data) > self._bytes_max:
             text = f"a command of {len(data)} bytes; at most {self._bytes_max} are replicated at once"
             done(None, LimitExceeded(f"{text} (cluster.proposal_bytes_max)"))
             return
-        self._last += 1
-        self._sent[self._last] = _Sent(data, done, self._clock.seconds())
+
+        self._last_number += 1
+        self._sent[self._last_number] = _PendingCommand(data, done, self._clock.seconds())
         if self._retry_call is None:
-            self._propose(self._last)
+            self._propose(self._last_number)
 
     def applied(self, entry: AppliedEntry) -> bool:
         """Handle an applied entry. Return False if it is not part of this proposer's sequence."""
         command = entry.command
         if command is None or command.life != self._incarnation:
             return False
+
         if entry.taken:
             sent = self._sent.pop(command.number, None)
             if sent is not None:
                 sent.done(entry, None)
             return True
+
         sent = self._sent.get(command.number)
         if sent is not None:  # otherwise it is a duplicate
             self._proposal_lost(sent)  # an earlier command is missing
@@ -125,19 +129,19 @@ class OrderedProposer:
         """
         self._fail_pending("this node was far behind the others", unknown=True)
 
-    def abandon(self, why: str) -> None:
+    def abandon(self, reason: str) -> None:
         """Fail all pending commands, because this node will not learn their outcome."""
         if self._sent:
-            self._fail_pending(why, unknown=True)
+            self._fail_pending(reason, unknown=True)
 
-    def refuse(self, why: str) -> None:
-        """Fail pending and new commands with the message ``why``, because the disk is full.
+    def refuse(self, reason: str) -> None:
+        """Fail pending and new commands with the message ``reason``, because the disk is full.
 
         Pass an empty string to accept commands again.
         """
-        self.refusal = why
-        if why and self._sent:
-            self._fail_pending(why, unknown=True)
+        self.refusal = reason
+        if reason and self._sent:
+            self._fail_pending(reason, unknown=True)
 
     def stop(self) -> None:
         """Fail all pending commands, and reject new ones."""
@@ -156,7 +160,7 @@ class OrderedProposer:
             sent.unknown = sent.unknown or error.outcome == "unknown"
             self._proposal_lost(sent)
 
-    def _proposal_lost(self, sent: _Sent) -> None:
+    def _proposal_lost(self, sent: _PendingCommand) -> None:
         sent.in_flight = max(0, sent.in_flight - 1)  # one with an unknown outcome may also be skipped later
         if not sent.in_flight and self._retry_call is None:
             self._retry_call = self._clock.callLater(RETRY_S, self._propose_again)
@@ -165,14 +169,17 @@ class OrderedProposer:
         self._retry_call = None
         if not self._sent:
             return
-        if self._clock.seconds() - next(iter(self._sent.values())).since_s >= self._timeout_s:
+        oldest = next(iter(self._sent.values()))
+        if self._clock.seconds() - oldest.since_s >= self._timeout_s:
             self._fail_pending("the cluster has no majority, or is too slow")
             return
-        for number, sent in list(dropwhile(lambda each: each[1].in_flight, self._sent.items())):
+
+        from_first_lost = list(dropwhile(lambda item: item[1].in_flight, self._sent.items()))
+        for number, sent in from_first_lost:
             if sent.in_flight < COPIES_MAX:
                 self._propose(number)
 
-    def _fail_pending(self, why: str, *, unknown: bool = False) -> None:
+    def _fail_pending(self, reason: str, *, unknown: bool = False) -> None:
         """Fail all pending commands and start a new sequence.
 
         Commands of the old sequence that are already in flight may still be executed, up to the first one that is lost.
@@ -180,8 +187,10 @@ class OrderedProposer:
         if self._retry_call is not None:
             self._retry_call.cancel()
             self._retry_call = None
-        sent, self._sent = self._sent, {}
-        self._incarnation, self._last = self._new_incarnation(), 0
-        for each in sent.values():
-            unsure = unknown or each.unknown or each.in_flight
-            each.done(None, Unavailable(why, outcome="unknown" if unsure else "not_done"))
+
+        pending, self._sent = self._sent, {}
+        self._incarnation = self._new_incarnation()
+        self._last_number = 0
+        for command in pending.values():
+            may_be_executed = unknown or command.unknown or command.in_flight
+            command.done(None, Unavailable(reason, outcome="unknown" if may_be_executed else "not_done"))

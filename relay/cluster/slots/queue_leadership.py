@@ -49,52 +49,54 @@ class QueueRunner(Protocol):
 class LedQueues:
     """Starts and stops queues as leadership changes. ``open`` holds the groups whose queues run here."""
 
-    def __init__(self, slots: SlotManager, runs: QueueRunner, clock: IReactorTime) -> None:
+    def __init__(self, slots: SlotManager, runner: QueueRunner, clock: IReactorTime) -> None:
         self.open: set[int] = set()
-        self._opening: set[int] = set()
+        self._taking_over: set[int] = set()
         self._slots = slots
-        self._runs = runs
+        self._runner = runner
         self._clock = clock
         slots.on_leader.append(lambda number: clock.callLater(0, self._leader_changed, number))
-        slots.on_foreign_entry.append(self._foreign_entry)
+        slots.on_foreign_entry.append(self._foreign_entry_applied)
 
     def _leader_changed(self, number: int) -> None:
         """Handle a change of a group's leader."""
-        slot = next((each for each in self._slots if each.number == number), None)
+        slot = next((slot for slot in self._slots if slot.number == number), None)
         if slot is None or not self._slots.serving:
             return
-        if slot.group.leading and number not in self.open | self._opening:
-            self._opening.add(number)
-            self._open(slot)
+
+        if slot.group.leading and number not in self.open | self._taking_over:
+            self._taking_over.add(number)
+            self._take_over(slot)
         elif not slot.group.leading and number in self.open:
             self.open.discard(number)
-            self._runs.hand_over(lambda realm, name: self._slots.group_for(realm, name) is slot)
-        self._runs.look()
+            self._runner.hand_over(lambda realm, name: self._slots.group_for(realm, name) is slot)
+        self._runner.look()
 
-    def _open(self, slot: SlotGroup) -> None:
+    def _take_over(self, slot: SlotGroup) -> None:
         """Take over a group's queues once the local store is up to date."""
 
         def caught_up(error: RelayError | None) -> None:
             if error is None:
-                slot.view.queues.states(known)
+                slot.view.queues.states(states_loaded)
             else:
-                known(error)
+                states_loaded(error)
 
-        def known(states: Sequence[QueueState] | RelayError) -> None:
-            self._opening.discard(slot.number)
+        def states_loaded(states: Sequence[QueueState] | RelayError) -> None:
+            self._taking_over.discard(slot.number)
             if not slot.group.leading:
                 return
             if isinstance(states, RelayError):
                 log.info("queues of group {group} are not available yet: {error}", group=slot.number, error=str(states))
                 self._clock.callLater(RETRY_S, self._leader_changed, slot.number)
                 return
+
             self.open.add(slot.number)
-            self._runs.take_over(states)
-            self._runs.look()
+            self._runner.take_over(states)
+            self._runner.look()
 
         slot.catch_up(caught_up)
 
-    def _foreign_entry(self, slot: SlotGroup, entry: AppliedEntry) -> None:
+    def _foreign_entry_applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         """Handle an applied entry that another node or an import proposed."""
         if slot.number not in self.open or entry.command is None:
             return
@@ -102,17 +104,17 @@ class LedQueues:
         if type(operation) is Pause:
             self.notify_runner(operation)
         elif type(operation) in (Puts, Settles):
-            for each in entry.batch:
-                self.notify_runner(each)
+            for change in entry.batch:
+                self.notify_runner(change)
         elif type(operation) is ImportRecords:
-            for each in entry.result.changes:
-                self.notify_runner(each)
+            for change in entry.result.changes:
+                self.notify_runner(change)
 
     def notify_runner(self, change: QueuePut | QueueSettlement | Pause) -> None:
         """Notify the ``QueueRunner`` of a change that another node made to a queue that runs here."""
         if type(change) is Pause:
-            self._runs.paused(change.realm, change.queue, change.paused)
+            self._runner.paused(change.realm, change.queue, change.paused)
         elif type(change) is QueuePut and change.error is None and not change.repeated:
-            self._runs.came(change)
+            self._runner.came(change)
         elif type(change) is QueueSettlement and change.error is None:
-            self._runs.gone(change)
+            self._runner.gone(change)

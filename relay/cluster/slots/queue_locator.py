@@ -10,13 +10,14 @@ from relay.cluster.slots.manager import SlotManager
 from relay.cluster.slots.queue_leadership import LedQueues
 from relay.errors import RelayError
 from relay.interfaces import IQueueRouting
+from relay.util.node_ids import NodeId
 
 
 @implementer(IQueueRouting)
 class QueueLocator(QueueTransport):
     """Adds leader lookup to ``QueueTransport``. ``node`` is this node's number."""
 
-    def __init__(self, node: int, slots: SlotManager, exchange: MessageExchange) -> None:
+    def __init__(self, node: NodeId, slots: SlotManager, exchange: MessageExchange) -> None:
         super().__init__(node, exchange)
         self.led_queues: LedQueues | None = None
         self._slots = slots

@@ -27,8 +27,8 @@ class SlotQueues:
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
-        self._puts = CommandBatcher(slots, command_bytes_max, _locate_put, puts_of, _record_put_result)
-        self._settles = CommandBatcher(
+        self._put_batcher = CommandBatcher(slots, command_bytes_max, _locate_put, puts_of, _record_put_result)
+        self._settlement_batcher = CommandBatcher(
             slots, command_bytes_max, _locate_settlement, settles_of, _record_settlement_result, checked=False
         )
 
@@ -40,11 +40,11 @@ class SlotQueues:
         meantime, and a later message could be stored before the failed messages had been retried.
         """
         fitting = []
-        for each in batch:
-            if each.queue_bytes_max and self._size_after(each) > each.queue_bytes_max:
-                each.error = Full(f"the queue is at its limit of {each.queue_bytes_max} bytes (bytes_max in its rule)")
+        for put in batch:
+            if put.queue_bytes_max and self._size_after(put) > put.queue_bytes_max:
+                put.error = Full(f"the queue is at its limit of {put.queue_bytes_max} bytes (bytes_max in its rule)")
             else:
-                fitting.append(each)
+                fitting.append(put)
         unreported = batch
 
         def finished(_: object) -> None:
@@ -52,24 +52,25 @@ class SlotQueues:
             rest, unreported = unreported, ()
             done(rest)
 
-        self._puts.send(fitting, finished)
-        if rejected := [each for each in unreported if isinstance(each.error, Unavailable)]:
-            unreported = [each for each in unreported if not isinstance(each.error, Unavailable)]
+        self._put_batcher.send(fitting, finished)
+        rejected = [put for put in unreported if isinstance(put.error, Unavailable)]
+        if rejected:
+            unreported = [put for put in unreported if not isinstance(put.error, Unavailable)]
             done(rejected)
 
     def _size_after(self, put: QueuePut) -> int:
         """Return the size that the queue would have after ``put``."""
         try:
-            view = self._slots.group_for(put.realm, put.queue).view
+            store = self._slots.group_for(put.realm, put.queue).view
         except RelayError:
             return 0  # the batcher reports this error
-        return view.queue_bytes(put.realm, put.queue) + len(put.frame) + ROW_BYTES
+        return store.queue_bytes(put.realm, put.queue) + len(put.frame) + ROW_BYTES
 
     def settle(
         self, batch: Sequence[QueueSettlement], done: Callable[[Sequence[QueueSettlement]], None] | None
     ) -> None:
         """Remove, postpone, dead-letter or requeue messages."""
-        self._settles.send(batch, done or (lambda _: None))
+        self._settlement_batcher.send(batch, done or (lambda _: None))
 
     def load(
         self,
@@ -94,13 +95,13 @@ class SlotQueues:
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:
         """Delete a queue's waiting messages, or its dead letters."""
-        self._change(realm, queue, PurgeQueue(realm, queue, dead), done)
+        self._propose(realm, queue, PurgeQueue(realm, queue, dead), done)
 
     def pause(self, realm: str, queue: str, paused: bool, done: Callable[[RelayError | None], None]) -> None:
         """Store whether delivery from a queue is paused."""
-        self._change(realm, queue, Pause(realm, queue, paused), done)
+        self._propose(realm, queue, Pause(realm, queue, paused), done)
 
-    def _change(self, realm: str, queue: str, operation: PurgeQueue | Pause, done: Callable[..., None]) -> None:
+    def _propose(self, realm: str, queue: str, operation: PurgeQueue | Pause, done: Callable[..., None]) -> None:
         try:
             slot = self._slots.group_for(realm, queue)
         except RelayError as error:
@@ -110,17 +111,20 @@ class SlotQueues:
 
 
 def _locate_put(put: QueuePut) -> tuple[str, str, int]:
-    names = len(put.realm) + len(put.queue) + len(put.key) + len(put.ordering_key)
-    return put.realm, put.queue, len(put.frame) + 4 * names + ROW_BYTES
+    name_characters = len(put.realm) + len(put.queue) + len(put.key) + len(put.ordering_key)
+    return put.realm, put.queue, len(put.frame) + 4 * name_characters + ROW_BYTES
 
 
-def _record_put_result(put: QueuePut, found: QueuePut) -> None:
-    put.number, put.repeated, put.error = found.number, found.repeated, found.error
+def _record_put_result(put: QueuePut, result: QueuePut) -> None:
+    put.number = result.number
+    put.repeated = result.repeated
+    put.error = result.error
 
 
-def _locate_settlement(settle: QueueSettlement) -> tuple[str, str, int]:
-    return settle.realm, settle.queue, 4 * (len(settle.realm) + len(settle.queue) + len(settle.reason)) + ROW_BYTES
+def _locate_settlement(settlement: QueueSettlement) -> tuple[str, str, int]:
+    characters = len(settlement.realm) + len(settlement.queue) + len(settlement.reason)
+    return settlement.realm, settlement.queue, 4 * characters + ROW_BYTES
 
 
-def _record_settlement_result(settle: QueueSettlement, found: QueueSettlement) -> None:
-    settle.error = found.error
+def _record_settlement_result(settlement: QueueSettlement, result: QueueSettlement) -> None:
+    settlement.error = result.error

@@ -29,6 +29,7 @@ from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import POSITIONS_PART, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
+from relay.util.node_ids import NodeId
 from relay.wire.internode import SESSIONS
 
 log = Logger()
@@ -55,7 +56,7 @@ class _Batch:
         self.remaining = 1
 
 
-class _Commands:
+class _CommandPacker:
     """Packs one group's changes into commands of about ``limit`` bytes.
 
     A frame that several sessions share is stored only once per command.
@@ -67,9 +68,9 @@ class _Commands:
         self._limit = limit
         self._frame_bytes_max = frame_bytes_max
         self._bytes_left = limit
-        self._frames: dict[int, int] = {}
+        self._frame_indexes: dict[int, int] = {}
 
-    def add(self, change: SessionChange, first: bool) -> None:
+    def add(self, change: SessionChange, is_new: bool) -> None:
         """Add a change. If its messages do not fit, they continue in the next command.
 
         In that case, the session's positions in channel histories are written after all of its messages. Even if only
@@ -77,39 +78,47 @@ class _Commands:
         """
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(
-            change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended
+            change.number, change.owner, is_new, change.parts, [], change.done, change.ends_ms, change.ended
         )
         self._reserve(size)
         self.commands[-1].rows.append(row)
-        head = row
+
+        first_row = row
         for position, frame in change.messages:
             if len(frame) > self._frame_bytes_max:
                 continue  # too large to replicate, so it stays in memory only
-            if self._reserve(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
+            frame_bytes = 0 if id(frame) in self._frame_indexes else len(frame)
+            started_command = self._reserve(MESSAGE_BYTES + frame_bytes)
+            if started_command:
                 row = SessionRow(change.number, messages=[], ends_ms=change.ends_ms)
                 self.commands[-1].rows.append(row)
                 self._bytes_left = self._limit - ROW_BYTES - len(frame)
+
             frames = self.commands[-1].frames
-            at = self._frames.setdefault(id(frame), len(frames))
-            if at == len(frames):
+            frame_index = self._frame_indexes.setdefault(id(frame), len(frames))
+            if frame_index == len(frames):
                 frames.append(frame)
-            row.messages.append((position, at))
-        positions = {} if row is head else {k: v for k, v in change.parts.items() if k.startswith(POSITIONS_PART)}
+            row.messages.append((position, frame_index))
+
+        if row is first_row:
+            return
+        positions = {name: value for name, value in change.parts.items() if name.startswith(POSITIONS_PART)}
         if positions:
-            head.parts = {name: value for name, value in change.parts.items() if name not in positions}
+            first_row.parts = {name: value for name, value in change.parts.items() if name not in positions}
             self._reserve(size)
             self.commands[-1].rows.append(SessionRow(change.number, parts=positions, ends_ms=change.ends_ms))
 
     def _reserve(self, size: int) -> bool:
         """Reserve ``size`` bytes, and return whether that started a new command."""
         last = self.commands[-1]
-        full = bool(last.rows) and (size > self._bytes_left or len(last.rows) >= PIECE_ITEMS)
-        if full:
+        is_full = bool(last.rows) and (size > self._bytes_left or len(last.rows) >= PIECE_ITEMS)
+        if is_full:
             self.commands.append(UpdateSessions(last.holder, [], []))
-            self._bytes_left, self._frames = self._limit, {}
+            self._bytes_left = self._limit
+            self._frame_indexes = {}
         self._bytes_left -= size
         self.size += size
-        return full
+        return is_full
 
 
 @implementer(ISharedSessions)
@@ -137,7 +146,7 @@ class SlotSessions:
         """Called with the number of each session that another node has adopted."""
         self._slots = slots
         self._exchange = exchange
-        self._readers = {exchange.delivery.node}
+        self._supporting_nodes = {exchange.delivery.node}
         """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
@@ -146,12 +155,12 @@ class SlotSessions:
         """For each session that is still only in the old local store (``local_store``), its number in that store."""
         self._devices: dict[int, Device] = {}
         """The device of each session held here, which determines its group."""
-        self._new: set[int] = set()
+        self._unreplicated: set[int] = set()
         """The sessions held here that may not be replicated yet."""
         self._batches: deque[_Batch] = deque()
         self._core: ISessionHolder | None = None
         self._orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
-        slots.on_foreign_entry.append(self._foreign_entry)
+        slots.on_foreign_entry.append(self._foreign_entry_applied)
         exchange.follow(lambda node: None, self._node_ready)
 
     def serve(self, core: ISessionHolder) -> OrphanAdopter:
@@ -184,56 +193,64 @@ class SlotSessions:
 
         Each session remains in that store until it has been replicated.
         """
-        found = () if self._local_store is None else self._local_store.take()
-        self._unmigrated = {self.first + at: each.number for at, each in enumerate(found, 1)}
-        return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
+        sessions = () if self._local_store is None else self._local_store.take()
+        renumbered = dict(enumerate(sessions, self.first + 1))
+        self._unmigrated = {number: session.number for number, session in renumbered.items()}
+        return [structs.replace(session, number=number) for number, session in renumbered.items()]
 
     def change(self, batch: Sequence[SessionChange], done: Done, holder: str = "") -> None:
         """Replicate a batch of changes. Pass ``holder`` to act for another worker of this node."""
-        waiting = _Batch(done)
-        self._batches.append(waiting)
+        pending = _Batch(done)
+        self._batches.append(pending)
         try:
-            for slot, command in self._commands(batch, holder or self._holder):
-                waiting.remaining += 1
-                unknown = {row.number for row in command.rows if row.number in self._new}
-                slot.proposer.send(command, partial(self._stored, waiting, command, unknown))
+            for slot, command in self._build_commands(batch, holder or self._holder):
+                pending.remaining += 1
+                unconfirmed = {row.number for row in command.rows if row.number in self._unreplicated}
+                slot.proposer.send(command, partial(self._stored, pending, command, unconfirmed))
         except RelayError as error:
-            waiting.error = error
-        self._command_done(waiting)
+            pending.error = error
+        self._command_done(pending)
 
-    def _commands(self, batch: Sequence[SessionChange], holder: str) -> Iterator[tuple[SlotGroup, UpdateSessions]]:
+    def _build_commands(
+        self, batch: Sequence[SessionChange], holder: str
+    ) -> Iterator[tuple[SlotGroup, UpdateSessions]]:
         """Yield the commands for a batch, with their groups. Raises ``RelayError``."""
-        groups: dict[int, tuple[SlotGroup, _Commands]] = {}
-        for each in batch:
-            if each.owner is not None and each.number not in self._devices:
-                _, realm, user, device = each.owner
-                self._devices[each.number] = realm, user, device
-                self._new.add(each.number)
-            elif each.ended:
-                self._delete_local_copy(each.number)
-        known = [each for each in batch if each.number in self._devices]
+        groups: dict[int, tuple[SlotGroup, _CommandPacker]] = {}
+        for change in batch:
+            if change.owner is not None and change.number not in self._devices:
+                _, realm, user, device = change.owner
+                self._devices[change.number] = realm, user, device
+                self._unreplicated.add(change.number)
+            elif change.ended:
+                self._delete_local_copy(change.number)
+
+        held_changes = [change for change in batch if change.number in self._devices]
         limit = min(PIECE_BYTES, self._bytes_max // 2)
-        for each in known:
-            slot = slot_of(self._slots, self._devices[each.number])
+        for change in held_changes:
+            slot = slot_of(self._slots, self._devices[change.number])
             if slot.number not in groups:
                 self._check_versions(slot)
-                groups[slot.number] = slot, _Commands(holder, limit, self._bytes_max - 2 * ROW_BYTES)
-            groups[slot.number][1].add(each, each.number in self._new)
-        refused = None
-        for slot, commands in groups.values():
-            try:
-                slot.check("", commands.size if any(each.frames for each in commands.commands) else 0)
-            except RelayError as error:
-                refused = error
-                continue
-            yield from ((slot, each) for each in commands.commands)
-        if refused is not None:
-            raise refused
+                groups[slot.number] = slot, _CommandPacker(holder, limit, self._bytes_max - 2 * ROW_BYTES)
+            _, packer = groups[slot.number]
+            packer.add(change, is_new=change.number in self._unreplicated)
 
-    def _node_ready(self, node: int) -> None:
+        refusal = None
+        for slot, packer in groups.values():
+            has_messages = any(command.frames for command in packer.commands)
+            try:
+                slot.check("", packer.size if has_messages else 0)
+            except RelayError as error:
+                refusal = error
+                continue
+            for command in packer.commands:
+                yield slot, command
+        if refusal is not None:
+            raise refusal
+
+    def _node_ready(self, node: NodeId) -> None:
         info = self._exchange.peers.by_node[node].info
         if info is not None and SESSIONS in info.knows and node not in MEMBERS:
-            self._readers.add(node)
+            self._supporting_nodes.add(node)
 
     def _check_versions(self, slot: SlotGroup) -> None:
         """Raise ``Unavailable`` unless every member of the group can decode session commands.
@@ -243,26 +260,27 @@ class SlotSessions:
         """
         if not self._exchange.delivery.knows(SESSIONS):
             raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
+
         if self._orphans.any_stored:
             return  # the node that stored the first session has already checked
         status = slot.group.status()
         for node in (*status.voters, *status.learners):
-            if node not in self._readers and node not in MEMBERS:
+            if node not in self._supporting_nodes and node not in MEMBERS:
                 raise Unavailable(f"node {node} may run an earlier version: start it, upgrade it or remove it")
 
     def _stored(
         self,
         batch: _Batch,
         command: UpdateSessions,
-        unknown: set[int],
+        unconfirmed: set[int],
         entry: AppliedEntry | None,
         error: RelayError | None,
     ) -> None:
         """Handle a finished command.
 
-        ``unknown`` holds the numbers of the sessions whose first write had not been confirmed when the command was
-        built. The command's result lists the sessions that this process has lost, but those in ``unknown`` are ignored,
-        because the group may simply not have stored them yet.
+        ``unconfirmed`` holds the numbers of the sessions whose first write had not been confirmed when the command was
+        built. The command's result lists the sessions that this process has lost, but those in ``unconfirmed`` are
+        ignored, because the group may simply not have stored them yet.
         """
         if entry is None:
             batch.error = error
@@ -271,25 +289,25 @@ class SlotSessions:
                 if row.ended:
                     self._devices.pop(row.number, None)
                 if row.ended or (row.first and row.owner is not None):
-                    self._new.discard(row.number)
+                    self._unreplicated.discard(row.number)
                     self._delete_local_copy(row.number)
-            self._sessions_lost([each for each in entry.result if each not in unknown])
+            self._sessions_lost([number for number in entry.result if number not in unconfirmed])
         self._command_done(batch)
 
     def _command_done(self, batch: _Batch) -> None:
         batch.remaining -= 1
         while self._batches and not self._batches[0].remaining:
-            first = self._batches.popleft()
-            first.done(first.error)
+            oldest = self._batches.popleft()
+            oldest.done(oldest.error)
 
     def _delete_local_copy(self, number: int) -> None:
-        before = self._unmigrated.pop(number, None)
-        if before is not None and self._local_store is not None:
-            self._local_store.change([SessionChange(before, ended=True)], lambda error: None)
+        local_number = self._unmigrated.pop(number, None)
+        if local_number is not None and self._local_store is not None:
+            self._local_store.change([SessionChange(local_number, ended=True)], lambda error: None)
 
     # --- other holders ----------------------------------------------------------------------------------------------
 
-    def _foreign_entry(self, slot: SlotGroup, entry: AppliedEntry) -> None:
+    def _foreign_entry_applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         operation = None if entry.command is None else entry.command.operation
         if type(operation) is AdoptSessions:
             self._sessions_lost(entry.result)
@@ -299,14 +317,14 @@ class SlotSessions:
         for number in numbers:
             if self._devices.pop(number, None) is not None:
                 self._core.lost(number)
-                for each in self.on_lost:
-                    each(number)
+                for callback in self.on_lost:
+                    callback(number)
 
-    def _adopted(self, found: StoredSession) -> None:
+    def _adopted(self, session: StoredSession) -> None:
         assert self._core is not None
-        self._devices[found.number] = found.realm, found.user, found.device
+        self._devices[session.number] = session.realm, session.user, session.device
         try:
-            self._core.adopt(found)
+            self._core.adopt(session)
         except Exception:  # noqa: BLE001 - one unreadable session must not affect the others
-            log.failure("taking over the session of {device!r} of {user!r}", device=found.device, user=found.user)
-            self.change([SessionChange(found.number, ended=True)], lambda error: None)
+            log.failure("taking over the session of {device!r} of {user!r}", device=session.device, user=session.user)
+            self.change([SessionChange(session.number, ended=True)], lambda error: None)

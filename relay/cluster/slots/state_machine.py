@@ -31,8 +31,8 @@ class SlotMachine:
     ``on_publication`` is called with each publication, in offset order. ``on_applied`` is called with every entry.
     """
 
-    def __init__(self, view: ReplicaStore, on_publication: OnPublication, now_s: Callable[[], float]) -> None:
-        self.view = view
+    def __init__(self, store: ReplicaStore, on_publication: OnPublication, now_s: Callable[[], float]) -> None:
+        self.view = store
         self.on_applied: Callable[[AppliedEntry], object] | None = None
         self.on_restored: list[Callable[[], object]] = []
         """Called after a snapshot has replaced the store. No events are emitted for the entries in the snapshot."""
@@ -45,7 +45,7 @@ class SlotMachine:
         self._on_drained: Callable[[], object] | None = None
         self._on_publication = on_publication
         self._now_s = now_s
-        self._opened_index = view.place
+        self._last_index = store.place
         self._leaderless_since: float | None = now_s()
 
     @property
@@ -61,13 +61,13 @@ class SlotMachine:
     @property
     def needed_index(self) -> int:
         """The log index that a replacement for a damaged store must have reached, or 0 if no replacement is needed."""
-        return max(1, self._opened_index) if self.view.needs_copy else 0
+        return max(1, self._last_index) if self.view.needs_copy else 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
         """Queue entries for the store. Their results go to ``on_applied`` once they are visible to reads."""
         for entry in entries:
-            if entry.index > self._opened_index:  # otherwise it is being replayed after a restart
-                self._opened_index = entry.index
+            if entry.index > self._last_index:  # otherwise it is being replayed after a restart
+                self._last_index = entry.index
                 self.view.apply(entry.index, entry.data, self._applied)
         return (None,) * len(entries)
 
@@ -87,21 +87,26 @@ class SlotMachine:
             on_drained()
         if self.view.damage:
             return  # ``on_restored`` reports the gap
-        command = entry.command
-        unsubscribed: set[tuple[str, str]] = set()
-        for each in entry.batch if entry.taken and command and type(command.operation) is Appends else ():
-            channel_key = each.realm, each.channel
-            if each.error is None and not each.repeated and (each.retained or channel_key not in unsubscribed):
-                for offset, frame in enumerate((each.frame, *each.more), each.offset):
-                    publication = Publication(offset, each.at_ms, each.expires_ms, frame, each.retained)
-                    if self._on_publication(each.realm, each.channel, each.epoch, publication) is False:
+
+        operation = entry.command.operation if entry.taken and entry.command else None
+        if type(operation) is Appends:
+            unsubscribed: set[tuple[str, str]] = set()
+            for append in entry.batch:
+                if append.error is not None or append.repeated:
+                    continue
+                channel_key = append.realm, append.channel
+                if channel_key in unsubscribed and not append.retained:
+                    continue
+                for offset, frame in enumerate((append.frame, *append.more), append.offset):
+                    publication = Publication(offset, append.at_ms, append.expires_ms, frame, append.retained)
+                    if self._on_publication(append.realm, append.channel, append.epoch, publication) is False:
                         unsubscribed.add(channel_key)
                         break
-        values = command.operation if entry.taken and command else None
-        if type(values) is SetLastValues and self.on_values is not None:
-            self.on_values(values_of(values))
-        if values is not None and self.on_executed is not None:
-            self.on_executed(values)
+
+        if type(operation) is SetLastValues and self.on_values is not None:
+            self.on_values(values_of(operation))
+        if operation is not None and self.on_executed is not None:
+            self.on_executed(operation)
         if self.on_applied is not None:
             self.on_applied(entry)
 
@@ -130,10 +135,10 @@ class SlotMachine:
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the store with a snapshot, unless the store is undamaged and at least as new as the snapshot."""
-        self._opened_index, replaced = self.view.restore(chunks, self._opened_index)
+        self._last_index, replaced = self.view.restore(chunks, self._last_index)
         if replaced:
-            for each in self.on_restored:
-                each()
+            for callback in self.on_restored:
+                callback()
 
     def diverged(self, why: str) -> None:
         """Stop using the store until it has been replaced."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from relay.cluster.clock import ClusterClock
@@ -46,43 +47,45 @@ class ReplicaSupervisor:
     def __init__(
         self,
         group: RaftGroup,
-        view: ReplicaStore,
+        store: ReplicaStore,
         proposer: OrderedProposer,
         level: FeatureLevel,
         clock: ClusterClock,
-        steady_s: Callable[[], float],
+        monotonic_s: Callable[[], float],
     ) -> None:
         self._group = group
-        self._view = view
+        self._store = store
         self._proposer = proposer
         self._level = level
         self._clock = clock
-        self._steady_s = steady_s
+        self._monotonic_s = monotonic_s
         self._verify_at_s = 0.0
         self._audit_at_s = 0.0
         self._audit_due = True
-        self._changed = False  # since the last audit
-        self._busy = False  # one of this object's commands is in flight
-        self._reported = 0  # the index of the audit for which this node last reported
+        self._has_changed = False  # since the last audit
+        self._is_proposing = False  # one of this object's commands is in flight
+        self._reported_index = 0  # the index of the audit for which this node last reported
         self._reports: dict[int, dict[int, bytes]] = {}  # by audit and node
-        self._undecided = False
+        self._lacks_majority_digest = False
 
     def refusal(self) -> str:
         """Return the reason why this node must not write to the group, or ""."""
-        if self._view.damage:
+        if self._store.damage:
             return REBUILDING
         # Older nodes do not send their time, so until they are upgraded this node has to trust its own clock.
-        return NO_TIME if self._level.allows(LEVEL_1) and self._clock.agreed_ms() is None else ""
+        if self._level.allows(LEVEL_1) and self._clock.agreed_ms() is None:
+            return NO_TIME
+        return ""
 
     def problems(self) -> Iterator[Problem]:
         """Yield the replica's current problem, if it has one."""
-        view = self._view
-        if view.damage:
+        store = self._store
+        if store.damage:
             remedy = "it is being rebuilt from another node, which must be running and sound"
             if not self._level.allows(LEVEL_1):
                 remedy = "it will be rebuilt from another node once all nodes have been upgraded"
-            yield Problem("divergence" if view.diverged else "damage", f"{view.damage}; {remedy}", unready=True)
-        elif self._undecided:
+            yield Problem("divergence" if store.diverged else "damage", f"{store.damage}; {remedy}", unready=True)
+        elif self._lacks_majority_digest:
             message = (
                 f"the replicas of group {self._group.number} differ and no majority agrees; start any voter that is "
                 "down, or replace the node that you do not trust"
@@ -95,56 +98,69 @@ class ReplicaSupervisor:
             self._reports.setdefault(operation.index, {})[operation.node] = operation.digest
             if len(self._reports) > AUDITS_KEPT:
                 del self._reports[min(self._reports)]
-            self._compare()
+            self._compare_digests()
         elif type(operation) is Audit:
-            self._changed = False
-            self._audit_at_s = self._steady_s() + AUDIT_S
+            self._has_changed = False
+            self._audit_at_s = self._monotonic_s() + AUDIT_S
         else:
-            self._changed = True
+            self._has_changed = True
 
     def poll(self) -> None:
         """Start any periodic task that is due: verifying the file, auditing, or advancing the log's time."""
-        view, now_s = self._view, self._steady_s()
-        if view.damage:
+        store = self._store
+        now_s = self._monotonic_s()
+        if store.damage:
             self._proposer.abandon(REBUILDING)
-            self._audit_due, self._undecided = True, False
+            self._audit_due = True
+            self._lacks_majority_digest = False
             return
+
         if now_s >= self._verify_at_s:
             self._verify_at_s = now_s + VERIFY_S
-            view.verify()
-        self._compare()
-        now_ms, digest = self._clock.agreed_ms(), view.digest
-        if self._busy or now_ms is None or not self._group.leader or not self._level.allows(LEVEL_1):
+            store.verify()
+        self._compare_digests()
+
+        now_ms = self._clock.agreed_ms()
+        if self._is_proposing or now_ms is None or not self._group.leader or not self._level.allows(LEVEL_1):
             return
-        if digest is not None and digest[0] != self._reported and self._group.node in self._group.status().voters:
-            self._reported = digest[0]
+
+        digest = store.digest
+        if digest is not None and digest[0] != self._reported_index and self._group.node in self._group.status().voters:
+            self._reported_index = digest[0]
             self._propose(ReportDigest(self._group.node, *digest))
-        elif self._audit_due or (self._group.leading and self._changed and now_s >= self._audit_at_s):
+        elif self._audit_due or (self._group.leading and self._has_changed and now_s >= self._audit_at_s):
             self._audit_due = False
             self._propose(Audit(now_ms))
-        elif self._group.leading and view.time_ms > now_ms + CLOCKS_CORRECTED_MS:
+        elif self._group.leading and store.time_ms > now_ms + CLOCKS_CORRECTED_MS:
             self._propose(AdvanceTime(now_ms))
         elif self._group.leading:
-            view.find_expired(now_ms, lambda found: self._propose(AdvanceTime(now_ms)) if found else None)
+            store.find_expired(now_ms, partial(self._expiry_checked, now_ms))
 
-    def _compare(self) -> None:
+    def _expiry_checked(self, now_ms: int, has_expired_data: bool) -> None:
+        if has_expired_data:
+            self._propose(AdvanceTime(now_ms))
+
+    def _compare_digests(self) -> None:
         """Compare the local digest with those that the voters have reported for the same audit."""
-        if self._view.digest is None:
+        if self._store.digest is None:
             return
-        index, own_digest = self._view.digest
-        voters, reports = self._group.status().voters, self._reports.get(index, {})
+
+        index, own_digest = self._store.digest
+        voters = self._group.status().voters
+        reports = self._reports.get(index, {})
         votes = Counter(digest for node, digest in reports.items() if node in voters)
-        agreed = next((digest for digest, count in votes.items() if 2 * count > len(voters)), None)
-        if agreed is not None or len(votes) > 1:
-            self._undecided = agreed is None
-        if agreed is not None and agreed != own_digest:
-            self._view.reject(f"has diverged: it differs from a majority at entry {index} of the log", diverged=True)
+        majority_digest = next((digest for digest, count in votes.items() if 2 * count > len(voters)), None)
+
+        if majority_digest is not None or len(votes) > 1:
+            self._lacks_majority_digest = majority_digest is None
+        if majority_digest is not None and majority_digest != own_digest:
+            self._store.reject(f"has diverged: it differs from a majority at entry {index} of the log", diverged=True)
 
     def _propose(self, operation: AdvanceTime | Audit | ReportDigest) -> None:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:
-            self._busy = False
+            self._is_proposing = False
             if error is not None and type(operation) is not AdvanceTime:
                 self._audit_due = True
 
-        self._busy = True
+        self._is_proposing = True
         self._proposer.send(operation, done)

@@ -69,47 +69,56 @@ class StoredConfig(msgspec.Struct, frozen=True):
 def encode_entry(text: str, text_format: Format) -> bytes:
     """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid."""
     try:
-        return msgspec.json.encode(StoredConfig(text_format, text, _READERS[text_format](text)))
+        value = _PARSERS[text_format](text)
+        return msgspec.json.encode(StoredConfig(text_format, text, value))
     except _PARSE_ERRORS as error:
-        raise errors.BadBody(f"text: not {text_format}: {' '.join(str(error).split()).lstrip(': ')}") from None
+        problem = " ".join(str(error).split()).lstrip(": ")
+        raise errors.BadBody(f"text: not {text_format}: {problem}") from None
 
 
-def _yaml(text: str) -> object:
-    if any(isinstance(each, yaml.AliasEvent) for each in yaml.parse(text, yaml.SafeLoader)):
+def _parse_yaml_without_aliases(text: str) -> object:
+    if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(text, yaml.SafeLoader)):
         raise ValueError("aliases are not allowed, because they can expand to any size")
     return parse_yaml(text)
 
 
-class _NoTypes(ElementTree.TreeBuilder):
+class _NoDoctypeBuilder(ElementTree.TreeBuilder):
     def doctype(self, name: str, pubid: str | None, system: str | None) -> None:
         """Reject DOCTYPE declarations, because they can define entities."""
         raise ValueError("a DOCTYPE is not allowed")
 
 
-def _xml(text: str) -> object:
-    root = ElementTree.fromstring(text, ElementTree.XMLParser(target=_NoTypes()))
-    return {root.tag: _element(root)}
+def _parse_xml(text: str) -> object:
+    root = ElementTree.fromstring(text, ElementTree.XMLParser(target=_NoDoctypeBuilder()))
+    return {root.tag: _convert_element(root)}
 
 
-def _element(element: ElementTree.Element) -> object:
+def _convert_element(element: ElementTree.Element) -> object:
     """Convert an XML element to its text or to a dict.
 
     The dict holds the attributes, as ``@NAME``, and the child elements. Children that share a tag become a list.
     """
     children: dict[str, list[object]] = {}
-    for each in element:
-        children.setdefault(each.tag, []).append(_element(each))
-    found: dict[str, object] = {f"@{name}": value for name, value in element.attrib.items()}
-    found |= {name: each[0] if len(each) == 1 else each for name, each in children.items()}
+    for child in element:
+        children.setdefault(child.tag, []).append(_convert_element(child))
+
+    fields: dict[str, object] = {f"@{name}": value for name, value in element.attrib.items()}
+    for tag, values in children.items():
+        fields[tag] = values[0] if len(values) == 1 else values
+
     text = (element.text or "").strip()
-    return found | ({"#text": text} if text else {}) if found else text
+    if not fields:
+        return text
+    if text:
+        fields["#text"] = text
+    return fields
 
 
-_READERS: Final[dict[str, Callable[[str], object]]] = {
+_PARSERS: Final[dict[str, Callable[[str], object]]] = {
     "json": parse_json,
-    "yaml": _yaml,
+    "yaml": _parse_yaml_without_aliases,
     "toml": tomllib.loads,
-    "xml": _xml,
+    "xml": _parse_xml,
     "text": str,
 }
 
@@ -126,8 +135,8 @@ class AppConfig:
     def __init__(self, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]]) -> None:
         self._keys = keys
         self._in_thread = in_thread
-        self._watching: dict[str, set[Deferred[None]]] = {}
-        self._listens = False
+        self._waiters: dict[str, set[Deferred[None]]] = {}
+        self._is_listening = False
 
     @app.pull
     async def put(
@@ -142,9 +151,10 @@ class AppConfig:
 
         If ``revision`` is given, raise ``Conflict`` unless the entry is at that revision. Use 0 to require a new entry.
         """
-        key = await _key(ctx, name, "publish")
+        key = await _authorized_key(ctx, name, "publish")
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
-        result = await self._keys.execute(Txn((Put(key, await self._in_thread(encode_entry, text, format)),), compare))
+        entry = await self._in_thread(encode_entry, text, format)
+        result = await self._keys.execute(Txn((Put(key, entry),), compare))
         if not result.succeeded:
             raise errors.Conflict(f"{name} is not at revision {revision}: get it again")
         return {"revision": result.revision}
@@ -152,13 +162,15 @@ class AppConfig:
     @app.pull
     async def delete(self, ctx: app.Context, request: ConfigName) -> dict[str, bool]:
         """Delete an entry and report whether it existed."""
-        result = await self._keys.execute(Txn((Delete(await _key(ctx, request.name, "publish")),)))
+        key = await _authorized_key(ctx, request.name, "publish")
+        result = await self._keys.execute(Txn((Delete(key),)))
         return {"deleted": bool(result.outputs[0])}
 
     @app.pull
     async def get(self, ctx: app.Context, request: ConfigName) -> dict[str, object]:
         """Return the current entry, or raise ``NotFound``."""
-        name, key = request.name, await _key(ctx, request.name, "subscribe")
+        name = request.name
+        key = await _authorized_key(ctx, name, "subscribe")
         await self._keys.barrier()
         if not self._revision(key):
             raise errors.NotFound(f"there is no configuration {name}")
@@ -167,33 +179,36 @@ class AppConfig:
     @app.pull
     async def watch(self, ctx: app.Context, request: ConfigName) -> AsyncGenerator[dict[str, object], None]:
         """Stream the current entry and each later change."""
-        name, key = request.name, await _key(ctx, request.name, "subscribe")
-        if not self._listens:  # all clients share one watcher, because a node has a limited number
-            self._keys.listen(KEYS, self._changed)
-            self._listens = True
+        name = request.name
+        key = await _authorized_key(ctx, name, "subscribe")
+        if not self._is_listening:  # all clients share one watcher, because a node has a limited number
+            self._keys.listen(KEYS, self._keys_changed)
+            self._is_listening = True
         await self._keys.barrier()
+
         while True:
-            await _key(ctx, name, "subscribe")  # permissions may have changed
+            await _authorized_key(ctx, name, "subscribe")  # permissions may have changed
             last_revision = self._revision(key)
             yield self._describe(key, name)
             while self._revision(key) == last_revision:
-                await self._change(key)
+                await self._wait_for_change(key)
 
-    async def _change(self, key: str) -> None:
-        waiting: Deferred[None] = Deferred()
-        watching = self._watching.setdefault(key, set())
-        watching.add(waiting)
+    async def _wait_for_change(self, key: str) -> None:
+        waiter: Deferred[None] = Deferred()
+        waiters = self._waiters.setdefault(key, set())
+        waiters.add(waiter)
         try:
-            await waiting
+            await waiter
         finally:
-            watching.discard(waiting)
-            if not watching and self._watching.get(key) is watching:
-                del self._watching[key]
+            waiters.discard(waiter)
+            if not waiters and self._waiters.get(key) is waiters:
+                del self._waiters[key]
 
-    def _changed(self, events: list[Event] | None) -> None:
-        for key in list(self._watching) if events is None else {each.pair.key for each in events}:
-            if key in self._watching:  # wake them later, because log entries are being applied
-                self._keys.clock.callLater(0, _wake, self._watching.pop(key))
+    def _keys_changed(self, events: list[Event] | None) -> None:
+        changed_keys = list(self._waiters) if events is None else {event.pair.key for event in events}
+        for key in changed_keys:
+            if key in self._waiters:  # wake them later, because log entries are being applied
+                self._keys.clock.callLater(0, _wake, self._waiters.pop(key))
 
     def _revision(self, key: str) -> int:
         pair = self._keys.state.keys.get(key)
@@ -202,19 +217,19 @@ class AppConfig:
     def _describe(self, key: str, name: str) -> dict[str, object]:
         pair = self._keys.state.keys.get(key)
         try:
-            found = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
+            entry = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
         except msgspec.MsgspecError:
             raise errors.Conflict(f"the key {key} was not written by {PREFIX}.put") from None
-        return {"name": name, "revision": self._revision(key), **msgspec.structs.asdict(found)}
+        return {"name": name, "revision": self._revision(key), **msgspec.structs.asdict(entry)}
 
 
-def _wake(watching: set[Deferred[None]]) -> None:
-    for each in list(watching):
-        if not each.called:
-            each.callback(None)
+def _wake(waiters: set[Deferred[None]]) -> None:
+    for waiter in list(waiters):
+        if not waiter.called:
+            waiter.callback(None)
 
 
-async def _key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
+async def _authorized_key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
     """Return the storage key for ``name``. Raise ``BadName`` if it is invalid, or ``Denied`` without permission."""
     check_name(f"config.{name}")
     require(ctx.session.identity.permissions, action, "channel", f"config.{name}")

@@ -67,9 +67,10 @@ def key_records(state: KeyValueState) -> list[KeyRecord]:
 
 def origin_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster: str, now_s: float) -> Origin:
     """Describe a new backup of ``keys`` and ``stores``."""
-    size = sum(len(each.key) + len(each.value) for each in keys) + sum(each.size() for each in stores)
-    floor = max((each.queue_floor for each in stores), default=0)
-    return Origin(secrets.randbits(62), size, floor, cluster, int(now_s * 1000))
+    size = sum(len(record.key) + len(record.value) for record in keys)
+    size += sum(store.size() for store in stores)
+    queue_floor = max((store.queue_floor for store in stores), default=0)
+    return Origin(secrets.randbits(62), size, queue_floor, cluster, int(now_s * 1000))
 
 
 def records_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
@@ -79,11 +80,11 @@ def records_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Ite
     Sessions come last, because a session's read positions can refer to histories in any Raft group.
     """
     yield from keys
-    for each in stores:
-        yield from each.histories_and_queues()
-    for each in stores:
-        with closing(each):
-            yield from each.last_values_and_sessions()
+    for store in stores:
+        yield from store.histories_and_queues()
+    for store in stores:
+        with closing(store):
+            yield from store.last_values_and_sessions()
 
 
 class BackupStream:
@@ -113,8 +114,13 @@ class BackupStream:
                     f"the node's SQLite logs have grown beyond {self._log_bytes_max} bytes during the backup; write "
                     "it to a faster disk, or raise --log-bytes-max"
                 )
-            while len(self._buffer) < size and (frame := next(self._frames, b"")):
+
+            while len(self._buffer) < size:
+                frame = next(self._frames, b"")
+                if not frame:
+                    break
                 self._buffer += frame
+
             data = bytes(self._buffer[:size])
             del self._buffer[:size]
             self._offset += len(data)
@@ -154,43 +160,47 @@ class BackupProcedures:
         self._keys = keys
         self._clock: IReactorTime = keys.clock
         self._local_keys = own_keys
-        self._stores = stores
+        self._get_store_paths = stores
         self._in_thread = in_thread
         self._now_s = now_s
-        self._open: dict[str, tuple[BackupStream, IDelayedCall]] = {}
-        self._starting = 0
+        self._open_backups: dict[str, tuple[BackupStream, IDelayedCall]] = {}
+        self._starting_count = 0
 
     @app.pull
     async def start(self, stale: bool = False, log_bytes_max: int = LOG_BYTES_MAX) -> dict[str, object]:
         """Start a backup. If ``stale`` is true, use this node's data as it is, even if the node has no quorum."""
-        if len(self._open) + self._starting >= BACKUPS_MAX:
+        if len(self._open_backups) + self._starting_count >= BACKUPS_MAX:
             raise errors.Full(f"this node is already serving {BACKUPS_MAX} backups; try again later")
-        self._starting += 1
+
+        self._starting_count += 1
         try:
-            paths = await self._stores(stale)
+            paths = await self._get_store_paths(stale)
             if not stale:
                 await self._keys.barrier()
             state = self._keys.state
-            keys = key_records(state) + [each for each in self._local_keys() if state.keys.get(each.key) is None]
-            stream: BackupStream = await self._blocking(
+            local_only = [record for record in self._local_keys() if state.keys.get(record.key) is None]
+            keys = key_records(state) + local_only
+            stream: BackupStream = await self._read_in_thread(
                 BackupStream, keys, paths, self._cluster, self._now_s(), log_bytes_max
             )
         finally:
-            self._starting -= 1
+            self._starting_count -= 1
+
         backup = secrets.token_urlsafe(16)
-        self._open[backup] = stream, self._clock.callLater(IDLE_S, self._close, backup)
+        self._open_backups[backup] = stream, self._clock.callLater(IDLE_S, self._close, backup)
         return {"backup": backup, "size": stream.origin.size}
 
     @app.pull
     async def read(self, backup: str, offset: int) -> bytes:
         """Return the next part of a backup. An empty part means that the backup is complete. An error also ends it."""
-        if backup not in self._open:
+        if backup not in self._open_backups:
             raise errors.NotFound(f"this node has no such backup, or it was idle for {IDLE_S:.0f} s; start it again")
-        stream, timeout = self._open[backup]
+
+        stream, timeout = self._open_backups[backup]
         timeout.reset(IDLE_S)
         data: bytes = b""
         try:
-            data = bytes(await self._blocking(stream.read, offset, self._read_bytes))
+            data = bytes(await self._read_in_thread(stream.read, offset, self._read_bytes))
             return data
         finally:
             if not data:
@@ -204,17 +214,17 @@ class BackupProcedures:
 
     def stop(self) -> None:
         """End all backups."""
-        for backup in list(self._open):
+        for backup in list(self._open_backups):
             self._close(backup)
 
     def _close(self, backup: str) -> None:
-        if backup in self._open:
-            stream, timeout = self._open.pop(backup)
+        if backup in self._open_backups:
+            stream, timeout = self._open_backups.pop(backup)
             if timeout.active():
                 timeout.cancel()
             stream.close()
 
-    async def _blocking(self, function: Callable[..., Any], *arguments: object) -> Any:
+    async def _read_in_thread(self, function: Callable[..., Any], *arguments: object) -> Any:
         try:
             return await self._in_thread(function, *arguments)
         except sqlite3.Error as error:

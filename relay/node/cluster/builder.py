@@ -33,6 +33,7 @@ from relay.store.wal.log import EXIT_STATUS_FATAL, WriteAheadLog
 from relay.store.wal.rollback_markers import LogRollbackMarkers
 from relay.store.wal.threads import LogThreads
 from relay.store.wal.writer import GroupWrite, LogOptions
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.node.cluster")
 
@@ -75,7 +76,7 @@ def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
 def make_cluster(
     config: Cluster,
     data: Path,
-    reactor: Any,
+    reactor: IReactor,
     machines: Mapping[int, IStateMachine],
     on_started: Callable[[MultiRaft], object] | None = None,
     messages: MessageOptions | None = None,
@@ -93,8 +94,8 @@ def make_cluster(
         machines,
         reactor,
         random_bytes=secrets.token_bytes,
-        on_fatal=_end_fatal,
-        on_refused=_end_refused,
+        on_fatal=_exit_fatal,
+        on_refused=_exit_refused,
         on_started=on_started,
         messages=messages or MessageOptions(),
         registries=registries,
@@ -102,7 +103,7 @@ def make_cluster(
     )
 
 
-def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: Any) -> ClusterStorage:
+def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: IReactor) -> ClusterStorage:
     """Open the log and snapshots in ``directory`` and create their threads.
 
     Raises:
@@ -116,6 +117,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
     wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY), options)
     snapshots = SnapshotStore(files, str(directory / SNAPSHOT_DIRECTORY))
     markers = LogRollbackMarkers(str(directory), wal.directory, incarnation, reactor)
+
     try:
         wal.open()
         snapshots.open()
@@ -126,6 +128,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
         raise ConfigError(str(error)) from None
     except OSError as error:
         raise ConfigError(f"{error.filename or directory}: {error.strerror or error}") from None
+
     threads = LogThreads(wal, reactor.callFromThread)
     pool = ThreadPool(0, 1, "relay-snapshots")  # a single thread runs the jobs in order
     ageing = LoopingCall(wal.table.age_cache)
@@ -141,7 +144,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
         ageing.start(CACHED_S).addErrback(lambda failure: log.failure("expiring the log cache failed", failure))
 
     def stop(stopped: Callable[[], object]) -> None:
-        def end() -> None:
+        def close() -> None:
             if started:
                 pool.stop()
             if ageing.running:
@@ -151,17 +154,16 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
             stopped()
 
         if started and wal.failed is None:
-            threads.stop(end)
+            threads.stop(close)
         else:
-            end()
+            close()
 
-    return ClusterStorage(
-        RaftStores(wal, snapshots, GroupWrite, partial(_background, pool, reactor)), wal.run_once, start, stop
-    )
+    stores = RaftStores(wal, snapshots, GroupWrite, partial(_run_in_pool, pool, reactor))
+    return ClusterStorage(stores, wal.run_once, start, stop)
 
 
-def _background(
-    pool: ThreadPool, reactor: Any, work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]
+def _run_in_pool(
+    pool: ThreadPool, reactor: IReactor, work: Callable[[], Any], done: Callable[[Any, BaseException | None], object]
 ) -> None:
     def finished(success: bool, result: Any) -> None:
         if success:
@@ -173,7 +175,7 @@ def _background(
     pool.callInThreadWithCallback(finished, work)
 
 
-def _end_fatal(error: BaseException) -> None:
+def _exit_fatal(error: BaseException) -> None:
     """Exit immediately. The state in memory or on disk is unreliable, so no more writes may be acknowledged."""
     try:
         os.write(2, f"relay: fatal: cluster: {type(error).__name__}: {error}\n".encode())
@@ -181,13 +183,13 @@ def _end_fatal(error: BaseException) -> None:
         os._exit(EXIT_STATUS_FATAL)
 
 
-def _end_refused(why: str) -> None:
+def _exit_refused(reason: str) -> None:
     """Exit because the node is not allowed to join the cluster.
 
     If it kept running, it would serve clients without the cluster's state.
     """
     try:
-        os.write(2, f"relay: {why}\n".encode())
+        os.write(2, f"relay: {reason}\n".encode())
     finally:  # also when standard error is closed
         os._exit(EXIT_STATUS_REFUSED)
 

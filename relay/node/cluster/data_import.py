@@ -66,7 +66,7 @@ PROGRESS_S: Final = 1.0
 """The shortest interval between progress reports to the other nodes."""
 
 T = TypeVar("T")
-Sized = tuple[tuple[int, Record], int]
+SizedRecord = tuple[tuple[int, Record], int]
 """A record with its position, and its encoded size."""
 
 
@@ -128,10 +128,14 @@ class DataImport:
     async def _run(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord]) -> None:
         if own_keys:
             await self._put_missing(keys, own_keys)
-        node, slots, staged = keys.group.node, self._slots, self.staged
+
+        node = keys.group.node
+        slots = self._slots
+        staged = self.staged
         await self._wait_until(lambda: slots.by_number)
         if staged is None and node not in unfinished(keys):
             return
+
         await self._retry(keys.barrier)  # after a restart, the local state may not show how far the import got
         plan = planned(keys).get(node)
         origin: Origin | None = None if staged is None else await self._in_thread(staged.origin)
@@ -142,7 +146,7 @@ class DataImport:
             else:
                 plan = structs.replace(plan, origin=origin.id)
                 await self._import(keys, level, staged, origin, plan)
-            await self._report(keys, structs.replace(plan, percent=100, finished=True))
+            await self._report_progress(keys, structs.replace(plan, percent=100, finished=True))
         elif staged is not None and origin is not None and (plan is None or plan.origin != origin.id):
             if staged.is_backup:
                 self._blocked_reason = (
@@ -151,6 +155,7 @@ class DataImport:
                 return
             await self._wait_until(lambda: slots.serving)
             await self._import(keys, level, staged, origin, None)
+
         if staged is not None:
             staged.remove()
             self.staged = None
@@ -163,40 +168,45 @@ class DataImport:
         self._blocked_reason = "waiting until every node is running and has been upgraded"
         await self._wait_until(lambda: level.allows(LEVEL_1))
         self._blocked_reason = ""
+
         log.info("importing {path} into the cluster", path=staged.path)
         command = ImportRecords(origin.id, plan is not None, [])
-        stored = {slot.number: await self._send(slot, command) for slot in self._slots}
-        records, end = staged.records(), ImportEnd(origin.queue_floor)
+        stored_positions = {slot.number: await self._send(slot, command) for slot in self._slots}
+        records = staged.records()
+        end = ImportEnd(origin.queue_floor)
         if staged.is_backup and plan is not None:
             records = _with_new_epochs(records, plan.nonce)
             end = ImportEnd(origin.queue_floor + NUMBERS_SKIPPED, 1 + plan.nonce % (1 << 32))
+
         numbered = enumerate(records, 1)
-        done, reported_s = 0, self._clock.seconds()
+        imported_bytes = 0
+        reported_s = self._clock.seconds()
         while batch := await self._in_thread(_next_batch, numbered):
-            await self._store(keys, command, batch, stored)
-            done += sum(size for _, size in batch)
-            self._percent = min(99, 100 * done // max(1, origin.size))
+            await self._store(keys, command, batch, stored_positions)
+            imported_bytes += sum(size for _, size in batch)
+            self._percent = min(99, 100 * imported_bytes // max(1, origin.size))
             if plan is not None and self._clock.seconds() - reported_s >= PROGRESS_S:
                 reported_s = self._clock.seconds()
-                await self._report(keys, structs.replace(plan, percent=self._percent))
+                await self._report_progress(keys, structs.replace(plan, percent=self._percent))
+
         for slot in list(self._slots):
             await self._send(slot, structs.replace(command, end=end))
 
-    async def _report(self, keys: KeyValueClient, plan: PlannedImport) -> None:
+    async def _report_progress(self, keys: KeyValueClient, plan: PlannedImport) -> None:
         await self._retry(lambda: keys.execute(Txn((put_plan(keys.group.node, plan),))))
 
     async def _store(
-        self, keys: KeyValueClient, command: ImportRecords, batch: list[Sized], stored: dict[int, int]
+        self, keys: KeyValueClient, command: ImportRecords, batch: list[SizedRecord], stored: dict[int, int]
     ) -> None:
         """Store a batch of records, skipping those that were stored before the node restarted.
 
         ``stored`` maps each Raft group's number to the position of the last record that the group had already stored.
         """
         by_slot: dict[SlotGroup, list[tuple[tuple[int, SlotRecord], int]]] = {}
-        pairs = []
+        key_records = []
         for (position, record), size in batch:
             if isinstance(record, KeyRecord):
-                pairs.append(record)
+                key_records.append(record)
                 continue
             slot = self._slots.owner(*_routing_key(record))
             if position > stored[slot.number]:
@@ -208,8 +218,8 @@ class DataImport:
             for piece in split_by_size(by_slot[slot], self._piece_bytes):
                 await self._send(slot, structs.replace(command, records=piece))
 
-        if pairs:
-            await self._put_missing(keys, pairs)
+        if key_records:
+            await self._put_missing(keys, key_records)
         await gatherResults([Deferred.fromCoroutine(send(slot)) for slot in by_slot], consumeErrors=True)
 
     async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
@@ -221,12 +231,16 @@ class DataImport:
         """Create the keys that do not exist."""
 
         async def put(piece: list[KeyRecord]) -> None:
-            while missing := [each for each in piece if keys.state.keys.get(each.key) is None]:
+            while True:
+                missing = [record for record in piece if keys.state.keys.get(record.key) is None]
+                if not missing:
+                    return
                 missing = missing[: max(1, keys.state.limits.txn_operations_max // 2)]
-                absent = tuple(Compare(each.key, "create", "=", 0) for each in missing)
-                await keys.execute(Txn(tuple(Put(each.key, each.value) for each in missing), absent))
+                absent = tuple(Compare(record.key, "create", "=", 0) for record in missing)
+                puts = tuple(Put(record.key, record.value) for record in missing)
+                await keys.execute(Txn(puts, compare=absent))
 
-        sized = [(each, 2 * len(encode(each))) for each in records if not describes_cluster(each.key)]
+        sized = [(record, 2 * len(encode(record))) for record in records if not describes_cluster(record.key)]
         await self._retry(keys.barrier)
         for piece in split_by_size(sized, self._piece_bytes):
             await self._retry(partial(put, piece))
@@ -266,14 +280,14 @@ class DataImport:
             log.failure("importing this node's data into the cluster failed", failure=failure)
 
 
-def _next_batch(records: Iterator[tuple[int, Record]]) -> list[Sized]:
+def _next_batch(records: Iterator[tuple[int, Record]]) -> list[SizedRecord]:
     batch = []
-    total = 0
-    for each in records:
-        size = len(encode(each))
-        batch.append((each, size))
-        total += size + ROW_BYTES
-        if total >= BATCH_BYTES:
+    batch_bytes = 0
+    for numbered_record in records:
+        size = len(encode(numbered_record))
+        batch.append((numbered_record, size))
+        batch_bytes += size + ROW_BYTES
+        if batch_bytes >= BATCH_BYTES:
             break
     return batch
 
@@ -306,6 +320,6 @@ def _with_new_epochs(records: Iterable[Record], nonce: int) -> Iterator[Record]:
             record.epoch = epoch
         elif isinstance(record, SessionRecord) and record.parts:
             record.parts = positions.renewed(record.parts, partial(successor, record.owner[1]))
-        elif isinstance(record, QueueRecord):
-            record.last += 0 if record.rows else NUMBERS_SKIPPED  # only the final record has no rows
+        elif isinstance(record, QueueRecord) and not record.rows:  # only the final record has no rows
+            record.last += NUMBERS_SKIPPED
         yield record

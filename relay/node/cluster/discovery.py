@@ -13,18 +13,23 @@ from relay.node.service import NodeServices
 
 def registries(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
     """Return the multicast, registry and DNS backends through which ``node`` finds peers and announces itself."""
-    result: list[IRegistry] = []
-    key = type(section).__name__.lower()
+    backends: list[IRegistry] = []
+    section_name = type(section).__name__.lower()
     if MULTICAST in section.find:
-        secret, group = str(section.secret).encode(), multicast_group(section.group)
-        result.append(
-            MulticastDiscovery(secret, section.name, group, section.interface, section.look_s, node.reactor, key)
+        secret = str(section.secret).encode()
+        group = multicast_group(section.group)
+        backends.append(
+            MulticastDiscovery(
+                secret, section.name, group, section.interface, section.look_s, node.reactor, section_name
+            )
         )
+
     if REGISTRY in section.find:
         from relay.node.bridges.registry import RegistryService  # only needed with a registry
 
-        result.append(node[RegistryService].nodes(section.name))
-    names = [host_and_port(each) for each in section.find if each not in (MULTICAST, REGISTRY)]
-    if names:
-        result.append(DnsDiscovery(names, section.look_s, node.reactor, key))
-    return result
+        backends.append(node[RegistryService].nodes(section.name))
+
+    dns_names = [host_and_port(source) for source in section.find if source not in (MULTICAST, REGISTRY)]
+    if dns_names:
+        backends.append(DnsDiscovery(dns_names, section.look_s, node.reactor, section_name))
+    return backends

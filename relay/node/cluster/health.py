@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from relay.cluster.slots.membership import FIRST
 from relay.config.cluster import MEMBERS
 from relay.interfaces.problems import Problem
+from relay.util.node_ids import NodeId
 
 if TYPE_CHECKING:
     from relay.cluster.multiraft.group import RaftGroup
@@ -44,7 +45,7 @@ class ClusterHealth:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         founder: bool,
         groups: Callable[[], MultiRaft | None],
         slots: SlotManager | None,
@@ -54,9 +55,9 @@ class ClusterHealth:
     ) -> None:
         self._node = node
         self._was_member = founder
-        self._groups = groups
+        self._get_groups = groups
         self._slots = slots
-        self._linked = linked
+        self._get_linked_nodes = linked
         self._now_s = now_s
         self._unready_after_s = unready_after_s
         self._leaderless_since: dict[int, float] = {}
@@ -64,14 +65,20 @@ class ClusterHealth:
 
     def poll(self) -> None:
         """Record which Raft groups have no leader, and ask the leaders whether this node has caught up."""
-        groups, now = self._groups(), self._now_s()
-        leaderless = [FIRST] if groups is None else [each.number for each in groups.groups.values() if not each.leader]
+        groups = self._get_groups()
+        now = self._now_s()
+        if groups is None:
+            leaderless = [FIRST]
+        else:
+            leaderless = [group.number for group in groups.groups.values() if not group.leader]
         self._leaderless_since = {number: self._leaderless_since.get(number, now) for number in leaderless}
+
         if groups is not None and self._is_member(groups.groups[FIRST]):
             self._was_member = True
-        lost = self._leaderless_groups()
+
+        without_majority = self._leaderless_groups()
         for slot in self._slots or ():
-            if slot.number in lost:
+            if slot.number in without_majority:
                 slot.caught_up = False
             elif slot.group.leader and not slot.caught_up and slot.number not in self._confirming:
                 self._confirming.add(slot.number)
@@ -79,13 +86,13 @@ class ClusterHealth:
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problem, if there is one."""
-        groups = self._groups()
+        groups = self._get_groups()
         if groups is None:
             if self._leaderless_groups():
                 message = "the cluster has not bootstrapped; start all founding voters, and check their links"
                 yield Problem("majority", message, unready=True)
         elif not self._is_member(groups.groups[FIRST]):
-            yield self._not_a_member()
+            yield self._membership_problem()
         elif groups.groups[FIRST].forked:  # the slot groups report this themselves, and are rebuilt
             message = (
                 "the key-value store has writes that the leader lacks, which happens if another node was started from "
@@ -102,7 +109,7 @@ class ClusterHealth:
             message = "histories and queues are still catching up with the other nodes; wait before you stop any node"
             yield Problem("catching-up", message, unready=True)
 
-    def _not_a_member(self) -> Problem:
+    def _membership_problem(self) -> Problem:
         if self._node in MEMBERS:
             message = "this member has not joined the cluster yet; if this lasts, check cluster.find and the voters"
         elif self._was_member:
@@ -122,19 +129,25 @@ class ClusterHealth:
 
     def _leaderless_groups(self) -> list[int]:
         """Return the groups that have had no leader for too long."""
-        groups, oldest = self._groups(), self._now_s() - self._unready_after_s
+        groups = self._get_groups()
+        cutoff = self._now_s() - self._unready_after_s
         return [
             number
             for number, since in self._leaderless_since.items()
-            if since <= oldest and (groups is None or not groups.groups[number].leader)
+            if since <= cutoff and (groups is None or not groups.groups[number].leader)
         ]
 
     def _has_caught_up(self) -> bool:
-        return self._slots is None or (bool(self._slots.table) and all(each.caught_up for each in self._slots))
+        if self._slots is None:
+            return True
+        return bool(self._slots.table) and all(slot.caught_up for slot in self._slots)
 
     def _reaches_majority(self, group: RaftGroup) -> bool:
+        if group.leader:
+            return True
         voters = set(group.status().voters)
-        return bool(group.leader) or 2 * len(voters & {self._node, *self._linked()}) > len(voters)
+        reachable_voters = voters & {self._node, *self._get_linked_nodes()}
+        return 2 * len(reachable_voters) > len(voters)
 
     def _confirmation_ended(self, number: int, error: RelayError | None) -> None:
         """Finish a check of whether Raft group ``number`` has caught up, so that ``poll`` can start another if needed.

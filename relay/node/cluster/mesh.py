@@ -40,6 +40,7 @@ class MeshService(NodeService):
         self._section = section
         self._reactor = node.reactor
         self._port: Any = None
+
         options = options_for(section.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
         mesh = self._mesh = Mesh(
@@ -55,16 +56,18 @@ class MeshService(NodeService):
             options=link_options(options.send_buffer_bytes, options.link_frame_bytes_max, section.nodes_max),
             direct_max=0 if section.hub else section.direct_max,
         )
+
         routes = self._routes = MultiHopRouter(
-            number,
-            number,
-            mesh.links,
-            node.reactor,
+            node=number,
+            boot=number,
+            links=mesh.links,
+            clock=node.reactor,
             address=mesh.links.address_of,
             forwarded_bytes_max=options.queue_bytes_max,
             role=HUB if section.hub else 0,
             on_paths=mesh.finder.learn,
         )
+
         self._connector = NodeConnector(node, number, number, routes, options)
         self._exchange = self._connector.exchange
         mesh.links.set_receiver(routes)
@@ -96,16 +99,17 @@ class MeshService(NodeService):
         Raises ``ConfigError`` on failure.
         """
         address = self._section.listen
-        found = self._try(address or f"tcp:{PORT}")
-        if isinstance(found, Failure) and not address:
-            found = self._try("tcp:0")
-        if isinstance(found, Failure):
-            found.trap(CannotListenError)
-            raise ConfigError(f"mesh.listen: {found.getErrorMessage()}")
-        log.info("other nodes reach this one at port {port}", port=found.getHost().port)
-        return found
+        result = self._try_listen(address or f"tcp:{PORT}")
+        if isinstance(result, Failure) and not address:
+            result = self._try_listen("tcp:0")
+        if isinstance(result, Failure):
+            result.trap(CannotListenError)
+            raise ConfigError(f"mesh.listen: {result.getErrorMessage()}")
+        log.info("other nodes reach this one at port {port}", port=result.getHost().port)
+        return result
 
-    def _try(self, address: str) -> Any:
-        found: list[Any] = []
-        serverFromString(self._reactor, address).listen(AcceptFactory(self._mesh.links)).addBoth(found.append)
-        return found[0]
+    def _try_listen(self, address: str) -> Any:
+        results: list[Any] = []
+        endpoint = serverFromString(self._reactor, address)
+        endpoint.listen(AcceptFactory(self._mesh.links)).addBoth(results.append)
+        return results[0]

@@ -32,23 +32,23 @@ if TYPE_CHECKING:
 LANE_NAMES: Final = {URGENT: "urgent", BULK: "bulk", SNAPSHOT: "snapshots"}
 
 GROUP_GAUGES: Final[tuple[tuple[str, str, Callable[[Replica], int]], ...]] = (
-    ("term", "The group's term.", lambda each: each.raw.raft.term),
-    ("leading", "1 while this node leads the group.", lambda each: each.raw.raft.role == LEADER),
-    ("has_leader", "1 while this node knows the leader.", lambda each: each.raw.raft.lead != NONE),
-    ("commit_index", "Index of the last committed entry.", lambda each: each.raw.raft.log.committed),
-    ("applied_index", "Index of the last entry applied here.", lambda each: each.applier.index),
-    ("last_index", "Index of the last entry in the log here.", lambda each: each.raw.raft.log.last_index),
-    ("proposals_waiting", "Pending proposals of this node.", lambda each: each.proposals.count),
-    ("reads_waiting", "Pending reads of this node.", lambda each: each.reads.count),
+    ("term", "The group's term.", lambda replica: replica.raw.raft.term),
+    ("leading", "1 while this node leads the group.", lambda replica: replica.raw.raft.role == LEADER),
+    ("has_leader", "1 while this node knows the leader.", lambda replica: replica.raw.raft.lead != NONE),
+    ("commit_index", "Index of the last committed entry.", lambda replica: replica.raw.raft.log.committed),
+    ("applied_index", "Index of the last entry applied here.", lambda replica: replica.applier.index),
+    ("last_index", "Index of the last entry in the log here.", lambda replica: replica.raw.raft.log.last_index),
+    ("proposals_waiting", "Pending proposals of this node.", lambda replica: replica.proposals.count),
+    ("reads_waiting", "Pending reads of this node.", lambda replica: replica.reads.count),
 )
 """Gauges for each Raft group: the name after ``relay_cluster_group_``, the help text and a getter."""
 
 ByPeer = type[CounterMetricFamily] | type[GaugeMetricFamily]
 
 BY_PEER: Final[tuple[tuple[ByPeer, str, str, Callable[[PeerNode], int]], ...]] = (
-    (CounterMetricFamily, "sent", "Records sent to a peer: events, pushes, requests.", lambda each: each.sent),
-    (CounterMetricFamily, "dropped", "Messages dropped because the link was full.", lambda each: each.dropped),
-    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda each: len(each.interest.bits)),
+    (CounterMetricFamily, "sent", "Records sent to a peer: events, pushes, requests.", lambda peer: peer.sent),
+    (CounterMetricFamily, "dropped", "Messages dropped because the link was full.", lambda peer: peer.dropped),
+    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda peer: len(peer.interest.bits)),
 )
 
 
@@ -72,19 +72,20 @@ class ClusterCollector(Collector):
         yield from self._log_families()
         yield from self._link_families(groups)
         if groups is not None:
-            yield from self._sums(groups)
+            yield from self._total_families(groups)
             yield from self._counter_families(groups)
             yield from self._group_families(groups)
 
     # --- all groups ---------------------------------------------------------------------------------------------------
 
-    def _sums(self, groups: MultiRaft) -> Iterator[Metric]:
+    def _total_families(self, groups: MultiRaft) -> Iterator[Metric]:
         states = {"leading": 0, "following": 0, "leaderless": 0}
         outcomes = {"ok": 0, "not_done": 0, "unknown": 0}
         proposals_waiting = reads_waiting = 0
         lag: dict[int, int] = {}
         for replica in groups.replicas.values():
-            proposals, raft = replica.proposals, replica.raw.raft
+            proposals = replica.proposals
+            raft = replica.raw.raft
             outcomes["ok"] += proposals.done
             outcomes["not_done"] += proposals.not_done
             outcomes["unknown"] += proposals.unknown
@@ -92,11 +93,12 @@ class ClusterCollector(Collector):
             reads_waiting += replica.reads.count
             if raft.role == LEADER:
                 states["leading"] += 1
-                for node, entries in _behind(replica):
+                for node, entries in _member_lags(replica):
                     lag[node] = max(lag.get(node, 0), entries)
             else:
                 states["leaderless" if raft.lead == NONE else "following"] += 1
-        yield _gauges("relay_cluster_groups", "Groups of this node, by its role in them.", "state", states)
+
+        yield _labelled_gauge("relay_cluster_groups", "Groups of this node, by its role in them.", "state", states)
         yield GaugeMetricFamily(
             "relay_cluster_groups_active", "Groups with activity on this node.", value=len(groups.batcher.active)
         )
@@ -106,14 +108,16 @@ class ClusterCollector(Collector):
             value=proposals_waiting,
         )
         yield GaugeMetricFamily("relay_cluster_reads_waiting", "Pending reads of this node.", value=reads_waiting)
-        yield _gauges(
+        yield _labelled_gauge(
             "relay_cluster_member_behind_entries",
             "A member's largest lag in log entries, over the Raft groups that this node leads.",
             "member",
             {str(node): entries for node, entries in sorted(lag.items())},
         )
-        yield from _members(groups)
-        yield _counters("relay_cluster_proposals", "Finished proposals of this node, by outcome.", "outcome", outcomes)
+        yield from _membership_families(groups)
+        yield _labelled_counter(
+            "relay_cluster_proposals", "Finished proposals of this node, by outcome.", "outcome", outcomes
+        )
 
     def _counter_families(self, groups: MultiRaft) -> Iterator[Metric]:
         counters = groups.batcher.counters
@@ -123,7 +127,7 @@ class ClusterCollector(Collector):
             ("relay_cluster_unknown_groups", "Frames for groups that this node lacks.", groups.inbound.unknown),
         ):
             yield CounterMetricFamily(name, text, value=value)
-        yield _counters(
+        yield _labelled_counter(
             "relay_cluster_snapshots",
             "Snapshots that this node has written, sent to other members, and received from a leader.",
             "what",
@@ -133,7 +137,7 @@ class ClusterCollector(Collector):
                 "received": counters.snapshots_received,
             },
         )
-        yield _counters(
+        yield _labelled_counter(
             "relay_cluster_snapshot_failures",
             "Snapshots that failed.",
             "what",
@@ -148,11 +152,12 @@ class ClusterCollector(Collector):
 
     def _group_families(self, groups: MultiRaft) -> Iterator[Metric]:
         reported = [(str(number), groups.replicas[number]) for number in sorted(groups.replicas)[: self._groups_max]]
-        for name, text, value in GROUP_GAUGES:
+        for name, text, get_value in GROUP_GAUGES:
             family = GaugeMetricFamily(f"relay_cluster_group_{name}", text, labels=["group"])
             for group, replica in reported:
-                family.add_metric([group], value(replica))
+                family.add_metric([group], get_value(replica))
             yield family
+
         family = GaugeMetricFamily(
             "relay_cluster_group_behind_entries",
             "A member's lag in log entries; reported by the group's leader only.",
@@ -160,7 +165,7 @@ class ClusterCollector(Collector):
         )
         for group, replica in reported:
             if replica.raw.raft.role == LEADER:
-                for node, entries in _behind(replica):
+                for node, entries in _member_lags(replica):
                     family.add_metric([group, str(node)], entries)
         yield family
 
@@ -170,6 +175,7 @@ class ClusterCollector(Collector):
         dialers = sorted(self._transport.dialers.items())
         links = (link for link in self._transport.incoming if link.purpose == self._transport.purpose)
         inbound_nodes = {link.node for link in links if not link.ended}
+
         up = GaugeMetricFamily(
             "relay_cluster_link_up",
             "1 while the link to the peer (out), or the one from it (in), is up.",
@@ -184,18 +190,22 @@ class ClusterCollector(Collector):
         silent = GaugeMetricFamily(
             "relay_cluster_link_silent_seconds", "Time since the last data from a connected peer.", labels=["peer"]
         )
+
         for node, dialer in dialers:
-            peer, link = str(node), dialer.link
+            peer = str(node)
+            link = dialer.link
             up.add_metric([peer, "out"], link is not None and link.is_established)
             up.add_metric([peer, "in"], node in inbound_nodes)
             established.add_metric([peer], dialer.established_count)
             for lane, name in LANE_NAMES.items():
                 waiting.add_metric([peer, name], self._transport.waiting_bytes(node, lane))
+
         if groups is not None:
-            turn = groups.batcher
-            for node, outbound in sorted(turn.outbound.nodes.items()):
+            batcher = groups.batcher
+            for node, outbound in sorted(batcher.outbound.nodes.items()):
                 if outbound.linked:
-                    silent.add_metric([str(node)], (turn.ticks - outbound.last_received_tick) * turn.options.tick_s)
+                    silent_ticks = batcher.ticks - outbound.last_received_tick
+                    silent.add_metric([str(node)], silent_ticks * batcher.options.tick_s)
         yield from (up, established, waiting, silent)
         yield CounterMetricFamily(
             "relay_cluster_links_refused",
@@ -206,7 +216,9 @@ class ClusterCollector(Collector):
     # --- log ----------------------------------------------------------------------------------------------------------
 
     def _log_families(self) -> Iterator[Metric]:
-        log, counters, options = self._log, self._log.counters, self._log.options
+        log = self._log
+        counters = log.counters
+        options = log.options
         segment_bytes = options.segment_bytes
         for name, text, value in (
             ("segments", "Files of the log, including spare ones.", counters.segments),
@@ -245,20 +257,24 @@ class MessageCollector(Collector):
         waiting = GaugeMetricFamily(
             "relay_cluster_messages_waiting_bytes", "Bytes queued for the link to a peer.", labels=["peer"]
         )
+
         by_node: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
-        for each in sorted(peers.all, key=lambda each: each.node):
-            if node_of(each.node) != node_of(exchange.delivery.node):
-                by_node.setdefault(str(node_of(each.node)), []).append(each)
-        for peer, (first, *_) in by_node.items():
-            up.add_metric([peer], int(bool(first.interest.bit & peers.usable)))
-            waiting.add_metric([peer], peers.batcher.waiting_bytes(first))
+        for process in sorted(peers.all, key=lambda process: process.node):
+            if node_of(process.node) != node_of(exchange.delivery.node):
+                by_node.setdefault(str(node_of(process.node)), []).append(process)
+        for peer, (primary, *_) in by_node.items():
+            up.add_metric([peer], int(bool(primary.interest.bit & peers.usable)))
+            waiting.add_metric([peer], peers.batcher.waiting_bytes(primary))
         yield from (up, waiting)
-        for type_, name, text, value in BY_PEER:
-            family = type_(f"relay_cluster_messages_{name}", text, labels=["peer"])
+
+        for family_type, name, text, get_value in BY_PEER:
+            family = family_type(f"relay_cluster_messages_{name}", text, labels=["peer"])
             for peer, processes in by_node.items():
-                family.add_metric([peer], sum(map(value, processes)))
+                family.add_metric([peer], sum(map(get_value, processes)))
             yield family
-        queries, arrivals = exchange.delivery.queries, exchange.arrivals
+
+        queries = exchange.delivery.queries
+        arrivals = exchange.arrivals
         yield GaugeMetricFamily(
             "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(queries)
         )
@@ -272,6 +288,7 @@ class MessageCollector(Collector):
             ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
         ):
             yield CounterMetricFamily(f"relay_cluster_messages_{name}", text, value=count)
+
         if self._migrations is not None:
             moved = CounterMetricFamily(
                 "relay_cluster_sessions_moved", "Sessions migrated to or from this node.", labels=["way"]
@@ -296,10 +313,12 @@ class RouteCollector(Collector):
         multihop = 0
         for node in sorted(routes.peers):
             cost_us, hops = routes.route(node)
-            multihop += len(hops) > 1 and bool(routes.address(node))
+            if len(hops) > 1 and routes.address(node):
+                multihop += 1
             if cost_us:
                 round_trips.add_metric([str(node)], cost_us / 1e6)
         yield round_trips
+
         yield GaugeMetricFamily(
             "relay_cluster_messages_detours", "Peers reached indirectly because their link is down.", value=multihop
         )
@@ -320,21 +339,21 @@ def collector(service: ClusterService) -> ClusterCollector:
     return ClusterCollector(lambda: service.groups, service.transport, log, service.config.metrics_groups_max)
 
 
-def _members(groups: MultiRaft) -> Iterator[Metric]:
+def _membership_families(groups: MultiRaft) -> Iterator[Metric]:
     configurations = [groups.replicas[number].raw.raft.configuration for number in sorted(groups.replicas)]
     yield GaugeMetricFamily(
         "relay_cluster_groups_unsettled",
         "Groups whose voters are not those of the first group.",
-        value=sum(bool(each.outgoing) or each.incoming != configurations[0].incoming for each in configurations),
+        value=sum(bool(config.outgoing) or config.incoming != configurations[0].incoming for config in configurations),
     )
     yield GaugeMetricFamily(
         "relay_cluster_members",
         "Non-voting members that joined dynamically.",
-        value=sum(node in MEMBERS for each in configurations[:1] for node in each.learners),
+        value=sum(node in MEMBERS for config in configurations[:1] for node in config.learners),
     )
 
 
-def _behind(replica: Replica) -> Iterator[tuple[int, int]]:
+def _member_lags(replica: Replica) -> Iterator[tuple[int, int]]:
     """Yield each member of a Raft group and the number of entries by which it lags. This node must be the leader."""
     raft = replica.raw.raft
     last = raft.log.last_index
@@ -342,14 +361,14 @@ def _behind(replica: Replica) -> Iterator[tuple[int, int]]:
         yield node, last - progress.match
 
 
-def _gauges(name: str, text: str, label: str, values: dict[str, int]) -> Metric:
+def _labelled_gauge(name: str, text: str, label: str, values: dict[str, int]) -> Metric:
     family = GaugeMetricFamily(name, text, labels=[label])
     for value, count in values.items():
         family.add_metric([value], count)
     return family
 
 
-def _counters(name: str, text: str, label: str, values: dict[str, int]) -> Metric:
+def _labelled_counter(name: str, text: str, label: str, values: dict[str, int]) -> Metric:
     family = CounterMetricFamily(name, text, labels=[label])
     for value, count in values.items():
         family.add_metric([value], count)

@@ -65,13 +65,15 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
         ConfigError: The directory already holds data.
         BadBackup: The backup is damaged.
     """
-    directory, size = slots_directory(data), os.path.getsize(backup)
+    directory = slots_directory(data)
+    size = os.path.getsize(backup)
     store_path = os.path.join(data, Store().file)
     if (directory.parent / identity.FILE).exists() or has_replicated_data(data) or held_by(store_path) != (0, 0):
         raise ConfigError(
             f"{data} already holds data, and a backup can only be restored into a new cluster; stop all nodes and give "
             "each an empty data directory"
         )
+
     verify(backup, lambda done: progress("verifying", done, size))
     Path(data).mkdir(parents=True, exist_ok=True, mode=0o700)
     OsFileSystem().make_directory(str(directory))
@@ -90,21 +92,24 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
         A summary of the recovered data, and the path to which the old directory was renamed. The path is None if an
         earlier, interrupted run has already renamed the directory.
     """
-    old, new = Path(data) / CLUSTER_DIRECTORY, Path(data) / RECOVERING_DIRECTORY
-    staged, files = new / SLOTS_DIRECTORY / RESTORE, OsFileSystem()
+    old_directory = Path(data) / CLUSTER_DIRECTORY
+    new_directory = Path(data) / RECOVERING_DIRECTORY
+    staged = new_directory / SLOTS_DIRECTORY / RESTORE
+    files = OsFileSystem()
     saved_as = None
     with ExitStack() as locked:
-        if old.exists() or not staged.exists():
-            stores = _open_stores(old, locked)
-            if new.exists():
-                shutil.rmtree(new)
+        if old_directory.exists() or not staged.exists():
+            stores = _open_stores(old_directory, locked)
+            if new_directory.exists():
+                shutil.rmtree(new_directory)
             files.make_directory(str(staged.parent))
-            _write_backup(old, stores, staged, progress)
+            _write_backup(old_directory, stores, staged, progress)
         _, contents = verify(str(staged), lambda done: progress("verifying", done, staged.stat().st_size))
-        if old.exists():
-            saved_as = Path(free_name(f"{old}{REPLACED_SUFFIX}"))
-            files.rename(str(old), str(saved_as))
-        files.rename(str(new), str(old))
+
+        if old_directory.exists():
+            saved_as = Path(free_name(f"{old_directory}{REPLACED_SUFFIX}"))
+            files.rename(str(old_directory), str(saved_as))
+        files.rename(str(new_directory), str(old_directory))
         files.sync_directory(data)
     return contents, saved_as
 
@@ -116,12 +121,14 @@ def _open_stores(directory: Path, locked: ExitStack) -> RaftStores:
     """
     if not (directory / LOG_DIRECTORY).is_dir():
         raise ConfigError(f"{directory} has no Raft log, so there is nothing to recover")
-    if (staged := StagedData.find(str(directory / SLOTS_DIRECTORY))) is not None:
+    staged = StagedData.find(str(directory / SLOTS_DIRECTORY))
+    if staged is not None:
         raise ConfigError(
             f"{staged.path} has not been imported completely; to start again, delete everything else in {directory}"
         )
     if not any((directory / SLOTS_DIRECTORY).glob("*.db")):
         raise ConfigError(f"{directory} has no replicas of histories and queues; use `relay cluster backup --stale`")
+
     files = OsFileSystem()
     wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY))
     wal.open()
@@ -140,10 +147,12 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
     machine = KeyValueMachine()
     for entries in _replay(stores, GROUP, machine):
         machine.apply(entries)
-    keys, scratch = key_records(machine.state), target.parent / "replicas"
+    keys = key_records(machine.state)
+
+    scratch = target.parent / "replicas"
     scratch.mkdir(mode=0o700)
     # A damaged replica may have been deleted, so also include the groups that appear only in the Raft log.
-    numbers = {int(each.stem) for each in (directory / SLOTS_DIRECTORY).glob("*.db") if each.stem.isdigit()}
+    numbers = {int(database.stem) for database in (directory / SLOTS_DIRECTORY).glob("*.db") if database.stem.isdigit()}
     numbers |= {number for number in stores.log.table.numbers() if GROUP < number < MARKER}
     with ExitStack() as opened:
         copies = []
@@ -151,6 +160,7 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
             progress("replaying the log", done, len(numbers))
             path = _updated_copy(directory / SLOTS_DIRECTORY, scratch, stores, number)
             copies.append(opened.enter_context(closing(StoreRecords(path))))
+
         name = json.loads((directory / identity.FILE).read_text("utf-8"))["cluster"]
         origin = origin_of(keys, copies, name, time.time())
         with replacing(str(target)) as file:
@@ -165,6 +175,7 @@ def _updated_copy(source: Path, scratch: Path, stores: RaftStores, number: int) 
     for name in (f"{number}.db", f"{number}.db-wal"):
         if (source / name).exists():
             shutil.copyfile(source / name, scratch / name)
+
     # Keep the clock at 0, so that nothing expires while the log is replayed.
     replica = SqliteReplica(str(scratch / f"{number}.db"), Store(), lambda: 0)
     replica.open()
@@ -175,6 +186,7 @@ def _updated_copy(source: Path, scratch: Path, stores: RaftStores, number: int) 
             replica.run_once()
     finally:
         replica.stop()
+
     if replica.damage:
         problem = replica.damage.replace(str(scratch), str(source))
         raise ConfigError(f"{problem}; recover another node, or restore a backup")
@@ -192,4 +204,4 @@ def _replay(stores: RaftStores, number: int, machine: Any) -> Iterator[list[Entr
     while not superseded and index <= log.last_index():
         entries = log.entries(index, log.last_index() + 1, REPLAY_BYTES)
         index += len(entries)
-        yield [each for each in entries if each.type == ENTRY_NORMAL and each.data]
+        yield [entry for entry in entries if entry.type == ENTRY_NORMAL and entry.data]

@@ -30,7 +30,7 @@ from relay.cluster.routing.remote_history import READ_BYTES_MAX
 from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
 from relay.cluster.slots import import_plan
 from relay.config import Config
-from relay.config.cluster import MEMBERS
+from relay.config.cluster import MEMBERS, Cluster
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.system_access import SystemProcedureGuard
@@ -55,6 +55,7 @@ from relay.node.core import CoreService
 from relay.node.data_layout import is_replicated
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.parts")
 
@@ -82,82 +83,74 @@ class ClusterNodeService(NodeService):
     name = "cluster"
 
     def __init__(self, node: NodeServices) -> None:
-        config, core, reactor = node.config, node[CoreService], node.reactor
+        config = node.config
+        core = node[CoreService]
+        reactor = node.reactor
         section = config.cluster
         assert section is not None
         data = Path(config.data)
         if section.is_member:
             section, data = new_member(section, data)
+
         hub = core.hub
         self._core = core
         self._reactor = reactor
         self._joined_s: float | None = None
         self._config = config
+
         self._tables = SharedTableSync(hub, core.sessions, node[AuthService].revocations)
         shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
-        api = self._api = CoordinationService(section, hub, shared)
+        coordination = self._coordination = CoordinationService(section, hub, shared)
         self._guards = {
-            each: SystemProcedureGuard(each, section.api == "local", NOT_YET) for each in (PREFIX, BACKUP_PREFIX)
+            prefix: SystemProcedureGuard(prefix, section.api == "local", NOT_YET) for prefix in (PREFIX, BACKUP_PREFIX)
         }
         hub.guards |= self._guards
         self._backups: BackupProcedures | None = None
-        messages = message_options(config)
+
+        options = message_options(config)
         self._service = make_cluster(
             section,
             data,
             reactor,
-            api.machines,
+            coordination.machines,
             self._groups_started,
-            messages,
+            options,
             registries(node, section),
             core.cluster_clock,
         )
         self.level = self._service.level
         self._negotiating: LoopingCall | None = None
+
         self.stores: SlotStores | None = None
         self._sessions: ReplicatedSessions | None = None
         if is_replicated(config):
-            self.stores = SlotStores(
-                config,
-                reactor,
-                self._service.clock,
-                core.router.histories.deliver_locally,
-                self._service.refuse,
-                str(data),
-            )
-            if self.stores.imports.staged is not None:
-                self._service.features.append(import_plan.FEATURE)
-            self.stores.slots.on_skipped.append(core.router.histories.skipped)
-            values = core.router.last_values
-            replicated_values, local_values = ReplicatedLastValues(hub, values), node[StorageService].last_values
-            self.stores.share_values(
-                replicated_values,
-                lambda: None if local_values is None else replicated_values.import_local(local_values),
-            )
-            if local_values is not None:
-                values.load(self.stores.last_values, section.proposal_bytes_max - ENVELOPE_BYTES, core.is_time_trusted)
-        service, links = self._service, self._service.message_links
+            self.stores = self._create_stores(node, data)
+
+        service = self._service
+        links = service.message_links
         routes = self._routes = MultiHopRouter(
             section.node,
             service.boot,
             links,
             reactor,
             address=links.address_of,
-            forwarded_bytes_max=messages.queue_bytes_max,
+            forwarded_bytes_max=options.queue_bytes_max,
             on_paths=service.dynamic_members.learn,
-            role=LEAF if section.token else 0 if section.is_member else HUB,
+            role=_routing_role(section),
         )
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
-        self.connector = NodeConnector(node, section.node, service.boot, self.processes, messages, shared)
+        self.connector = NodeConnector(node, section.node, service.boot, self.processes, options, shared)
         self.exchange = self.connector.exchange
         links.set_receiver(routes)
+
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
             assert core.cluster_clock is not None
             history = partial(node[StorageService].stores.transferable_history, core.cluster_clock.confirmed)
-            self._memory = self.stores.share_memory(core, self.exchange, history)
+            self._memory_history = self.stores.share_memory(core, self.exchange, history)
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.share(self.stores.catch_up)
+
         self._health = ClusterHealth(
             section.node,
             section.node in (service.identity.founders or service.founders),
@@ -173,6 +166,31 @@ class ClusterNodeService(NodeService):
             RouteCollector(routes),
         )
 
+    def _create_stores(self, node: NodeServices, data: Path) -> SlotStores:
+        """Create the replicated stores, and connect them to the local histories and last values."""
+        core = self._core
+        service = self._service
+        histories = core.router.histories
+        stores = SlotStores(
+            node.config, node.reactor, service.clock, histories.deliver_locally, service.refuse, str(data)
+        )
+        if stores.imports.staged is not None:
+            service.features.append(import_plan.FEATURE)
+        stores.slots.on_skipped.append(histories.skipped)
+
+        values = core.router.last_values
+        replicated_values = ReplicatedLastValues(core.hub, values)
+        local_values = node[StorageService].last_values
+
+        def import_local_values() -> None:
+            if local_values is not None:
+                replicated_values.import_local(local_values)
+
+        stores.share_values(replicated_values, import_local_values)
+        if local_values is not None:
+            values.load(stores.last_values, service.config.proposal_bytes_max - ENVELOPE_BYTES, core.is_time_trusted)
+        return stores
+
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return self.connector.extend(found)
 
@@ -187,6 +205,7 @@ class ClusterNodeService(NodeService):
         if self._sessions is not None:
             self._sessions.start()
         self._service.startService()
+
         section = self._service.config
         within_s = math.inf if section.is_member else section.messages.meeting_s
         self.exchange.delivery.meeting.begin(self._expected_nodes, within_s)
@@ -198,39 +217,48 @@ class ClusterNodeService(NodeService):
         tokens are revoked. Until it has joined, this method returns the member's own node number. The member thus waits
         for itself, for as long as joining takes.
         """
-        section, dialers = self._service.config, self._service.message_links.dialers
+        section = self._service.config
         if section.is_member:
             if self._joined_s is None:
-                slots = [] if self.stores is None else [each.number for each in self.stores.slots]
+                slots = [] if self.stores is None else [slot.number for slot in self.stores.slots]
                 if self._service.groups is None or not has_joined(self._service.groups, slots):
                     return [section.node]
                 self._joined_s = self._reactor.seconds()
                 log.info("this member has joined the cluster, and caught up")
             if self._reactor.seconds() - self._joined_s > section.messages.meeting_s:
                 return []
-        routed = [node for node, each in self._routes.peers.items() if len(each.hops) > 1]
-        return [node for node, each in dialers.items() if not each.absent] + routed
+
+        routed = [node for node, peer in self._routes.peers.items() if len(peer.hops) > 1]
+        dialed = [node for node, dialer in self._service.message_links.dialers.items() if not dialer.absent]
+        return dialed + routed
 
     def _groups_started(self, groups: MultiRaft) -> None:
         """Start the features that depend on replicated state, now that the Raft groups are running."""
-        self._api.start(groups, self._reactor, self._core.application, self.level)
-        assert self._api.keys is not None
+        self._coordination.start(groups, self._reactor, self._core.application, self.level)
+        assert self._coordination.keys is not None
+
         in_thread = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
-        self._core.application.add(AppConfig(self._api.keys, in_thread), own=True)
+        self._core.application.add(AppConfig(self._coordination.keys, in_thread), own=True)
         self._backups = BackupProcedures(
-            self._config, self._api.keys, self._tables.local_rows, self._store_paths, in_thread, self._core.hub.wall
+            self._config,
+            self._coordination.keys,
+            self._tables.local_rows,
+            self._store_paths,
+            in_thread,
+            self._core.hub.wall,
         )
         self._core.application.add(self._backups, own=True)
         self._core.hub.provide(self._core.application.providers())
         for guard in self._guards.values():
             guard.closed = ""
+
         if self.stores is not None:
-            negotiation = LevelNegotiation(self.level, self._api.keys, self._service.announced_levels)
+            negotiation = LevelNegotiation(self.level, self._coordination.keys, self._service.announced_levels)
             self._negotiating = LoopingCall(negotiation.poll)
             self._negotiating.clock = self._reactor
             polling = self._negotiating.start(LEVEL_POLL_S)
             polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
-            self.stores.start_groups(self._service, groups, self._api.keys, self._tables.local_rows())
+            self.stores.start_groups(self._service, groups, self._coordination.keys, self._tables.local_rows())
 
     async def _store_paths(self, stale: bool) -> list[str]:
         """Return the SQLite files that hold the cluster's histories, queues, last values and sessions."""
@@ -266,7 +294,7 @@ class ClusterNodeService(NodeService):
 
     def memory(self) -> IHistory:
         """Return the cluster-wide in-memory history store."""
-        return self._memory
+        return self._memory_history
 
     def queues(self) -> IQueueStore:
         """Return the cluster-wide queue store."""
@@ -275,29 +303,29 @@ class ClusterNodeService(NodeService):
 
     def elections(self) -> RaftElections:
         """Return the node's leader elections. Raise ``Unavailable`` during start-up."""
-        if self._api.elections is None:
+        if self._coordination.elections is None:
             raise Unavailable(NOT_YET)
-        return self._api.elections
+        return self._coordination.elections
 
     def describe_cluster(self) -> ClusterShown:
         """Describe the cluster's current state for the admin API."""
-        return describe_raft_cluster(self._service, self._api, self.exchange, self._routes)
+        return describe_raft_cluster(self._service, self._coordination, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
         """Return the numbers of the permanent nodes. Non-voting members that joined on their own are not included.
 
         The numbers come from the Raft log, or from the configuration while the node is starting.
         """
-        if self._api.keys is None:
-            return [each.node for each in self._service.config.peers]
-        status = self._api.keys.group.status()
+        if self._coordination.keys is None:
+            return [peer.node for peer in self._service.config.peers]
+        status = self._coordination.keys.group.status()
         return [node for node in (*status.voters, *status.learners) if node not in MEMBERS]
 
     def leader(self) -> int:
         """Return the leader's node number, or 0 if it is unknown."""
-        return 0 if self._api.keys is None else self._api.keys.group.leader
+        return 0 if self._coordination.keys is None else self._coordination.keys.group.leader
 
-    async def transfer_leadership(self, node: int, number: int) -> int:
+    async def transfer_leadership(self, node: NodeId, number: int) -> int:
         """Transfer leadership of Raft group ``number`` to ``node``, and return the new leader.
 
         If ``node`` is 0, the best peer is chosen.
@@ -311,17 +339,17 @@ class ClusterNodeService(NodeService):
         await as_deferred(lambda done: group.transfer(node, done))
         return group.leader
 
-    async def change(self, change: Change, node: int) -> MembersChanged:
+    async def change(self, change: Change, node: NodeId) -> MembersChanged:
         """Add, promote or remove ``node``. This must run on the leader."""
         group = self._group()
-        ask = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[change]
-        found = await as_deferred(lambda done: ask(node, done))
-        return MembersChanged(voters=tuple(map(str, found.voters)), learners=tuple(map(str, found.learners)))
+        propose_change = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[change]
+        members = await as_deferred(lambda done: propose_change(node, done))
+        return MembersChanged(voters=tuple(map(str, members.voters)), learners=tuple(map(str, members.learners)))
 
     def _group(self) -> IRaftGroup:
-        if self._api.keys is None:
+        if self._coordination.keys is None:
             raise Unavailable(NOT_YET)
-        return self._api.keys.group
+        return self._coordination.keys.group
 
     def drain(self) -> Deferred[None]:
         """Hand this node's sessions, leases and in-memory histories over to the other nodes."""
@@ -329,7 +357,7 @@ class ClusterNodeService(NodeService):
         return Deferred.fromCoroutine(self._leave())
 
     async def _leave(self) -> None:
-        steps = [self._api.stop]
+        steps = [self._coordination.stop]
         if self.stores is not None and self._sessions is not None:
             hand_over = self.stores.hand_over_memory
             steps = [self._sessions.settled, *steps, lambda: Deferred.fromCoroutine(hand_over())]
@@ -341,17 +369,26 @@ class ClusterNodeService(NodeService):
         super().stopService()
         if self._negotiating is not None and self._negotiating.running:
             self._negotiating.stop()
+
         self.exchange.stop()
         self.processes.stop()
         self._routes.stop()
         if self._backups is not None:
             self._backups.stop()
+
         stores = self.stores
         if stores is None:
             return self._service.stopService()
         stores.imports.stop()
         stores.slots.stop()
         return self._service.stopService().addCallback(lambda _: stores.stop())
+
+
+def _routing_role(section: Cluster) -> int:
+    """Return this node's role in multi-hop routing: ``LEAF``, ``HUB``, or 0 for neither."""
+    if section.token:
+        return LEAF
+    return 0 if section.is_member else HUB
 
 
 def message_options(config: Config) -> MessageOptions:

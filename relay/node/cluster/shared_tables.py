@@ -38,56 +38,64 @@ class SharedTableSync:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
-        self._unchecked: dict[str, int] = {}
+        self._unchecked_expiries: dict[str, int] = {}
         """The expiry time of each revocation that arrived before the cluster's time was known, by row name."""
-        self.tables = {MEMBERS: self._member, REVOKED: self._revoked}
+        self.tables = {MEMBERS: self._membership_changed, REVOKED: self._revocation_changed}
 
     def local_rows(self) -> list[KeyRecord]:
         """Return this node's revoked tokens and users as records for the cluster's key-value store.
 
         The cluster does not know about revocations that were made before this node joined it.
         """
-        return [KeyRecord(key_of(REVOKED, each.row_name), msgspec.json.encode(each)) for each in self._revocations]
+        return [
+            KeyRecord(key_of(REVOKED, revocation.row_name), msgspec.json.encode(revocation))
+            for revocation in self._revocations
+        ]
 
     def poll(self) -> None:
         """Delete the expired revocations that arrived before the cluster's time was known, once it is known."""
-        if not self._unchecked or self._revocations.awaits_time:
+        if not self._unchecked_expiries or self._revocations.awaits_time:
             return
-        unchecked, self._unchecked = self._unchecked, {}
+
+        unchecked, self._unchecked_expiries = self._unchecked_expiries, {}
         with suppress(Full):  # the remaining rows are deleted after the next start-up
             for name, until in unchecked.items():
                 if self._revocations.has_expired(until) and self._hub.shared is not None:
                     self._hub.shared.want(REVOKED, name, None)
 
-    def _member(self, value: bytes | None, before: bytes | None) -> None:
+    def _membership_changed(self, value: bytes | None, before: bytes | None) -> None:
         """Add or remove a user's channel membership."""
         memberships = self._sessions.memberships
         try:
             if value is not None:
                 memberships.join(*_MEMBERSHIP.decode(value))
             elif before is not None:
-                memberships.part(*_MEMBERSHIP.decode(before)[:3])
+                realm, user, channel, _ = _MEMBERSHIP.decode(before)
+                memberships.part(realm, user, channel)
         except RelayError as error:
             log.warn("applying a membership from another node failed: {error}", error=error)
 
-    def _revoked(self, value: bytes | None, before: bytes | None) -> None:
+    def _revocation_changed(self, value: bytes | None, before: bytes | None) -> None:
         """Record the revocation of a token or a user, and close the sessions that it affects."""
         if value is None:
             return
-        line = _REVOCATION.decode(value)
-        self._unchecked.pop(line.row_name, None)
-        if self._revocations.has_expired(line.until):
+
+        revocation = _REVOCATION.decode(value)
+        self._unchecked_expiries.pop(revocation.row_name, None)
+        if self._revocations.has_expired(revocation.until):
             if self._hub.shared is not None:
-                self._hub.shared.want(REVOKED, line.row_name, None)
+                self._hub.shared.want(REVOKED, revocation.row_name, None)
             return
+
         count_max = self._hub.config.auth.revocations_max
         if self._revocations.awaits_time:
-            self._unchecked[line.row_name] = line.until
+            self._unchecked_expiries[revocation.row_name] = revocation.until
             count_max = sys.maxsize  # expired rows cannot be recognized yet, and must not displace the others
-        if not self._revocations.has(line):
-            adding = self._revocations.add(line, count_max)
+        if not self._revocations.has(revocation):
+            adding = self._revocations.add(revocation, count_max)
             Deferred.fromCoroutine(adding).addErrback(_log_revocation_failure)
-        for session in self._affected_sessions(line):
+
+        for session in self._affected_sessions(revocation):
             try:
                 self._revocations.check(session.identity)
             except Unauthenticated as error:
@@ -95,11 +103,12 @@ class SharedTableSync:
             else:
                 self._sessions.rights.review(session)
 
-    def _affected_sessions(self, line: Revocation) -> list[Session]:
-        if not line.token:
-            return self._sessions.tokens.of_user(line.realm, line.user)
-        subscribers = (session for session, _ in self._sessions.token_subscriptions(line.realm, line.token))
-        return list(dict.fromkeys((*self._sessions.tokens.of_token(line.realm, line.token), *subscribers)))
+    def _affected_sessions(self, revocation: Revocation) -> list[Session]:
+        if not revocation.token:
+            return self._sessions.tokens.of_user(revocation.realm, revocation.user)
+        token_sessions = self._sessions.tokens.of_token(revocation.realm, revocation.token)
+        subscribers = (session for session, _ in self._sessions.token_subscriptions(revocation.realm, revocation.token))
+        return list(dict.fromkeys((*token_sessions, *subscribers)))
 
 
 def _log_revocation_failure(failure: Failure) -> None:

@@ -11,7 +11,7 @@ import os.path
 import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import LoopingCall
@@ -58,6 +58,8 @@ from relay.store.age_clock import AgeClock
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.tools.export import StagedData, stage_for_import
 from relay.store.wal.log import WriteAheadLog
+from relay.util.node_ids import NodeId
+from relay.util.reactor_interface import IReactor
 
 INCARNATION_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
@@ -72,6 +74,13 @@ Nodes rely on such keys themselves, to retry an unanswered enqueue request witho
 """
 
 log = Logger(namespace="relay.node.slots")
+
+
+class _WorkerCallbacks(NamedTuple):
+    """The functions that pass replicated data on to this node's other workers."""
+
+    on_publication: OnPublication
+    on_values: Callable[[str, Sequence[LastValue]], object]
 
 
 class SlotStores:
@@ -90,7 +99,7 @@ class SlotStores:
     def __init__(
         self,
         config: Config,
-        reactor: Any,
+        reactor: IReactor,
         time: ClusterClock,
         on_publication: OnPublication,
         refuse: Callable[[str], object],
@@ -102,43 +111,43 @@ class SlotStores:
         channels, queues = stage_for_import(os.path.join(config.data, config.store.file), staging)
         if channels or queues:
             log.info("{channels} histories and {queues} queues will be imported", channels=channels, queues=queues)
+
         self._reactor = reactor
         self._directory = str(slots_directory(data))
         self._options = config.store
-        self._has_durable_history = any(
-            each.history is not None and each.history.kind == "durable" for each in config.channels
-        )
-        self._has_memory_history = any(
-            each.history is not None and each.history.kind == "memory" for each in config.channels
-        )
+        history_kinds = {rule.history.kind for rule in config.channels if rule.history is not None}
+        self._has_durable_history = "durable" in history_kinds
+        self._has_memory_history = "memory" in history_kinds
         self._memory: MemoryNode | None = None
         self._now_ms = lambda: int(time.now() * 1000)
         self._age_clock = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
-        self._views: list[SqliteReplica] = []
+        self._replicas: list[SqliteReplica] = []
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
         self._command_bytes_max = section.proposal_bytes_max
         self._deliver_locally = on_publication
-        self._workers: tuple[OnPublication, Callable[[str, Sequence[LastValue]], object]] | None = None
+        self._workers: _WorkerCallbacks | None = None
         self._orphans: OrphanAdopter | None = None
+
         rng = self._rng = random.Random(os.urandom(16))
         self.slots = SlotManager(
             reactor,
-            self._open,
-            reactor.callFromThread,
-            self._publication_stored,
-            lambda: rng.getrandbits(INCARNATION_BITS),
-            SlotOptions(
-                section.keys.write_timeout_s,
-                section.proposal_bytes_max,
-                _keys_s(config),
-                config.store.keys_max,
+            open_store=self._open_replica,
+            call_in_loop=reactor.callFromThread,
+            on_publication=self._publication_stored,
+            new_incarnation=lambda: rng.getrandbits(INCARNATION_BITS),
+            options=SlotOptions(
+                timeout_s=section.keys.write_timeout_s,
+                bytes_max=section.proposal_bytes_max,
+                keys_s=_idempotency_window_s(config),
+                keys_max=config.store.keys_max,
                 idle_s=config.store.channel_idle_s,
             ),
-            refuse,
-            self._serving_started,
-            time,
+            refuse=refuse,
+            on_serving=self._serving_started,
+            time=time,
         )
+
         in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
         self.imports = DataImport(StagedData.find(staging), self.slots, reactor, in_thread, section.proposal_bytes_max)
         self.history = SlotHistory(self.slots, section.proposal_bytes_max)
@@ -147,22 +156,24 @@ class SlotStores:
         self._replicated_values: ReplicatedLastValues | None = None
         self._on_values_loaded: Callable[[], object] = _noop
 
-    def share_values(self, replicated_values: ReplicatedLastValues, known: Callable[[], object]) -> None:
+    def share_values(self, replicated_values: ReplicatedLastValues, on_loaded: Callable[[], object]) -> None:
         """Replicate last values. Call this before ``start``.
 
-        The callback ``known`` is called once the stored values have been loaded.
+        The callback ``on_loaded`` is called once the stored values have been loaded.
         """
-        self._replicated_values, self._on_values_loaded = replicated_values, known
+        self._replicated_values = replicated_values
+        self._on_values_loaded = on_loaded
 
-    def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
+    def share_queues(self, node: NodeId, core: CoreService, exchange: MessageExchange) -> None:
         """Make every queue available to the clients of every node."""
-        hub, queues = core.hub, core.router.queues
-        nodes = QueueLocator(node, self.slots, exchange)
-        clients = QueueProxy(hub, nodes, queues.hosted, core.router.behind, core.prefix)
-        host = QueueLeader(hub, nodes, queues)
-        nodes.attach(host, clients, hub.wheel)
-        nodes.led_queues = LedQueues(self.slots, QueueFailover(queues, clients, host), self._reactor)
-        queues.join(clients)
+        hub = core.hub
+        queues = core.router.queues
+        locator = QueueLocator(node, self.slots, exchange)
+        proxy = QueueProxy(hub, locator, queues.hosted, core.router.behind, core.prefix)
+        leader = QueueLeader(hub, locator, queues)
+        locator.attach(leader, proxy, hub.wheel)
+        locator.led_queues = LedQueues(self.slots, QueueFailover(queues, proxy, leader), self._reactor)
+        queues.join(proxy)
 
     def share_sessions(
         self, core: CoreService, exchange: MessageExchange, local_store: ISessionStore | None
@@ -171,9 +182,9 @@ class SlotStores:
 
         ``local_store`` is the local session store that the node used before, if any.
         """
-        first = self._rng.getrandbits(INCARNATION_BITS - 1)
+        first_number = self._rng.getrandbits(INCARNATION_BITS - 1)
         store = SlotSessions(
-            self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, local_store
+            self.slots, exchange, self._reactor, core.prefix, first_number, self._command_bytes_max, local_store
         )
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
         self.sessions = store
@@ -187,47 +198,47 @@ class SlotStores:
         values: Callable[[str, Sequence[LastValue]], object],
     ) -> None:
         """Register the callbacks that notify the other workers of publications, history gaps and last values."""
-        self._workers = on_publication, values
-        self.slots.on_skipped.append(lambda has: skipped())
+        self._workers = _WorkerCallbacks(on_publication, values)
+        self.slots.on_skipped.append(lambda is_affected: skipped())
 
     def _publication_stored(self, realm: str, channel: str, epoch: str, publication: Publication) -> object:
         if self._workers is None:
             return self._deliver_locally(realm, channel, epoch, publication)
-        self._workers[0](realm, channel, epoch, publication)
+        self._workers.on_publication(realm, channel, epoch, publication)
         self._deliver_locally(realm, channel, epoch, publication)
         return True
 
-    def _learn(self, values: Sequence[LastValue]) -> None:
+    def _values_replicated(self, values: Sequence[LastValue]) -> None:
         assert self._replicated_values is not None
         self._replicated_values.learn(values)
         if self._workers is not None:
-            self._workers[1]("learn", values)
+            self._workers.on_values("learn", values)
 
-    def _values_found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
+    def _stored_values_read(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
         assert self._replicated_values is not None
         self._replicated_values.found(values, done)
         if self._workers is not None:
-            self._workers[1]("values", values)
+            self._workers.on_values("values", values)
 
     def share_memory(
-        self, core: CoreService, exchange: MessageExchange, new: Callable[[], TransferableStore]
+        self, core: CoreService, exchange: MessageExchange, new_store: Callable[[], TransferableStore]
     ) -> IHistory:
         """Return an in-memory history store that all nodes share.
 
-        ``new`` is a function that creates an empty local store.
+        ``new_store`` is a function that creates an empty local store.
         """
         memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
         self._memory = memory
-        memory.lead(self.slots, new)
+        memory.lead(self.slots, new_store)
         return memory.history
 
     def catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the undamaged replicas of the durable histories, and the in-memory histories that this node serves."""
         yield from (
-            IHistoryCatalog(each.view.history) for each in self.slots.by_number.values() if not each.view.damage
+            IHistoryCatalog(slot.view.history) for slot in self.slots.by_number.values() if not slot.view.damage
         )
         if self._memory is not None and self._memory.leader is not None:
-            yield from (IHistoryCatalog(each.store) for each in self._memory.leader.states.values() if each.open)
+            yield from (IHistoryCatalog(state.store) for state in self._memory.leader.states.values() if state.open)
 
     async def hand_over_memory(self) -> None:
         """Wait until other nodes have taken over this node's Raft leadership and in-memory histories.
@@ -243,35 +254,41 @@ class SlotStores:
         Call ``callback(False)`` instead on an error or a timeout.
         """
         if self._memory is not None and self._has_memory_history:
-            self._memory.settle(lambda: self._catch_up(callback))
+            self._memory.settle(lambda: self._catch_up_replicas(callback))
         else:
-            self._catch_up(callback)
+            self._catch_up_replicas(callback)
 
-    def _catch_up(self, callback: Callable[[bool], object]) -> None:
+    def _catch_up_replicas(self, callback: Callable[[bool], object]) -> None:
         groups = list(self.slots)
-        if not (self._has_durable_history and groups):
-            callback(not self._has_durable_history)
+        if not self._has_durable_history:
+            callback(True)
             return
-        left = len(groups)
+        if not groups:
+            callback(False)
+            return
+
+        remaining = len(groups)
 
         def done(error: RelayError | None) -> None:
-            nonlocal left
-            left -= 1
-            if timeout.active() and (error is not None or not left):
+            nonlocal remaining
+            remaining -= 1
+            if timeout.active() and (error is not None or not remaining):
                 timeout.cancel()
                 callback(error is None)
 
         timeout = self._reactor.callLater(CATCH_UP_S, callback, False)
-        for each in groups:
-            each.catch_up(done)
+        for group in groups:
+            group.catch_up(done)
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problems of the replicated stores."""
         for slot in self.slots:
             yield from slot.supervisor.problems()
         yield from self.imports.problems()
-        if full := next((each.proposer.refusal for each in self.slots if each.proposer.refusal), ""):
-            yield disk_problem(full)
+        for slot in self.slots:
+            if slot.proposer.refusal:
+                yield disk_problem(slot.proposer.refusal)
+                break
 
     def start(self) -> None:
         """Start trimming histories periodically."""
@@ -303,11 +320,18 @@ class SlotStores:
         """
         if not self.slots.serving:
             raise Unavailable(IMPORTING if self.slots.importing else NOT_YET)
-        for slot in () if stale else list(self.slots):
-            if (error := await _caught_up(slot)) is not None:
-                raise Unavailable(f"this node cannot catch up with the others ({error}); use another one, or --stale")
-        if damage := next((slot.view.damage for slot in self.slots if slot.view.damage), ""):
-            raise Unavailable(f"{damage}; use another node")
+
+        if not stale:
+            for slot in list(self.slots):
+                error = await _wait_until_caught_up(slot)
+                if error is not None:
+                    raise Unavailable(
+                        f"this node cannot catch up with the others ({error}); use another one, or --stale"
+                    )
+
+        for slot in self.slots:
+            if slot.view.damage:
+                raise Unavailable(f"{slot.view.damage}; use another node")
         return [self._path(slot.number) for slot in self.slots]
 
     def stop(self) -> Deferred[Any]:
@@ -316,45 +340,45 @@ class SlotStores:
             self._ticker.stop()
         if self._orphans is not None:
             self._orphans.stop()
-        return DeferredList([each.stop() for each in self._views])
+        return DeferredList([replica.stop() for replica in self._replicas])
 
     def _serving_started(self) -> None:
         if self._replicated_values is not None:
-            self.last_values.begin(self._learn, self._values_found, self._on_values_loaded)
-            self._replicated_values.reconcile(partial(self.last_values.reread, self._learn))
+            self.last_values.begin(self._values_replicated, self._stored_values_read, self._on_values_loaded)
+            self._replicated_values.reconcile(partial(self.last_values.reread, self._values_replicated))
         if self._orphans is not None:
             self._orphans.start()
 
     def _path(self, number: int) -> str:
         return os.path.join(self._directory, f"{number}.db")
 
-    def _open(self, number: int) -> SqliteReplica:
-        view = SqliteReplica(self._path(number), self._options, self._now_ms, age_clock=self._age_clock)
-        view.open()
-        self._views.append(view)
-        return view
+    def _open_replica(self, number: int) -> SqliteReplica:
+        replica = SqliteReplica(self._path(number), self._options, self._now_ms, age_clock=self._age_clock)
+        replica.open()
+        self._replicas.append(replica)
+        return replica
 
     def _tick(self) -> None:
-        for each in self._views:
-            each.tick()
+        for replica in self._replicas:
+            replica.tick()
         if self._memory is not None and self._memory.leader is not None:
             self._memory.leader.sweep()
 
 
-def _caught_up(slot: SlotGroup) -> Deferred[RelayError | None]:
+def _wait_until_caught_up(slot: SlotGroup) -> Deferred[RelayError | None]:
     waiting: Deferred[RelayError | None] = Deferred()
     slot.catch_up(waiting.callback)
     return waiting
 
 
-def _keys_s(config: Config) -> float:
+def _idempotency_window_s(config: Config) -> float:
     """Return how long to keep idempotency keys: the longest time that any setting requires."""
     return max(
         [
             config.history.idempotency_window_s,
             KEYS_S_MIN,
-            *(each.idempotency_s for each in config.queues),
-            *(each.missed_s + KEYS_S_MIN for each in config.schedules),
+            *(queue.idempotency_s for queue in config.queues),
+            *(schedule.missed_s + KEYS_S_MIN for schedule in config.schedules),
         ]
     )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 from twisted.internet.defer import Deferred, fail
@@ -12,6 +12,7 @@ from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, GroupSeen, Lag, MembersChanged, NodeSeen
 from relay.config.cluster import MEMBERS
 from relay.errors import Unsupported
+from relay.util.node_ids import NodeId
 from relay.wire.internode import worker_of
 
 if TYPE_CHECKING:
@@ -25,26 +26,28 @@ if TYPE_CHECKING:
 def describe_peers(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
     """Describe the peer nodes and the state of their message links."""
     peers = exchange.peers
-    found = [
+    descriptions = [
         NodeSeen(
-            node=str(each.node),
-            up=bool(each.interest.bit & peers.usable),
-            sent=each.sent,
-            dropped=each.dropped,
-            waiting_bytes=peers.batcher.waiting_bytes(each),
-            names=len(each.interest.bits),
+            node=str(peer.node),
+            up=bool(peer.interest.bit & peers.usable),
+            sent=peer.sent,
+            dropped=peer.dropped,
+            waiting_bytes=peers.batcher.waiting_bytes(peer),
+            names=len(peer.interest.bits),
         )
-        for each in peers.all
-        if not worker_of(each.node)
-        if not (each.is_expired and each.node in MEMBERS)
+        for peer in peers.all
+        if not worker_of(peer.node)
+        if not (peer.is_expired and peer.node in MEMBERS)
     ]
-    return found if routes is None else [_with_route(each, routes) for each in found]
+    if routes is None:
+        return descriptions
+    return [_with_route(description, routes) for description in descriptions]
 
 
-def _with_route(seen: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
-    cost_us, hops = routes.route(int(seen.node))
-    address = routes.address(int(seen.node))
-    return msgspec.structs.replace(seen, address=address, round_trip_us=cost_us, via=_texts(hops[:-1]))
+def _with_route(description: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
+    cost_us, hops = routes.route(int(description.node))
+    address = routes.address(int(description.node))
+    return msgspec.structs.replace(description, address=address, round_trip_us=cost_us, via=_node_names(hops[:-1]))
 
 
 class MeshStatus:
@@ -81,64 +84,84 @@ class MeshStatus:
         """Return 0, because there is no leader."""
         return 0
 
-    def transfer_leadership(self, node: int, number: int) -> Deferred[int]:
+    def transfer_leadership(self, node: NodeId, number: int) -> Deferred[int]:
         """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported("these nodes have no leader: only a cluster has one"))
 
-    def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
+    def change(self, change: Change, node: NodeId) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
         return fail(Unsupported("these nodes join and leave automatically: only a cluster has members"))
 
 
 def describe_raft_cluster(
-    service: ClusterService, api: CoordinationService, exchange: MessageExchange, routes: MultiHopRouter
+    service: ClusterService, coordination: CoordinationService, exchange: MessageExchange, routes: MultiHopRouter
 ) -> ClusterShown:
     """Describe the cluster's nodes, links and replicated state."""
-    config, local_node = service.config, service.identity.node
-    addresses = {each.node: each.address for each in config.peers}
+    config = service.config
+    local_node = service.identity.node
+    peers = {int(peer.node): peer for peer in describe_peers(exchange, routes)}
+    addresses = {node: peer.address for node, peer in peers.items() if peer.up}
+    addresses |= {peer.node: peer.address for peer in config.peers}
     addresses |= {node: dialer.address for node, dialer in service.transport.dialers.items()}
-    known = {each.node: each for each in describe_peers(exchange, routes)}
-    addresses |= {int(node): each.address for node, each in known.items() if each.up and int(node) not in addresses}
-    status = None if api.keys is None else api.keys.group.status()
-    numbers = sorted({*addresses, *(() if status is None else (*status.voters, *status.learners)), local_node})
+
+    status = None if coordination.keys is None else coordination.keys.group.status()
+    numbers = set(addresses)
+    if status is not None:
+        numbers.update(status.voters, status.learners)
+
     nodes = []
-    for node in sorted(numbers, key=lambda each: each != local_node):
-        seen = known.get(str(node)) or NodeSeen(node=str(node), up=node == local_node)
-        more: dict[str, Any] = {"address": addresses.get(node, ""), "here": node == local_node}
+    for node in (local_node, *sorted(numbers - {local_node})):
+        is_local = node == local_node
+        description = peers.get(node) or NodeSeen(node=str(node), up=is_local)
+        description = msgspec.structs.replace(description, address=addresses.get(node, ""), here=is_local)
         if status is not None:
-            more["member"] = "voter" if node in status.voters else "learner" if node in status.learners else ""
-            if more["member"] and node in MEMBERS:
-                more["member"] = "member"
-            more["leads"] = node == status.leader
-            match = next((each.match for each in status.progress if each.node == node), None)
-            more["behind"] = 0 if match is None else max(0, status.last - match)
-        nodes.append(msgspec.structs.replace(seen, **more))
-    found = ClusterShown(by="cluster", name=config.name, nodes=tuple(nodes), begun=status is not None)
+            description = _with_raft_status(description, status)
+        nodes.append(description)
+
+    cluster = ClusterShown(by="cluster", name=config.name, nodes=tuple(nodes), begun=status is not None)
     if status is None:
-        return found
-    state = api.machine.state
+        return cluster
+    state = coordination.machine.state
     return msgspec.structs.replace(
-        found,
+        cluster,
         term=status.term,
         committed=status.committed,
         applied=status.applied,
         keys=len(state.keys),
         bytes=state.keys.bytes,
-        groups=_groups(service, api),
+        groups=_describe_groups(service, coordination),
     )
 
 
-def _groups(service: ClusterService, api: CoordinationService) -> tuple[GroupSeen, ...]:
+def _with_raft_status(description: NodeSeen, status: GroupStatus) -> NodeSeen:
+    node = int(description.node)
+    if node not in (*status.voters, *status.learners):
+        role = ""
+    elif node in MEMBERS:
+        role = "member"
+    elif node in status.voters:
+        role = "voter"
+    else:
+        role = "learner"
+
+    match_index = next((progress.match for progress in status.progress if progress.node == node), status.last)
+    lag = max(0, status.last - match_index)
+    return msgspec.structs.replace(description, member=role, leads=node == status.leader, behind=lag)
+
+
+def _describe_groups(service: ClusterService, coordination: CoordinationService) -> tuple[GroupSeen, ...]:
     from relay.cluster.slots.manager import KEY, SlotMap  # only needed in a cluster
 
     assert service.groups is not None
-    pair = api.machine.state.keys.get(KEY)
+    pair = coordination.machine.state.keys.get(KEY)
     slots = () if pair is None else msgspec.json.decode(pair.value, type=SlotMap).groups
-    return tuple(_group(each.status(), slots.count(number)) for number, each in sorted(service.groups.groups.items()))
+    return tuple(
+        _describe_group(group.status(), slots.count(number)) for number, group in sorted(service.groups.groups.items())
+    )
 
 
-def _group(status: GroupStatus, slots: int) -> GroupSeen:
-    lags = (Lag(of=str(each.node), entries=status.last - each.match) for each in status.progress)
+def _describe_group(status: GroupStatus, slots: int) -> GroupSeen:
+    lags = (Lag(of=str(progress.node), entries=status.last - progress.match) for progress in status.progress)
     return GroupSeen(
         group=status.number,
         slots=slots,
@@ -146,14 +169,14 @@ def _group(status: GroupStatus, slots: int) -> GroupSeen:
         term=status.term,
         committed=status.committed,
         applied=status.applied,
-        voters=_texts(status.voters),
-        learners=_texts(status.learners),
-        outgoing=_texts(status.outgoing),
-        behind=tuple(each for each in lags if each.entries > 0 and each.of != str(status.node)),
+        voters=_node_names(status.voters),
+        learners=_node_names(status.learners),
+        outgoing=_node_names(status.outgoing),
+        behind=tuple(lag for lag in lags if lag.entries > 0 and lag.of != str(status.node)),
     )
 
 
-def _texts(nodes: Iterable[int]) -> tuple[str, ...]:
+def _node_names(nodes: Iterable[int]) -> tuple[str, ...]:
     return tuple(map(str, nodes))
 
 
@@ -171,11 +194,11 @@ class LeaderlessStatus:
         """Return 0, because there is no leader."""
         return 0
 
-    def transfer_leadership(self, node: int, number: int) -> Deferred[int]:
+    def transfer_leadership(self, node: NodeId, number: int) -> Deferred[int]:
         """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported(f"nodes that {self.relation_phrase} have no leader"))
 
-    def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
+    def change(self, change: Change, node: NodeId) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
         return fail(
             Unsupported(f"nodes that {self.relation_phrase} join and leave automatically: only a cluster has members")

@@ -24,14 +24,14 @@ PLANTS = (
     (
         "unknown-is-forgotten",
         "coordination.kv_client",
-        '                    unknown = unknown or error.outcome == "unknown"\n',
-        '                    unknown = error.outcome == "unknown"\n',
+        'is_outcome_unknown or error.outcome == "unknown"',
+        'error.outcome == "unknown"',
     ),
     (
         "unknown-ends-as-not-done",
         "coordination.kv_client",
-        '                        if unknown and error.outcome != "unknown":\n',
-        "                        if False:\n",
+        'if is_outcome_unknown and error.outcome != "unknown":',
+        "if False:",
     ),
     (
         "ended-session-repeats",
@@ -126,7 +126,7 @@ PLANTS = (
         "barrier-is-left-out-while-writes-are-under-way",
         "coordination.kv_client",
         "        self.group.read_index(done)\n",
-        "        done(None, None) if self._writes else self.group.read_index(done)\n",
+        "        done(None, None) if self._writes_in_flight else self.group.read_index(done)\n",
     ),
     (
         "barrier-is-left-out-on-the-leader",

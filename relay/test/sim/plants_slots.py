@@ -22,20 +22,25 @@ PLANTS = (
     (
         "under-way-is-not-done",
         "cluster.slots.proposer",
-        "unsure = unknown or each.unknown or each.in_flight",
-        "unsure = unknown or each.unknown",
+        "may_be_executed = unknown or command.unknown or command.in_flight",
+        "may_be_executed = unknown or command.unknown",
     ),
     (
         "unknown-is-not-done",
         "cluster.slots.proposer",
-        "unsure = unknown or each.unknown or each.in_flight",
-        "unsure = unknown or each.in_flight",
+        "may_be_executed = unknown or command.unknown or command.in_flight",
+        "may_be_executed = unknown or command.in_flight",
     ),
-    ("life-goes-on", "cluster.slots.proposer", "self._incarnation, self._last = self._new_incarnation(), 0", "pass"),
+    (
+        "life-goes-on",
+        "cluster.slots.proposer",
+        "        self._incarnation = self._new_incarnation()\n        self._last_number = 0\n",
+        "",
+    ),
     (
         "error-for-the-first-only",
         "cluster.slots.batching",
-        "                for each in piece:\n",
-        "                for each in piece[:1]:\n",
+        "                for item in piece:\n",
+        "                for item in piece[:1]:\n",
     ),
 )
