@@ -40,18 +40,20 @@ def check(file: str, as_json: bool) -> int:
     """
     from relay.cli.config_check import examine
 
-    found, remarks = examine(file, os.environ)
+    problems, notes = examine(file, os.environ)
     if as_json:
-        more = {"notes": remarks} if remarks else {}
-        click.echo(json.dumps({"valid": not found, "problems": found, **more}, ensure_ascii=False))
+        report: dict[str, object] = {"valid": not problems, "problems": problems}
+        if notes:
+            report["notes"] = notes
+        click.echo(json.dumps(report, ensure_ascii=False))
     else:
-        for each in remarks:
-            click.echo(f"{file}: note: {each}", err=True)
-        for each in found:
-            click.echo(each, err=True)
-        if not found:
+        for note in notes:
+            click.echo(f"{file}: note: {note}", err=True)
+        for problem in problems:
+            click.echo(problem, err=True)
+        if not problems:
             click.echo(f"{file}: valid")
-    return 2 if found else 0
+    return 2 if problems else 0
 
 
 @config.command()
@@ -62,9 +64,12 @@ def show(file: str | None, as_json: bool) -> None:
     from relay.cli.config_check import conflicts
 
     document = tree(config_load.mask_secrets(config_load.read(file, os.environ)))
-    click.echo(json.dumps(document, ensure_ascii=False, indent=2) if as_json else dump_yaml(document), nl=as_json)
-    for each in conflicts(file, os.environ):
-        click.echo(f"# error: {each}", err=True)
+    if as_json:
+        click.echo(json.dumps(document, ensure_ascii=False, indent=2))
+    else:
+        click.echo(dump_yaml(document), nl=False)
+    for problem in conflicts(file, os.environ):
+        click.echo(f"# error: {problem}", err=True)
 
 
 def _import_mosquitto(path: str) -> tuple[dict[str, Any], list[str]]:
@@ -104,8 +109,8 @@ def import_(server: str, file: str) -> None:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
-    remarks = "".join(f"# {' '.join(each.split())}\n" for each in notes)
-    click.echo(remarks + dump_yaml(msgspec.to_builtins(converted)), nl=False)
+    comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
+    click.echo(comments + dump_yaml(msgspec.to_builtins(converted)), nl=False)
 
 
 @config.command()
@@ -127,7 +132,6 @@ def docs() -> None:
 def password(from_stdin: bool) -> None:
     """Prompt for a password and print its hash, for the password_scrypt setting of auth.static."""
     from relay.core.auth.passwords import SALT_BYTES, hash_password
-    from relay.errors import ConfigError
 
     text = _read_password(from_stdin)
     try:
@@ -142,7 +146,9 @@ def wamp_password(from_stdin: bool) -> None:
     """Prompt for a password and print the auth.wamp credentials for the wampcra and scram methods."""
     from relay.core.auth.wamp import derive_credentials
 
-    click.echo("\n".join(f"{name}: {text}" for name, text in derive_credentials(_read_password(from_stdin)).items()))
+    credentials = derive_credentials(_read_password(from_stdin))
+    for name, text in credentials.items():
+        click.echo(f"{name}: {text}")
 
 
 def _read_password(from_stdin: bool) -> str:
@@ -156,25 +162,29 @@ def tree(value: Config) -> Any:
 
     A secret is written as a mapping that contains only the field that is set, such as ``{file: PATH}``.
     """
-    return _trimmed(msgspec.to_builtins(value))
+    return _trim_secret_references(msgspec.to_builtins(value))
 
 
 def dump_yaml(document: object) -> str:
     """Format ``document`` as YAML, preserving the order of its keys."""
 
-    def dump(verbatim: bool) -> str:
+    def dump(allow_unicode: bool) -> str:
         return str(
-            yaml.safe_dump(document, sort_keys=False, allow_unicode=verbatim, default_flow_style=False, width=120)
+            yaml.safe_dump(document, sort_keys=False, allow_unicode=allow_unicode, default_flow_style=False, width=120)
         )
 
-    text = dump(True)
+    text = dump(allow_unicode=True)
     # PyYAML does not escape these, and reads them as line breaks.
-    return dump(False) if any(each in text for each in "\x85\u2028\u2029") else text
+    if any(character in text for character in "\x85\u2028\u2029"):
+        return dump(allow_unicode=False)
+    return text
 
 
-def _trimmed(value: Any) -> Any:
+def _trim_secret_references(value: Any) -> Any:
     if isinstance(value, dict):
         if value.keys() == {"file", "env"}:
-            return {name: each for name, each in value.items() if each}
-        return {name: _trimmed(each) for name, each in value.items()}
-    return [_trimmed(each) for each in value] if isinstance(value, list | tuple) else value
+            return {name: item for name, item in value.items() if item}
+        return {name: _trim_secret_references(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_trim_secret_references(item) for item in value]
+    return value

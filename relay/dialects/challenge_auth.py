@@ -102,31 +102,39 @@ def signed(public_key: str, challenge: bytes, signature: str) -> bool:
 
 def scram_keys(salted: bytes) -> tuple[bytes, bytes]:
     """Derive the stored key and server key. ``salted`` is Argon2id's 32-byte output in unpadded base64."""
-    client = hmac.digest(salted, b"Client Key", "sha256")
-    return hashlib.sha256(client).digest(), hmac.digest(salted, b"Server Key", "sha256")
+    client_key = hmac.digest(salted, b"Client Key", "sha256")
+    return hashlib.sha256(client_key).digest(), hmac.digest(salted, b"Server Key", "sha256")
 
 
-def scram_answer(known: ScramPassword, authid: str, client_nonce: str, nonce: str, proof: str) -> str | None:
+def scram_answer(verifier: ScramPassword, authid: str, client_nonce: str, nonce: str, proof: str) -> str | None:
     """Verify a SCRAM client proof. Return the server signature, or None if the proof is wrong."""
-    auth_message = f"n={authid},r={client_nonce},r={nonce},s={known.salt},i={known.iterations},c=,r={nonce}".encode()
-    signature = hmac.digest(known.stored, auth_message, "sha256")
+    auth_message = (
+        f"n={authid},r={client_nonce},r={nonce},s={verifier.salt},i={verifier.iterations},c=,r={nonce}".encode()
+    )
+    signature = hmac.digest(verifier.stored, auth_message, "sha256")
     try:
         client_proof = base64.b64decode(proof, validate=True)
     except (binascii.Error, ValueError):
         return None
-    client = bytes(one ^ other for one, other in zip(signature, client_proof, strict=False))
-    if len(client_proof) != len(signature) or not hmac.compare_digest(hashlib.sha256(client).digest(), known.stored):
+    if len(client_proof) != len(signature):
         return None
-    return base64.b64encode(hmac.digest(known.server, auth_message, "sha256")).decode()
+
+    client_key = bytes(one ^ other for one, other in zip(signature, client_proof, strict=True))
+    if not hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored):
+        return None
+    return base64.b64encode(hmac.digest(verifier.server, auth_message, "sha256")).decode()
 
 
 def read_salted(text: str) -> SaltedPassword | None:
     """Parse a configured salted password. Return None if ``text`` is a plain secret."""
     kind, _, rest = text.partition("$")
     parts = rest.split("$")
-    if kind != "pbkdf2" or len(parts) != 4 or not (parts[0].isdigit() and parts[1].isdigit()):
+    if kind != "pbkdf2" or len(parts) != 4:
         return None
-    return SaltedPassword(int(parts[0]), int(parts[1]), parts[2], parts[3])
+    iterations, keylen, salt, key = parts
+    if not (iterations.isdigit() and keylen.isdigit()):
+        return None
+    return SaltedPassword(int(iterations), int(keylen), salt, key)
 
 
 def read_scram(text: str) -> ScramPassword:

@@ -25,7 +25,7 @@ ENTRY_BYTES: Final = 128
 T = TypeVar("T")
 
 WINDOW: Final = "window"
-_dumped: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]]).decode
+_decode_state: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]]).decode
 
 
 class InflightWindow(Generic[T]):
@@ -115,7 +115,7 @@ class InflightWindow(Generic[T]):
 
     def waiting(self) -> Iterator[T]:
         """Iterate over the queued frames."""
-        return (entry[1] for entry in self._waiting)
+        return (frame for _, frame, *_ in self._waiting)
 
     def is_in_flight(self, number: int) -> bool:
         """Return whether ``number`` belongs to an unacknowledged frame."""
@@ -133,10 +133,11 @@ class InflightWindow(Generic[T]):
     def skip(self, position: int) -> None:
         """Give up on the session frames up to ``position``, and count them as received."""
         self._seen = max(self._seen, position)
-        for each in [each for each in self._open if each <= position]:
-            number = self._open.pop(each)
+        skipped_positions = [unacked for unacked in self._open if unacked <= position]
+        for skipped in skipped_positions:
+            number = self._open.pop(skipped)
             self._positions.pop(number, None)
-            self._in_flight_bytes -= self._in_flight.pop(each, 0)
+            self._in_flight_bytes -= self._in_flight.pop(skipped, 0)
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration to another node."""
@@ -148,9 +149,9 @@ class InflightWindow(Generic[T]):
 
     def restored(self, parts: Mapping[str, bytes]) -> Self:
         """Load the state that ``dump`` returned, and return self."""
-        self._last, self._seen, found = _dumped(parts[WINDOW])
-        self._open = dict(found)
-        self._positions = {number: position for position, number in found if number}
+        self._last, self._seen, unacked = _decode_state(parts[WINDOW])
+        self._open = dict(unacked)
+        self._positions = {number: position for position, number in unacked if number}
         return self
 
     def resumed(self) -> None:
@@ -189,26 +190,30 @@ class InflightWindow(Generic[T]):
         """
         if self.full:
             return 0, False
+
         position = self._position = self._position + 1
         if position > self._seen:
             self._seen = position
             self._open[position] = 0
         elif position not in self._open:
             return 0, True
+
         # Fast path: the window has space, and no frame is queued.
         if (
             len(self._in_flight) < self.under_way_max
             and self._in_flight_bytes < self.in_flight_bytes_max
             and not self._waiting
         ):
-            return self._numbered(position, size)
-        expected = len(self._waiting) < self._expected
-        paced = paced and not expected
-        counted = 0 if expected or paced else size
-        self._waiting.append((position, frame, size, counted, paced))
+            return self._put_in_flight(position, size)
+
+        is_backlog = len(self._waiting) < self._expected
+        paced = paced and not is_backlog
+        counted_bytes = 0 if is_backlog or paced else size
+        self._waiting.append((position, frame, size, counted_bytes, paced))
         self.backlog_bytes += size + ENTRY_BYTES
-        self._bytes += counted
+        self._bytes += counted_bytes
         self._paced += paced
+
         frames_max = self.waiting_max + self._expected + self._paced
         self.full = len(self._waiting) > frames_max or self._bytes > self.waiting_bytes_max
         return 0, False
@@ -229,20 +234,22 @@ class InflightWindow(Generic[T]):
             and len(self._in_flight) < self.under_way_max
             and self._in_flight_bytes < self.in_flight_bytes_max
         ):
-            position, frame, size, counted, paced = self._waiting.popleft()
+            position, frame, size, counted_bytes, paced = self._waiting.popleft()
             self.backlog_bytes -= size + ENTRY_BYTES
-            self._bytes -= counted
+            self._bytes -= counted_bytes
             self._paced -= paced
-            self._expected -= self._expected > 0
+            if self._expected > 0:
+                self._expected -= 1
             if position in self._open:
-                yield *self._numbered(position, size), frame
+                yield *self._put_in_flight(position, size), frame
 
-    def _numbered(self, position: int, size: int) -> tuple[int, bool]:
+    def _put_in_flight(self, position: int, size: int) -> tuple[int, bool]:
         self._in_flight[position] = size
         self._in_flight_bytes += size
         number = self._open[position]
         if number:
             return number, True
+
         number = self._last % NUMBERS_MAX + 1
         while number in self._positions:
             number = number % NUMBERS_MAX + 1

@@ -54,8 +54,8 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
         self.pending: dict[int, RequestContext] = {}
         self.scheduler: DialectScheduler
         self._seq = 0
-        self._waiting = bytearray()
-        self._needed = 0
+        self._partial_frame = bytearray()
+        self._needed_bytes = 0
 
     def size_of(self, data: bytes, at: int) -> int:
         """Return the size of the frame at offset ``at``, including its header, or 0 if more data is needed.
@@ -73,24 +73,28 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
         return NOTHING
 
     def receive(self, data: bytes) -> Iterator[Message]:
-        if self._waiting:
-            self._waiting += data
-            if len(self._waiting) < self._needed:
+        if self._partial_frame:
+            self._partial_frame += data
+            if len(self._partial_frame) < self._needed_bytes:
                 return
-            data, self._waiting = bytes(self._waiting), bytearray()
-        at, end = 0, len(data)
+            data = bytes(self._partial_frame)
+            self._partial_frame = bytearray()
+
+        offset = 0
+        end = len(data)
         try:
-            while at < end:
-                size = self.size_of(data, at)
+            while offset < end:
+                size = self.size_of(data, offset)
                 if size > self.frame_bytes_max:
                     raise FrameTooLarge(
                         f"a frame of {size} bytes; at most {self.frame_bytes_max} are allowed (limits.frame_bytes_max)"
                     )
-                if not size or at + size > end:
-                    self._waiting, self._needed = bytearray(data[at:]), size
+                if not size or offset + size > end:
+                    self._partial_frame = bytearray(data[offset:])
+                    self._needed_bytes = size
                     return
-                yield from self.handle_frame(data[at : at + size])
-                at += size
+                yield from self.handle_frame(data[offset : offset + size])
+                offset += size
         except RemoteProtocolError as error:
             self.failed = error
 
@@ -113,12 +117,14 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
 
         ``answer`` is the core's response to that request.
         """
-        return self.pending.get(answer.seq) if answer.flags & kinds.MORE else self.pending.pop(answer.seq, None)
+        if answer.flags & kinds.MORE:
+            return self.pending.get(answer.seq)
+        return self.pending.pop(answer.seq, None)
 
     def refuse(self, pull: Message, error: RelayError) -> None:
         """Reject ``pull``, a call to this client, by sending the core an error as if the client had replied."""
         fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: "not_done"}
-        self.scheduler.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, pull.seq, fields))
+        self.scheduler.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, seq=pull.seq, fields=fields))
 
     def log_error(self, error: Message, description: str) -> None:
         """Log an error that the protocol cannot report to the client."""

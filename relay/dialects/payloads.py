@@ -10,7 +10,7 @@ from relay.errors import BadBody
 from relay.wire import kinds
 
 
-class _Known:
+class _LastValidJson:
     """Remembers the most recent body that was found to be valid JSON.
 
     That body is usually sent right away, and then does not have to be validated again.
@@ -22,7 +22,7 @@ class _Known:
         self.body = b""
 
 
-KNOWN: Final = _Known()
+KNOWN: Final = _LastValidJson()
 
 
 def checked(body: bytes) -> bytes:

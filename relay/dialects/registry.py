@@ -15,6 +15,7 @@ the first connection that uses it. See ``relay.dialects.base`` and ``docs/intern
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import combinations
 from typing import TYPE_CHECKING, Final
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
@@ -79,7 +80,7 @@ def _json_messages(setting: ListenerSettings) -> BoundedDialect:
     return WebSocketJson()
 
 
-def _wamp(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
+def _wamp_factory(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
     def build(setting: ListenerSettings) -> BoundedDialect:
         from relay.dialects.wamp.transports import build_protocol
 
@@ -88,13 +89,13 @@ def _wamp(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
     return build
 
 
-def _wamp_rows() -> Iterator[DialectSpec]:
+def _wamp_specs() -> Iterator[DialectSpec]:
     """Yield a spec for each WAMP serializer on WebSocket, batched WebSocket and RawSocket.
 
     The second byte of a RawSocket handshake holds the client's size limit and the serializer number. The last spec that
     is yielded rejects handshakes with an unknown serializer number.
     """
-    others = set(range(16))
+    unknown_serializers = set(range(16))
     for number, serializer in enumerate(("json", "msgpack", "cbor"), 1):
         for name in (f"{serializer}", f"{serializer}.batched"):
             yield DialectSpec(
@@ -102,12 +103,17 @@ def _wamp_rows() -> Iterator[DialectSpec]:
                 protocol=WAMP,
                 subprotocols=(f"wamp.2.{name}",),
                 text=serializer == "json",
-                messages=_wamp(f"wamp.{name}"),
+                messages=_wamp_factory(f"wamp.{name}"),
             )
-        others.remove(number)
+        unknown_serializers.remove(number)
         name = f"wamp.raw.{serializer}"
-        yield DialectSpec(name=name, protocol=WAMP, first=_raw_socket(number), stream=_wamp(name))
-    yield DialectSpec(name="wamp.raw", protocol=WAMP, first=_raw_socket(*others), stream=_wamp("wamp.raw"))
+        yield DialectSpec(name=name, protocol=WAMP, first=_raw_socket_prefixes(number), stream=_wamp_factory(name))
+    yield DialectSpec(
+        name="wamp.raw",
+        protocol=WAMP,
+        first=_raw_socket_prefixes(*unknown_serializers),
+        stream=_wamp_factory("wamp.raw"),
+    )
 
 
 def _mqtt(setting: ListenerSettings) -> BoundedDialect:
@@ -122,13 +128,13 @@ def _mqtt_session(parts: Mapping[str, bytes]) -> PersistentSessionState:
     return restored(parts)
 
 
-def _raw_socket(*serializers: int) -> tuple[bytes, ...]:
+def _raw_socket_prefixes(*serializers: int) -> tuple[bytes, ...]:
     return tuple(bytes((0x7F, limit << 4 | serializer)) for limit in range(16) for serializer in serializers)
 
 
 ROWS: Final[dict[str, DialectSpec]] = {
-    row.name: row
-    for row in (
+    spec.name: spec
+    for spec in (
         DialectSpec(
             name="relay.binary",
             protocol=RELAY,
@@ -146,7 +152,7 @@ ROWS: Final[dict[str, DialectSpec]] = {
             messages=_json_messages,
             text=True,
         ),
-        *_wamp_rows(),
+        *_wamp_specs(),
         DialectSpec(
             name="mqtt",
             protocol=MQTT,
@@ -166,13 +172,13 @@ ROWS: Final[dict[str, DialectSpec]] = {
 
 def protocols() -> tuple[str, ...]:
     """Return the valid values for a listener's ``protocols`` setting."""
-    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *TRANSPORTS, GRPC, PROXY, ADMIN]))
+    return tuple(dict.fromkeys([*(spec.protocol for spec in ROWS.values()), *TRANSPORTS, GRPC, PROXY, ADMIN]))
 
 
 def on_streams(enabled: Iterable[str]) -> list[DialectSpec]:
     """Return the specs that protocol detection can select on a listener with these ``protocols``."""
-    named = set(enabled)
-    return [row for row in ROWS.values() if row.protocol in named and row.stream is not None]
+    enabled_protocols = set(enabled)
+    return [spec for spec in ROWS.values() if spec.protocol in enabled_protocols and spec.stream is not None]
 
 
 def on_websocket(enabled: Iterable[str]) -> list[DialectSpec]:
@@ -180,8 +186,8 @@ def on_websocket(enabled: Iterable[str]) -> list[DialectSpec]:
 
     relay's native protocols are always included.
     """
-    named = {RELAY, *enabled}
-    return [row for row in ROWS.values() if row.protocol in named and row.messages is not None]
+    enabled_protocols = {RELAY, *enabled}
+    return [spec for spec in ROWS.values() if spec.protocol in enabled_protocols and spec.messages is not None]
 
 
 class SubprotocolSelector:
@@ -197,17 +203,17 @@ class SubprotocolSelector:
     The specs named in ``disabled`` are never selected.
     """
 
-    __slots__ = ("_any_path_specs", "_rows", "paths", "subprotocols")
+    __slots__ = ("_any_path_specs", "_specs_by_path", "paths", "subprotocols")
 
     def __init__(self, enabled: Iterable[str], path: str, disabled: Collection[str] = ()) -> None:
-        rows = [row for row in on_websocket(enabled) if row.name not in disabled]
-        self._rows = {path: rows}
-        for row in rows:
-            if row.path and row.path != path:
-                self._rows.setdefault(row.path, []).append(row)
-        self.paths = frozenset(self._rows)
-        self._any_path_specs = [row for row in rows if row.any_path]
-        self.subprotocols = [each for row in rows for each in row.subprotocols]
+        specs = [spec for spec in on_websocket(enabled) if spec.name not in disabled]
+        self._specs_by_path = {path: specs}
+        for spec in specs:
+            if spec.path and spec.path != path:
+                self._specs_by_path.setdefault(spec.path, []).append(spec)
+        self.paths = frozenset(self._specs_by_path)
+        self._any_path_specs = [spec for spec in specs if spec.any_path]
+        self.subprotocols = [subprotocol for spec in specs for subprotocol in spec.subprotocols]
 
     def serves(self, path: str, offered: Iterable[str] = ()) -> bool:
         """Return whether ``path`` accepts WebSockets from a client that offers these subprotocols."""
@@ -219,32 +225,39 @@ class SubprotocolSelector:
         Args:
             query: The ``key=value`` parts of the query string.
         """
-        rows = self._rows.get(path, self._any_path_specs)
+        specs = self._specs_by_path.get(path, self._any_path_specs)
         for subprotocol in offered:
-            for row in rows:
-                if subprotocol in row.subprotocols:
-                    return row, subprotocol
-        matching = [row for row in rows if row.path == path or row.bare]
+            for spec in specs:
+                if subprotocol in spec.subprotocols:
+                    return spec, subprotocol
+
+        matching = [spec for spec in specs if spec.path == path or spec.bare]
         for part in query:
-            for row in matching:
-                if part in row.queries:
-                    return row, ""
+            for spec in matching:
+                if part in spec.queries:
+                    return spec, ""
         return (matching[0], "") if matching else None
 
 
 def conflicts(enabled: Iterable[str]) -> list[tuple[str, str]]:
     """Return the pairs of protocols that cannot share a listener because their initial bytes are ambiguous."""
-    named = set(enabled)
-    prefixes = [(row.protocol, row.first) for row in on_streams(named)]
-    prefixes += [(transport, HTTP_METHODS) for transport in TRANSPORTS if transport in named]
-    prefixes += [(GRPC, (GRPC_FIRST,))] if GRPC in named else []
-    prefixes += [(PROXY, PROXY_FIRST)] if PROXY in named else []
-    prefixes += [(ADMIN, HTTP_METHODS)] if ADMIN in named else []
-    found = {
-        (one, other): None
-        for index, (one, some) in enumerate(prefixes)
-        for other, others in prefixes[index + 1 :]
-        if one != other and not (other in (*TRANSPORTS, GRPC) and some in (ANY, HTTP_METHODS))
-        if any(a.startswith(b) or b.startswith(a) for a in some for b in others)
-    }
-    return list(found)
+    enabled_protocols = set(enabled)
+    candidates = [(spec.protocol, spec.first) for spec in on_streams(enabled_protocols)]
+    candidates += [(transport, HTTP_METHODS) for transport in TRANSPORTS if transport in enabled_protocols]
+    if GRPC in enabled_protocols:
+        candidates.append((GRPC, (GRPC_FIRST,)))
+    if PROXY in enabled_protocols:
+        candidates.append((PROXY, PROXY_FIRST))
+    if ADMIN in enabled_protocols:
+        candidates.append((ADMIN, HTTP_METHODS))
+
+    pairs = []
+    for (protocol, prefixes), (other, other_prefixes) in combinations(candidates, 2):
+        can_share_with_http = other in (*TRANSPORTS, GRPC) and prefixes in (ANY, HTTP_METHODS)
+        if protocol != other and not can_share_with_http and _are_ambiguous(prefixes, other_prefixes):
+            pairs.append((protocol, other))
+    return list(dict.fromkeys(pairs))
+
+
+def _are_ambiguous(prefixes: tuple[bytes, ...], other_prefixes: tuple[bytes, ...]) -> bool:
+    return any(one.startswith(other) or other.startswith(one) for one in prefixes for other in other_prefixes)

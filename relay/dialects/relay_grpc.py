@@ -30,11 +30,11 @@ class GrpcFrames:
 
     def receive(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes."""
-        found: list[Message] = []
+        messages: list[Message] = []
         self._buffer += data
         try:
-            for each in taken(self._buffer, self.frame_bytes_max):
-                found.append(grpc_frames.read(each))  # noqa: PERF401 - keep the messages that precede an invalid one
+            for frame in taken(self._buffer, self.frame_bytes_max):
+                messages.append(grpc_frames.read(frame))  # noqa: PERF401 - keep the messages that precede an invalid one
         except RemoteProtocolError as error:
             self.failed = error
-        return found
+        return messages

@@ -55,62 +55,78 @@ class AdminService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        config, core, gate = node.config, node[CoreService], node[AdmissionService].gate
-        dispatcher, hub, requester = core.dispatcher, core.hub, RouterRequester(core.hub)
+        config = node.config
+        core = node[CoreService]
+        gate = node[AdmissionService].gate
+        dispatcher = core.dispatcher
+        hub = core.hub
+        requester = RouterRequester(core.hub)
         self._core = core
-        member = _member(node)
-        workers = node.worker is not None
-        first = 0 if node.worker is None else node.worker.node or 1
+
+        cluster = _cluster_backend(node)
+        has_workers = node.worker is not None
+        first_worker_node = 0
+        if node.worker is not None:
+            first_worker_node = node.worker.node or 1
         self._fanout = FanoutCoordinator(
             hub,
             config.api,
-            lambda: () if member is None else member.members(),
-            first,
-            lambda: 0 if member is None else member.leader(),
+            lambda: () if cluster is None else cluster.members(),
+            first_worker_node,
+            lambda: 0 if cluster is None else cluster.leader(),
             config.cluster is not None,
         )
         dispatcher.join(self._fanout)
-        self._remote_requests = RemoteRequestHandler(dispatcher, workers)
+        self._remote_requests = RemoteRequestHandler(dispatcher, has_workers)
+
+        # Each of these objects registers its operations with the dispatcher.
         MessageOperations(dispatcher, hub, core.router, requester)
         channels = ChannelOperations(
             dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs, gate.lane
         )
         queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
         self._samplers = channels.activity, queues.activity
-        authenticators = node[AuthService]
-        SessionOperations(dispatcher, hub, core.sessions, authenticators.revocations)
+        auth = node[AuthService]
+        SessionOperations(dispatcher, hub, core.sessions, auth.revocations)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub)
         WebhookOperations(dispatcher, node[WebhookService])
-        ClusterOperations(dispatcher, member, node[HealthService].summary)
-        TokenOperations(dispatcher, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
+        ClusterOperations(dispatcher, cluster, node[HealthService].summary)
+        TokenOperations(dispatcher, lambda: node.config.auth.jwt, auth.of_token, hub.wall)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
         ConfigOperations(dispatcher, lambda: settings(node.config), node.file, lambda: node.config.auth.jwt)
+
         self.log_buffer = LogBuffer(config.api.log_lines_max, self._passes_level_filter)
         self._levels = node.levels
         LoggerOperations(dispatcher, node.levels, node.reactor, hub.wall)
         DrainOperations(dispatcher, gate)
+
         refusals = self.refusals = RejectionLog(hub.wall, config.api.refusals_max, hub.clock)
-        hub.on_refused, gate.on_closed, gate.on_rejected = refusals.request, refusals.connection, refusals.arrival
+        hub.on_refused = refusals.request
+        gate.on_closed = refusals.connection
+        gate.on_rejected = refusals.arrival
         listeners = core.listener_contexts
         operations = NodeOperations(
             dispatcher,
             gate,
             core.node_id,
-            lambda: {name: (each.listener, each.open) for name, each in listeners.items()},
+            lambda: {name: (context.listener, context.open) for name, context in listeners.items()},
             lambda: node.draining or gate.draining.on,
             refusals,
             self.log_buffer,
         )
         self._time_series = operations.time_series
-        add_procedures(core.application, dispatcher, authenticators.api_keys)
+
+        add_procedures(core.application, dispatcher, auth.api_keys)
         hub.provide(core.application.providers())
         self._install_guard(config)
+
         keys = ApiKeyAuthenticator(
-            config.api, hub.wheel, node.without_config_file, refusals.key, authenticators.of_token, hub.wall
+            config.api, hub.wheel, node.without_config_file, refusals.key, auth.of_token, hub.wall
         )
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
+
         worker_metrics = None
         if node.worker is not None:
             from relay.node.workers import metrics
@@ -122,8 +138,8 @@ class AdminService(NodeService):
         for collector in node.collectors():
             self.metrics.add(collector)
 
-    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        return attrs.evolve(found, remote_admin=self._remote_requests)
+    def collaborators(self, collected: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(collected, remote_admin=self._remote_requests)
 
     def reconfigure(self, config: Config) -> None:
         """Apply new API keys, access rules, log levels and buffer sizes."""
@@ -151,11 +167,11 @@ class AdminService(NodeService):
         return self._levels(event) is not PredicateResult.no
 
     def _listener_counts(self) -> Iterable[tuple[str, dict[str, int]]]:
-        for name, each in self._core.listener_contexts.items():
-            yield name, {"unknown": each.unknown, "timeout": each.expired, "refused": each.refused}
+        for name, context in self._core.listener_contexts.items():
+            yield name, {"unknown": context.unknown, "timeout": context.expired, "refused": context.refused}
 
 
-def _member(node: NodeServices) -> ClusterBackend | None:
+def _cluster_backend(node: NodeServices) -> ClusterBackend | None:
     """Return the backend for cluster operations, or None on a standalone node.
 
     Only the module of the backend in use is imported.

@@ -37,7 +37,8 @@ class AdmissionService(NodeService):
     async def _drain(self) -> None:
         hub = self.gate.hub
         timing = hub.config.timing
-        until_s = hub.clock.seconds() + timing.handover_max_s
+        deadline_s = hub.clock.seconds() + timing.handover_max_s
         await self.gate.drain()
         if hub.migrations is not None:
-            await hub.migrations.hand_over(timing.handover_s, max(until_s - hub.clock.seconds(), timing.handover_s))
+            remaining_s = deadline_s - hub.clock.seconds()
+            await hub.migrations.hand_over(timing.handover_s, max(remaining_s, timing.handover_s))

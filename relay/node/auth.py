@@ -43,37 +43,42 @@ class AuthService(NodeService):
         self._node = node
         self._threads = ThreadPool(0, max(1, config.auth.scrypt_threads_max), "relay-scrypt")
         self._passwords = PasswordCheckPool(node.reactor, self._threads, config.auth.scrypt_threads_max)
+
         # Tokens expire by the hub's clock, which in a cluster may differ from the system's. Revocations must too.
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         core = node[CoreService]
         self.revocations = Revocations(
             Path(config.data), core.hub.wall, in_thread, node.owns_data, core.is_time_trusted
         )
+
         self.api_keys = ApiKeySessions(config.api)
-        self._users = users_in_redis(node)
-        self._authentication = self._build_chain(config)
-        self._realms = _realms(config)
+        self._redis_users = users_in_redis(node)
+        self._chain = self._build_chain(config)
+        self._default_realms = _default_realms(config)
         self._warn_about_plugins(config)
-        node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._authentication.review(identity)
+
+        node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.review(identity)
         node[CoreService].sessions.rights.reviewers[SOURCE] = self.api_keys.review
-        self._authorize(config)
+        self._install_authorizer(config)
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Authenticate a client from its handshake request (hello). See ``AuthenticatorChain.identify``."""
-        by_key = self.api_keys.identify(hello, peer.listener)
-        if by_key is not None:
-            return by_key
+        key_identity = self.api_keys.identify(hello, peer.listener)
+        if key_identity is not None:
+            return key_identity
         try:
-            found = self._authentication.identify(hello, peer, self._realms.get(peer.listener, "default"))
+            identity = self._chain.identify(hello, peer, self._default_realms.get(peer.listener, "default"))
         except Unauthenticated:
             if looks_like_key(hello.token):
                 raise rejection(peer.listener) from None
             raise
-        return found if self._users is None else self._users.admit(found)
+        if self._redis_users is None:
+            return identity
+        return self._redis_users.admit(identity)
 
     async def of_token(self, token: str) -> Identity:
         """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.of_token``."""
-        return await self._authentication.of_token(token)
+        return await self._chain.of_token(token)
 
     def startService(self) -> None:
         """Start the thread pool."""
@@ -83,7 +88,7 @@ class AuthService(NodeService):
     def stopService(self) -> None:
         """Cancel pending authentication requests and stop the thread pool."""
         super().stopService()
-        self._authentication.stop()
+        self._chain.stop()
         self._threads.stop()
 
     def tick(self, now_s: float) -> None:
@@ -92,13 +97,13 @@ class AuthService(NodeService):
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
-        self._authorize(config)
+        self._install_authorizer(config)
         chain = self._build_chain(config)
-        self._authentication.stop()
-        self._authentication = chain
+        self._chain.stop()
+        self._chain = chain
         self.api_keys.configure(config.api)
         self._node[CoreService].sessions.rights.review_all()
-        self._realms = _realms(config)
+        self._default_realms = _default_realms(config)
 
     def _warn_about_plugins(self, config: Config) -> None:
         """Warn if a plugin's authenticator changes how anonymous clients are treated.
@@ -107,12 +112,13 @@ class AuthService(NodeService):
         could pose as a real user. If a plugin is the only authenticator, the warning has to come from here, because the
         configuration check does not load plugins.
         """
-        plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
+        plugins = self._node[CoreService].plugins
+        plugin = next((plugin for plugin in plugins if getattr(plugin, "authenticate", None)), None)
         if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):
             for text in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
                 log.warn("{sentence}", sentence=text)
 
-    def _authorize(self, config: Config) -> None:
+    def _install_authorizer(self, config: Config) -> None:
         """Install the authorizer hook if an authorizer is configured.
 
         The hook is installed only once, and reads the current settings each time it runs.
@@ -124,12 +130,11 @@ class AuthService(NodeService):
 
     def _build_chain(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]
-        plugins = (
-            core.plugins
-            if self._users is None or not external_credential_setting(config)
-            else (*core.plugins, self._users)
-        )
-        uses_http = config.auth.http or any(each.jwks_url for each in config.auth.jwt)
+        plugins = list(core.plugins)
+        if self._redis_users is not None and external_credential_setting(config):
+            plugins.append(self._redis_users)
+
+        uses_http = config.auth.http or any(issuer.jwks_url for issuer in config.auth.jwt)
         return AuthenticatorChain(
             config.auth,
             self._node.reactor,
@@ -155,6 +160,6 @@ def users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
     return node[RedisService].users
 
 
-def _realms(config: Config) -> dict[str, str]:
+def _default_realms(config: Config) -> dict[str, str]:
     """Map each listener to its default realm, which is used if a client's credentials do not name a realm."""
-    return {each.label: each.realm for each in config.listeners}
+    return {listener.label: listener.realm for listener in config.listeners}

@@ -9,10 +9,10 @@ import msgspec
 
 from relay.admin.schema.node import SettingShown
 from relay.config import Config
-from relay.config.loader import schema as shapes
+from relay.config.loader import schema
 from relay.config.loader.load import mask_secrets
 
-_NONE: Any = object()
+_NO_DEFAULT: Any = object()
 
 
 def settings(config: Config) -> Iterator[SettingShown]:
@@ -20,22 +20,27 @@ def settings(config: Config) -> Iterator[SettingShown]:
     return _walk(mask_secrets(config), (), None)
 
 
-def _walk(value: msgspec.Struct, path: shapes.Path, before: msgspec.Struct | None) -> Iterator[SettingShown]:
-    """Yield the settings of a section. ``before`` is the section's default value, if it has one."""
-    for field in shapes.struct(type(value)).fields:
-        found, field_path = getattr(value, field.name), (*path, field.encode_name)
-        default = getattr(before, field.name, _NONE) if before is not None else _default(field)
-        if isinstance(found, msgspec.Struct):
-            yield from _walk(found, field_path, default if type(default) is type(found) else None)
-        elif isinstance(found, tuple) and found and isinstance(found[0], msgspec.Struct):
-            same = found == default
-            for number, each in enumerate(found):
-                yield from _walk(each, (*field_path, number), each if same else None)
+def _walk(section: msgspec.Struct, path: schema.Path, defaults: msgspec.Struct | None) -> Iterator[SettingShown]:
+    """Yield the settings of a section. ``defaults`` is the section's default value, if it has one."""
+    for field in schema.struct(type(section)).fields:
+        value = getattr(section, field.name)
+        field_path = (*path, field.encode_name)
+        if defaults is not None:
+            default = getattr(defaults, field.name, _NO_DEFAULT)
         else:
-            text = msgspec.json.encode(found).decode()
-            description = shapes.description(field.type)
-            yield SettingShown(path=shapes.dotted(field_path), value=text, default=found == default, about=description)
+            default = _default(field)
+
+        if isinstance(value, msgspec.Struct):
+            yield from _walk(value, field_path, default if type(default) is type(value) else None)
+        elif isinstance(value, tuple) and value and isinstance(value[0], msgspec.Struct):
+            is_default = value == default
+            for index, item in enumerate(value):
+                yield from _walk(item, (*field_path, index), item if is_default else None)
+        else:
+            text = msgspec.json.encode(value).decode()
+            description = schema.description(field.type)
+            yield SettingShown(path=schema.dotted(field_path), value=text, default=value == default, about=description)
 
 
 def _default(field: Any) -> Any:
-    return _NONE if field.required else shapes.default(field)
+    return _NO_DEFAULT if field.required else schema.default(field)

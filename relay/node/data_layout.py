@@ -26,7 +26,7 @@ def slots_directory(data: str) -> Path:
 def has_replicated_data(data: str) -> bool:
     """Return whether a data directory holds a cluster's histories and queues, or data that waits to be imported."""
     directory = slots_directory(data)
-    return any(any(directory.glob(each)) for each in ("*.db", "*.db.part", "*.backup"))
+    return any(any(directory.glob(pattern)) for pattern in ("*.db", "*.db.part", "*.backup"))
 
 
 def is_replicated(config: Config) -> bool:

@@ -101,8 +101,8 @@ class RelayService(MultiService):
         parts = self._build()
         for parent in (self, parts, parts[ListenersService]):
             if name in parent.namedServices:
-                found: IService = parent.namedServices[name]
-                return found
+                service: IService = parent.namedServices[name]
+                return service
         raise KeyError(name)
 
     def listener(self, name: str) -> ListenerService:
@@ -161,7 +161,8 @@ class RelayService(MultiService):
             raise RuntimeError("a relay service that has been stopped cannot be started again; create a new one")
 
     def _stop(self) -> Deferred[Any]:
-        ticker, self._ticker = self._ticker, None
+        ticker = self._ticker
+        self._ticker = None
         if ticker is not None and ticker.running:
             ticker.stop()
         return maybeDeferred(MultiService.stopService, self)
@@ -173,6 +174,7 @@ class RelayService(MultiService):
             msgspec.convert(msgspec.to_builtins(config, enc_hook=str.__str__), Config)
         except (msgspec.ValidationError, TypeError) as error:
             raise ConfigError(f"the configuration is invalid: {error}") from None
+
         config = follow_secrets(config, os.environ)
         register_protocols(config)
         for name in {name for listener in config.listeners for name in listener.protocols} - set(protocols()):
@@ -189,11 +191,11 @@ class RelayService(MultiService):
                 self.config,
                 self.reactor,
                 service_classes(self.config, worker),
-                self,
-                worker,
-                self._levels,
-                self._plugin_failed,
-                self._has_defaults_only(),
+                file=self,
+                worker=worker,
+                levels=self._levels,
+                plugin_failed=self._plugin_failed,
+                without_config_file=self._has_defaults_only(),
             )
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
@@ -233,12 +235,12 @@ class RelayService(MultiService):
             ConfigError: If the configuration is invalid. The message lists every error.
         """
         parts = self._build()
-        found, messages, bad_paths, source = review(self.path, os.environ, sent)
-        config = parts[ListenersService].run_time.overrides.apply_to(with_port_overrides(found, self._ports))
+        file_config, messages, bad_paths, source = review(self.path, os.environ, sent)
+        config = parts[ListenersService].run_time.overrides.apply_to(with_port_overrides(file_config, self._ports))
         messages += [
-            sourced(each, source)
-            for each in problems(config)
-            if not any(follows(each, bad_path) for bad_path in bad_paths)
+            sourced(problem, source)
+            for problem in problems(config)
+            if not any(follows(problem, bad_path) for bad_path in bad_paths)
         ]
         if messages:
             raise ConfigError("\n".join(messages))

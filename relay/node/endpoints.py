@@ -57,57 +57,67 @@ def endpoint(address: str) -> Endpoint:
     if address.startswith("udp:"):
         host, port = datagram_address(address)
         return Endpoint("udp", {"port": str(port), "interface": "" if host in ("0.0.0.0", "::") else host})
-    kind, *rest = [re.sub(r"\\(.)", r"\1", each) for each in endpoint_words(address)]
-    names = ENDPOINT_OPTIONS.get(kind)
-    if names is None:
-        _check_foreign(kind, address)
+
+    kind, *arguments = [re.sub(r"\\(.)", r"\1", word) for word in endpoint_words(address)]
+    option_names = ENDPOINT_OPTIONS.get(kind)
+    if option_names is None:
+        _check_plugin_endpoint(kind, address)
         return Endpoint(kind, {})
+
     options: dict[str, str] = {}
-    for index, word in enumerate(rest):
+    for index, word in enumerate(arguments):
         name, equals, value = word.partition("=")
         if not equals:
-            if index >= len(names) or kind == "systemd":
+            if index >= len(option_names) or kind == "systemd":
                 raise ConfigError(f"{address}: {word!r} is an extra argument; write options as name=value")
-            name, value = names[index], word
-        elif name not in names:
-            raise ConfigError(f"{address}: {kind} has no option {name!r}{nearest(name, names)}")
+            name = option_names[index]
+            value = word
+        elif name not in option_names:
+            raise ConfigError(f"{address}: {kind} has no option {name!r}{nearest(name, option_names)}")
         if name in options:
             raise ConfigError(f"{address}: {name} is given twice")
         options[name] = value
+
     _check_options(kind, options, address)
     return Endpoint(kind, options)
 
 
 def _check_options(kind: str, options: dict[str, str], address: str) -> None:
     if kind in ("tcp", "tcp6"):
-        port = options.get("port", "")
-        if not port.isdecimal() or int(port) > PORT_MAX:
-            suggestion = endpoint_for(address.removeprefix(f"{kind}:"))
-            hint = f"; write `address: {suggestion}`" if suggestion and suggestion != address else ""
-            raise ConfigError(f"{address}: expected a port from 0 to {PORT_MAX} after {kind}:, got {port!r}{hint}")
-        interface = options.get("interface", "")
-        if interface and interface != "localhost":
-            try:
-                version = ipaddress.ip_address(interface.partition("%")[0]).version
-            except ValueError:
-                raise ConfigError(f"{address}: expected an IP address as interface, got {interface!r}") from None
-            if kind == "tcp6" and version == 4:
-                raise ConfigError(f"{address}: {interface} is an IPv4 address; use tcp:")
+        _check_tcp_options(kind, options, address)
     elif kind in UNIX_KINDS and not options.get("address"):
         raise ConfigError(f"{address}: expected a path after {kind}:")
     elif kind in UNIX_KINDS and options["address"][0] in "~$":
         raise ConfigError(f"{address}: ~ and $ are not expanded in an address; write the full path")
     elif kind == "systemd" and not ("domain" in options and ("index" in options) != ("name" in options)):
         raise ConfigError(f"{address}: systemd needs domain, and one of index and name")
+
     backlog = options.get("backlog", "1")
     if not backlog.isdecimal():
         raise ConfigError(f"{address}: expected a number as backlog, got {backlog!r}")
 
 
-def _check_foreign(kind: str, address: str) -> None:
+def _check_tcp_options(kind: str, options: dict[str, str], address: str) -> None:
+    port = options.get("port", "")
+    if not port.isdecimal() or int(port) > PORT_MAX:
+        suggestion = endpoint_for(address.removeprefix(f"{kind}:"))
+        hint = f"; write `address: {suggestion}`" if suggestion and suggestion != address else ""
+        raise ConfigError(f"{address}: expected a port from 0 to {PORT_MAX} after {kind}:, got {port!r}{hint}")
+
+    interface = options.get("interface", "")
+    if interface and interface != "localhost":
+        try:
+            version = ipaddress.ip_address(interface.partition("%")[0]).version
+        except ValueError:
+            raise ConfigError(f"{address}: expected an IP address as interface, got {interface!r}") from None
+        if kind == "tcp6" and version == 4:
+            raise ConfigError(f"{address}: {interface} is an IPv4 address; use tcp:")
+
+
+def _check_plugin_endpoint(kind: str, address: str) -> None:
     """Validate any other type of endpoint, which Twisted or one of its plugins must be able to parse."""
-    known = {each.prefix for each in getPlugins(IStreamServerEndpointStringParser)}
-    if kind not in known:
+    plugin_kinds = {parser.prefix for parser in getPlugins(IStreamServerEndpointStringParser)}
+    if kind not in plugin_kinds:
         suggestion = endpoint_for(address)
         if suggestion:
             raise ConfigError(f"{address}: not an endpoint; write `address: {suggestion}`")

@@ -34,16 +34,20 @@ class LazyGrpcService:
         if self._methods is None:
             # Build in a thread: it takes a tenth of a second, during which the reactor would serve no clients.
             reactor = self._node.reactor
-            self._methods = deferToThreadPool(reactor, reactor.getThreadPool(), self._make)
-        found: Deferred[GrpcMethods] = Deferred()
-        self._methods.addCallbacks(partial(_pass_result, found.callback), partial(_pass_result, found.errback))
-        return found
+            self._methods = deferToThreadPool(reactor, reactor.getThreadPool(), self._build_methods)
 
-    def _make(self) -> GrpcMethods:
+        result: Deferred[GrpcMethods] = Deferred()
+        self._methods.addCallbacks(partial(_pass_result, result.callback), partial(_pass_result, result.errback))
+        return result
+
+    def _build_methods(self) -> GrpcMethods:
         from relay.admin.grpc.service import GrpcAdminService
 
-        node, core = self._node, self._node[CoreService]
-        keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max
+        node = self._node
+        core = self._node[CoreService]
+        keys = node[AdminService].api.keys
+        limit = node.config.api.request_bytes_max
+
         handlers: dict[str, GrpcHandler] = {}
         for integration in BUILTIN_INTEGRATIONS:
             handlers.update(integration.grpc_methods(node))

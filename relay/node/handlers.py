@@ -17,24 +17,24 @@ class HandlerService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         self._core = node[CoreService]
-        self._failed = node.plugin_failed
+        self._stop_node = node.plugin_failed
 
     def startService(self) -> None:
         """Start the plugins."""
         super().startService()
         core = self._core
-        Deferred.fromCoroutine(core.hooks.start(core.access)).addErrback(self._not_started)
+        Deferred.fromCoroutine(core.hooks.start(core.access)).addErrback(self._plugin_start_failed)
 
     def stopService(self) -> Deferred[None] | None:
         """Fail the calls that are still in flight, and stop the plugins."""
-        started = self.running
+        was_running = self.running
         super().stopService()
         self._core.application.stop()
-        if not started:  # start-up failed before the plugins were started
+        if not was_running:  # start-up failed before the plugins were started
             return None
         return Deferred.fromCoroutine(self._core.hooks.stop())
 
-    def _not_started(self, failure: Failure) -> None:
+    def _plugin_start_failed(self, failure: Failure) -> None:
         """Stop the node. A plugin that fails to start is a configuration error."""
         log.critical("{error}", error=failure.getErrorMessage())
-        self._failed()
+        self._stop_node()

@@ -44,8 +44,8 @@ class HealthService(NodeService):
         self._hub = node[CoreService].hub
         self._admission = node[AdmissionService].gate
         self._started_s = self._hub.clock.seconds()
-        self._since: dict[str, float] = {}  # when each current kind of problem was first seen
-        self._disconnected = False
+        self._first_seen_s: dict[str, float] = {}  # when each current kind of problem was first seen
+        self._has_disconnected_clients = False
         self._workers = None
         if node.worker is not None:
             from relay.node.workers.health import WorkerHealthService
@@ -55,17 +55,26 @@ class HealthService(NodeService):
 
     def current(self) -> list[Problem]:
         """Return the node's problems. The problems that make the node unready come first."""
-        found = [*self._node.problems(), *(() if self._workers is None else self._workers.other_workers_problems())]
-        return sorted(dict.fromkeys(found), key=lambda each: not each.unready)
+        problems = self._node.problems()
+        if self._workers is not None:
+            problems += self._workers.other_workers_problems()
+        return sorted(dict.fromkeys(problems), key=lambda problem: not problem.unready)
 
     def state(self, exclude: Collection[str] = ()) -> str:
         """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
         if self._node.draining or self._admission.draining.on or self._node.config.offline:
             return "draining"
-        worker, remote_nodes = self._node.worker, self._hub.remote_nodes
-        if (worker is not None and not worker.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
+
+        worker = self._node.worker
+        remote_nodes = self._hub.remote_nodes
+        is_waiting_for_workers = worker is not None and not worker.complete
+        is_waiting_for_nodes = remote_nodes is not None and not remote_nodes.meeting.over
+        if is_waiting_for_workers or is_waiting_for_nodes:
             return "starting"
-        return "unready" if any(each.unready and each.kind not in exclude for each in self.current()) else READY
+
+        if any(problem.unready and problem.kind not in exclude for problem in self.current()):
+            return "unready"
+        return READY
 
     def ready(self) -> bool:
         """Return whether the node should receive new clients."""
@@ -74,33 +83,39 @@ class HealthService(NodeService):
     def summary(self) -> NodeHealth:
         """Describe the node for ``cluster.status``."""
         # Outside a cluster, the admin API shows each worker as a node of its own.
-        others = [] if self._workers is None or self._node.config.cluster is None else self._workers.reports.values()
+        worker_reports = []
+        if self._workers is not None and self._node.config.cluster is not None:
+            worker_reports = list(self._workers.reports.values())
+
         free, total = disk_space(self._node.config.data)
         return NodeHealth(
             state=self.state(),
-            problems=tuple(NodeProblem(**asdict(each)) for each in self.current()),
+            problems=tuple(NodeProblem(**asdict(problem)) for problem in self.current()),
             version=release(),
             uptime_s=int(self._hub.clock.seconds() - self._started_s),
-            sessions=len(self._hub.sessions) + sum(each.sessions for each in others),
-            resident_bytes=resident_bytes() + sum(each.resident_bytes for each in others),
+            sessions=len(self._hub.sessions) + sum(report.sessions for report in worker_reports),
+            resident_bytes=resident_bytes() + sum(report.resident_bytes for report in worker_reports),
             disk_free_bytes=free,
             disk_total_bytes=total,
         )
 
     def tick(self, now_s: float) -> None:
         """React to the kinds of problem that have appeared or ended since the last tick."""
-        found: dict[str, Problem] = {each.kind: each for each in reversed(self.current())}
-        for kind, problem in found.items():
-            if kind not in self._since:
-                self._since[kind] = now_s
+        problem_by_kind: dict[str, Problem] = {problem.kind: problem for problem in reversed(self.current())}
+        for kind, problem in problem_by_kind.items():
+            if kind not in self._first_seen_s:
+                self._first_seen_s[kind] = now_s
                 self._problem_started(problem)
-        for kind in self._since.keys() - found.keys():
-            del self._since[kind]
+        for kind in self._first_seen_s.keys() - problem_by_kind.keys():
+            del self._first_seen_s[kind]
             self._problem_ended(kind)
+
         cluster = self._node.config.cluster
-        after_s = 0.0 if cluster is None else cluster.disconnect_after_s
-        if after_s and not self._disconnected and now_s - self._since.get("majority", now_s) >= after_s:
-            self._disconnected = True
+        if cluster is None or not cluster.disconnect_after_s or self._has_disconnected_clients:
+            return
+        without_majority_s = now_s - self._first_seen_s.get("majority", now_s)
+        if without_majority_s >= cluster.disconnect_after_s:
+            self._has_disconnected_clients = True
             # Clients may reconnect here. If no node has a majority, this node can still deliver messages that need no
             # storage.
             self._admission.draining.disconnect_clients(DISCONNECT_OVER_S, NO_MAJORITY)
@@ -117,7 +132,7 @@ class HealthService(NodeService):
         if kind == "removed":  # The node was added back.
             self._admission.draining.cancel()
         elif kind == "majority":
-            self._disconnected = False
+            self._has_disconnected_clients = False
 
 
 class HealthCollector(Collector):
@@ -134,7 +149,7 @@ class HealthCollector(Collector):
         """Yield the metric families. Every kind of problem has a series at all times."""
         ready = float(self._health.ready())  # Workers exchange samples as floats, and reject a bool.
         yield GaugeMetricFamily("relay_ready", "1 while /readyz answers with 200.", value=ready)
-        kinds = [each.kind for each in self._health.current()]
+        kinds = [problem.kind for problem in self._health.current()]
         family = GaugeMetricFamily("relay_problems", "Current problems of the node, by kind.", labels=["kind"])
         for kind in PROBLEM_KINDS:
             family.add_metric([kind], kinds.count(kind))

@@ -1,5 +1,7 @@
-"""Key files for the secure channel (docs/integrations/secure-channel.md): private identity keys and known server
-fingerprints."""
+"""Key files for the secure channel: private identity keys and known server fingerprints.
+
+See docs/integrations/secure-channel.md.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +86,7 @@ class KnownKeys(MutableMapping[str, str]):
         self._write({**self._keys, address: fingerprint})
 
     def __delitem__(self, address: str) -> None:
-        self._write({known: each for known, each in self._keys.items() if known != address})
+        self._write({server: fingerprint for server, fingerprint in self._keys.items() if server != address})
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._keys)
@@ -92,10 +94,10 @@ class KnownKeys(MutableMapping[str, str]):
     def __len__(self) -> int:
         return len(self._keys)
 
-    def _write(self, known: dict[str, str]) -> None:
+    def _write(self, fingerprints: dict[str, str]) -> None:
         try:
             self._file.parent.mkdir(parents=True, exist_ok=True)
-            atomic_write(self._file, json.dumps(known, indent=1).encode() + b"\n")
+            atomic_write(self._file, json.dumps(fingerprints, indent=1).encode() + b"\n")
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror or error}") from None
-        self._keys = known
+        self._keys = fingerprints

@@ -35,18 +35,26 @@ if TYPE_CHECKING:
 
 STARTED_MAX: Final = 100
 """The most listeners that can be started in addition to the configured ones."""
-ANSWER_S: Final = 0.2
+DISCONNECT_DELAY_S: Final = 0.2
 """The delay before the clients of a stopped listener are disconnected.
 
 One of those clients may be the operator, who is still waiting for the response to the stop request.
 """
 
+
+def _serves_admin_api(listener: Listener) -> bool:
+    return listener.http.api and not {"http", "admin"}.isdisjoint(listener.protocols)
+
+
+def _serves_native_protocol(listener: Listener) -> bool:
+    if listener.transport == "stun":
+        return False
+    return "relay" in listener.protocols or ("websocket" in listener.protocols and listener.websocket.native)
+
+
 OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
-    "the HTTP API and the console": lambda each: bool({"http", "admin"} & set(each.protocols)) and each.http.api,
-    "relay's protocol": lambda each: (
-        each.transport != "stun"
-        and ("relay" in each.protocols or ("websocket" in each.protocols and each.websocket.native))
-    ),
+    "the HTTP API and the console": _serves_admin_api,
+    "relay's protocol": _serves_native_protocol,
 }
 """The ways in which an operator can reach the node, each with a test of whether a listener provides it.
 
@@ -68,26 +76,28 @@ class ListenerOverrides:
 
     def apply_to(self, config: Config) -> Config:
         """Return ``config`` with the started listeners added and the stopped ones removed."""
-        known = {each.label for each in config.listeners}
-        standby = _standby(config)
-        added = (standby.get(label, each) for label, each in self.started.items() if label not in known)
+        configured = {listener.label for listener in config.listeners}
+        standby = _standby_by_label(config)
+        added = (standby.get(label, listener) for label, listener in self.started.items() if label not in configured)
         listeners = (*config.listeners, *added)
         return msgspec.structs.replace(
-            config, listeners=tuple(each for each in listeners if each.label not in self.stopped)
+            config, listeners=tuple(listener for listener in listeners if listener.label not in self.stopped)
         )
 
     def prune(self, config: Config) -> None:
         """Drop the overrides that a newly loaded configuration file, ``config``, has made obsolete."""
-        known = {each.label: each for each in config.listeners}
-        for label in known.keys() & self.started.keys():
+        configured = {listener.label: listener for listener in config.listeners}
+        for label in configured.keys() & self.started.keys():
             del self.started[label]
-        for label, listener in _standby(config).items():
+
+        for label, listener in _standby_by_label(config).items():
             if label in self.started:
                 self.started[label] = listener
-                known.setdefault(label, listener)
+                configured.setdefault(label, listener)
+
         for label in list(self.stopped):
-            if label in known:
-                self.stopped[label] = known[label]
+            if label in configured:
+                self.stopped[label] = configured[label]
             elif label not in self.started:
                 del self.stopped[label]
 
@@ -98,7 +108,7 @@ class ListenerControl:
     def __init__(self, node: NodeServices, listeners: ListenersService) -> None:
         self._node = node
         self._listeners = listeners
-        self._leaving: dict[str, ListenerContext] = {}
+        self._draining_contexts: dict[str, ListenerContext] = {}
         """The contexts of stopped listeners that still have connections."""
         self.overrides = ListenerOverrides()
         self._notify_workers: Callable[[tuple[str, float]], object] = _ignore
@@ -114,45 +124,53 @@ class ListenerControl:
     def all_listeners(self) -> dict[str, Listener]:
         """Return all listeners by label, including the stopped ones and those on standby."""
         config = self._node.config
-        found = self.overrides.stopped | {each.label: each for each in config.listeners}
-        return found | {label: each for label, each in _standby(config).items() if label not in found}
+        listeners = self.overrides.stopped | {listener.label: listener for listener in config.listeners}
+        for label, listener in _standby_by_label(config).items():
+            listeners.setdefault(label, listener)
+        return listeners
 
     def states(self) -> Iterator[ListenerState]:
         """Yield the state of each listener, starting with the configured ones."""
-        found = self.all_listeners()
-        for label in sorted(found, key=lambda label: label in self.overrides.started):
-            yield self._state(label, found[label])
+        listeners = self.all_listeners()
+        for label in sorted(listeners, key=lambda label: label in self.overrides.started):
+            yield self._state(label, listeners[label])
 
     def start(self, name: str, settings: object) -> ListenerState:
         """Start the known listener ``name``, or a new one if ``settings`` is given."""
-        config, switched = self._node.config, self.overrides
-        known = {each.label: each for each in config.listeners}
+        config = self._node.config
+        overrides = self.overrides
+        configured = {other.label: other for other in config.listeners}
         existing: Listener | None
         if settings is None:
-            existing, listener = switched.stopped.get(name) or known.get(name), self.all_listeners().get(name)
+            existing = overrides.stopped.get(name) or configured.get(name)
+            listener = self.all_listeners().get(name)
             if listener is None:
                 names = set(self.all_listeners())
                 raise NotFound(f"there is no listener {name!r}{nearest(name, names)}; a new one needs `settings`")
         else:
             listener = self._parse_listener(name, settings)
-            existing = known.get(listener.label)
-            if _standby(config).get(listener.label, listener) != listener:
+            existing = configured.get(listener.label)
+            if _standby_by_label(config).get(listener.label, listener) != listener:
                 raise Conflict(f"a standby listener {listener.label} already exists; choose another name")
-            if existing is None and listener.label not in switched.started:
-                existing = switched.stopped.get(listener.label)
+            if existing is None and listener.label not in overrides.started:
+                existing = overrides.stopped.get(listener.label)
             if existing is not None and existing != listener:
                 raise Conflict(f"a listener {listener.label} already exists; choose another name")
-            if len({*switched.started, listener.label}) > STARTED_MAX:
+            if len({*overrides.started, listener.label}) > STARTED_MAX:
                 raise LimitExceeded(f"at most {STARTED_MAX} listeners can be started at run time")
+
         label = listener.label
         if label in self._listeners.listening:
             return self._state(label, listener)
-        others = tuple(each for each in config.listeners if each.label != label)
+
+        others = tuple(other for other in config.listeners if other.label != label)
         new_config = msgspec.structs.replace(config, listeners=(*others, listener))
-        _check(new_config, config)
+        _check_added_listener(new_config, config)
+
         # These services come before the listeners, so ``changed`` does not reconfigure them. They must know the new
         # listener's access rules before it accepts a client.
-        gate, auth = self._node[AdmissionService].gate, self._node[AuthService]
+        gate = self._node[AdmissionService].gate
+        auth = self._node[AuthService]
         gate.listeners(new_config.listeners)
         try:
             auth.reconfigure(new_config)
@@ -160,32 +178,37 @@ class ListenerControl:
         except ConfigError as error:
             gate.listeners(config.listeners)
             raise Conflict(str(error)) from None
+
         self._node.changed(new_config, self._listeners)
-        switched.stopped.pop(label, None)
+        overrides.stopped.pop(label, None)
         self._listeners.failed.pop(label, None)
         if existing is None:
-            switched.started[label] = listener
+            overrides.started[label] = listener
         return self._state(label, listener)
 
     async def stop(self, name: str, over_s: float) -> ListenerState:
         """Stop a listener and disconnect its clients gradually over ``over_s`` seconds."""
-        config, switched = self._node.config, self.overrides
-        listener = next((each for each in config.listeners if each.label == name), None)
+        config = self._node.config
+        overrides = self.overrides
+        listener = next((other for other in config.listeners if other.label == name), None)
         if listener is None:
-            if (closed := self.all_listeners().get(name)) is not None:
+            closed = self.all_listeners().get(name)
+            if closed is not None:
                 return self._state(name, closed)
-            names = [each.label for each in config.listeners]
+            names = [other.label for other in config.listeners]
             raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
-        others = tuple(each for each in config.listeners if each.label != name)
-        left = [each for each in others if each.label in self._listeners.listening]
-        for access, leads in OPERATOR_ACCESS.items():
-            if leads(listener) and not any(map(leads, left)):
+
+        others = tuple(other for other in config.listeners if other.label != name)
+        still_listening = [other for other in others if other.label in self._listeners.listening]
+        for access, provides_access in OPERATOR_ACCESS.items():
+            if provides_access(listener) and not any(map(provides_access, still_listening)):
                 raise Conflict(f"{name} is the only listener with {access}: start another one first")
-        switched.stopped[name] = listener
+
+        overrides.stopped[name] = listener
         self._node.changed(msgspec.structs.replace(config, listeners=others), self._listeners)
         service = self._listeners.listening.pop(name, None)
         if service is not None:
-            listener_context = self._leaving[name] = self._node[CoreService].listener_contexts.pop(name)
+            listener_context = self._draining_contexts[name] = self._node[CoreService].listener_contexts.pop(name)
             await maybeDeferred(service.disownServiceParent)
             if listener_context.http is not None:
                 listener_context.http.stop()
@@ -193,14 +216,14 @@ class ListenerControl:
                 listener_context.grpc.stop()
             self._notify_workers((name, over_s))
             # Wait briefly, so that the operator gets the response even if connected to this listener.
-            self._node.reactor.callLater(ANSWER_S, self._disconnect_clients, name, over_s)
+            self._node.reactor.callLater(DISCONNECT_DELAY_S, self._disconnect_clients, name, over_s)
         return self._state(name, listener)
 
     def _disconnect_clients(self, name: str, over_s: float) -> None:
         gate = self._node[AdmissionService].gate
-        clients = [each for each in gate.connections if each.peer.listener == name]
+        clients = [connection for connection in gate.connections if connection.peer.listener == name]
         text = f"the listener {name} was stopped; connect to another address of the node"
-        GradualDisconnect(self._node.reactor, clients, over_s, lambda each, _: gate.disconnect(each, text))
+        GradualDisconnect(self._node.reactor, clients, over_s, lambda connection, _: gate.disconnect(connection, text))
 
     def _parse_listener(self, name: str, settings: object) -> Listener:
         file = self._node.file
@@ -211,17 +234,21 @@ class ListenerControl:
             raise Conflict(str(error)) from None
 
     def _state(self, label: str, listener: Listener) -> ListenerState:
-        service, leaving = self._listeners.listening.get(label), self._leaving.get(label)
-        count = 0 if service is None else service.listener_context.open
+        service = self._listeners.listening.get(label)
+        draining = self._draining_contexts.get(label)
+        connection_count = 0 if service is None else service.listener_context.open
         state: Literal["listening", "stopping", "stopped", "failed"] = "listening"
         if service is None:
-            state = "failed" if any(each.label == label for each in self._node.config.listeners) else "stopped"
-        if leaving is not None:
-            count += leaving.open
-            if not leaving.open:
-                del self._leaving[label]
+            is_configured = any(other.label == label for other in self._node.config.listeners)
+            state = "failed" if is_configured else "stopped"
+
+        if draining is not None:
+            connection_count += draining.open
+            if not draining.open:
+                del self._draining_contexts[label]
             elif service is None:
                 state = "stopping"
+
         return ListenerState(
             listener=label,
             address=listener.address,
@@ -229,17 +256,17 @@ class ListenerControl:
             transport=listener.transport,
             protocols=listener.protocols,
             state=state,
-            connections=count,
+            connections=connection_count,
             started_by="operator" if label in self.overrides.started else "configuration",
             error=self._listeners.failed.get(label, ""),
         )
 
 
-def _standby(config: Config) -> dict[str, Listener]:
-    return {each.label: each for each in config.standby_listeners}
+def _standby_by_label(config: Config) -> dict[str, Listener]:
+    return {listener.label: listener for listener in config.standby_listeners}
 
 
-def _check(new_config: Config, config: Config) -> None:
+def _check_added_listener(new_config: Config, config: Config) -> None:
     """Raise ``Conflict`` if adding a listener introduces a configuration problem.
 
     ``config`` is the configuration without the listener, and ``new_config`` is the one with it.
@@ -247,11 +274,11 @@ def _check(new_config: Config, config: Config) -> None:
     from relay.node.checks.config import problems  # imported lazily: it loads most of relay
 
     prefix = f"listeners[{len(new_config.listeners) - 1}]."
-    before = problems(config)
+    existing_problems = problems(config)
     for problem in problems(new_config):
-        if problem not in before:
+        if problem not in existing_problems:
             raise Conflict(problem.replace(prefix, "settings."))
 
 
-def _ignore(access: object) -> None:
+def _ignore(notification: object) -> None:
     """Do nothing, because there are no other workers to notify."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from socket import socket
-from typing import Any
 
 import attrs
 from twisted.application.service import MultiService
@@ -44,6 +43,7 @@ from relay.protocols.http.events import EventsEndpoint
 from relay.protocols.http.server import AdmittedRoutes
 from relay.protocols.listener import ListenerService
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.tap")
 
@@ -52,7 +52,7 @@ log = Logger(namespace="relay.tap")
 class _AdminSource:
     """Supplies an admin listener's routes to its ``AdminResource``."""
 
-    reactor: Any
+    reactor: IReactor
     routes: RouteFinder
 
     def admin_route(self, request: Request) -> Route:
@@ -67,7 +67,7 @@ class ListenersService(NodeService, MultiService):
         self._node = node
         self._core = node[CoreService]
         self._health = node[HealthService]
-        self._descriptors = FdExhaustionMonitor(node.reactor)
+        self._fd_monitor = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
         self._grpc = LazyGrpcService(node)
         self._embedded_site: Site | None = None
@@ -80,7 +80,7 @@ class ListenersService(NodeService, MultiService):
 
     def tick(self, now_s: float) -> None:
         """Check whether the process has run out of file descriptors."""
-        self._descriptors.check()
+        self._fd_monitor.check()
 
     def drain(self) -> Deferred[None]:
         """Stop accepting connections.
@@ -88,7 +88,9 @@ class ListenersService(NodeService, MultiService):
         The sockets are closed after a short delay, so that ``/readyz`` and gRPC health checks can first report that the
         node is shutting down.
         """
-        has_probes = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
+        has_probes = any(
+            not {"http", ADMIN, GRPC}.isdisjoint(listener.protocols) for listener in self._node.config.listeners
+        )
         wait_s = self._node.config.timing.unready_s if has_probes else 0.0
         return deferLater(self._node.reactor, wait_s, self.stop_accepting)
 
@@ -105,7 +107,10 @@ class ListenersService(NodeService, MultiService):
         If a listener fails, the error is logged, and the listener is tried again at the next reload. The other
         listeners are not affected.
         """
-        configured = {each.label: each for each in config.listeners}
+        for new_listener in config.listeners:  # before any listener is closed
+            self._require_plugin_services(config, new_listener)
+
+        configured = {listener.label: listener for listener in config.listeners}
         self.failed = {}
         closing = []
         for name, service in list(self.listening.items()):
@@ -119,9 +124,9 @@ class ListenersService(NodeService, MultiService):
                 del self.listening[name], self._core.listener_contexts[name]
                 closing.append(maybeDeferred(service.disownServiceParent))
             else:
-                service.listener_context.web = _web(config, service.listener_context.listener)
+                service.listener_context.web = _http_location(config, service.listener_context.listener)
 
-        def add(_: object) -> None:
+        def start_new_listeners(_: object) -> None:
             for name, listener in configured.items():
                 if name in self.listening:
                     continue
@@ -131,17 +136,17 @@ class ListenersService(NodeService, MultiService):
                     self.failed[name] = str(error)
                     log.error("listener {name} cannot start: {error}", name=name, error=str(error))
 
-        def failed(failure: Failure) -> None:
+        def log_failure(failure: Failure) -> None:
             log.error("changing a listener failed: {error}", error=failure.getErrorMessage())
 
         # Wait for the ports to close, which takes a reactor iteration, because a new listener may reuse an address.
-        gatherResults(closing, consumeErrors=True).addCallback(add).addErrback(failed)
+        gatherResults(closing, consumeErrors=True).addCallback(start_new_listeners).addErrback(log_failure)
 
     def add(self, config: Config, listener: Listener) -> None:
         """Create a listener's service, which listens immediately if the node is running. May raise ``ConfigError``."""
         self._require_plugin_services(config, listener)
-        service = self._make(config, listener)
-        service.listener_context.web = _web(config, listener)
+        service = self._create_service(config, listener)
+        service.listener_context.web = _http_location(config, listener)
         try:
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
         except ConfigError:
@@ -150,22 +155,13 @@ class ListenersService(NodeService, MultiService):
         self.listening[listener.label] = service
         self._core.listener_contexts[listener.label] = service.listener_context
 
-    def _make(self, config: Config, listener: Listener) -> ListenerService:
-        core, gate, administration = self._core, self._node[AdmissionService].gate, self._node[AdminService]
+    def _create_service(self, config: Config, listener: Listener) -> ListenerService:
+        core = self._core
+        gate = self._node[AdmissionService].gate
         root = None
         if "http" in listener.protocols:
-            api = []
-            if listener.http.events:
-                api += EventsEndpoint(
-                    administration.api.keys.listener, problems.from_error, problems.from_http_error
-                ).routes()
-            for integration in integrations_for(config):
-                if is_enabled_on(integration, listener):
-                    api += integration.http_routes(self._node, listener)
-            api += self._node[FileService].routes()
-            if listener.http.files:
-                api += static_directory.routes(listener.http.files)
-            root = self._site(listener, api)
+            root = self._create_site(listener, self._client_routes(config, listener))
+
         direct = self._node[DirectPathService]
         service = ListenerService(
             listener,
@@ -184,47 +180,77 @@ class ListenersService(NodeService, MultiService):
             turn=lambda: direct.turn,
             udp_endpoint=self._foreign_udp_endpoint,
         )
+        self._complete_context(config, service)
+        return service
+
+    def _complete_context(self, config: Config, service: ListenerService) -> None:
+        """Give a new listener's context the parts that the node's other services provide."""
+        context = service.listener_context
+        listener = context.listener
         for integration in BUILTIN_INTEGRATIONS:
             if is_enabled_on(integration, listener):
-                integration.prepare_listener(self._node, service.listener_context)
+                integration.prepare_listener(self._node, context)
+
         if ADMIN in listener.protocols:
-            service.listener_context.http = self._admin_server(service.listener_context)
+            context.http = self._create_admin_server(context)
         if PROXY in listener.protocols:
-            service.listener_context.http = (
-                self._node[ProxyService].make(config).create_acceptor(service.listener_context, service.contexts)
-            )
+            context.http = self._node[ProxyService].make(config).create_acceptor(context, service.contexts)
         if self._node.worker is not None:
             from relay.node.workers.datagram_handoff import install_handoff
 
-            install_handoff(service.listener_context, self._node)
+            install_handoff(context, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
-            service.listener_context.tunnel_handshake = self._node[TunnelService].greeting
-        service.listener_context.common = self._node[AdmissionService].common
-        service.listener_context.on_refused = administration.refusals.page(listener.label)
-        service.listener_context.on_dropped = administration.refusals.message
-        if listener.secure is not None:
-            service.listener_context.identity = load_identity(Path(config.data))
-        return service
+            context.tunnel_handshake = self._node[TunnelService].greeting
 
-    def _site(self, listener: Listener, more: Iterable[Route] = ()) -> Site:
-        """Return a listener's pages, metrics, health checks and HTTP API, together with the routes in ``more``."""
-        admin, http = self._node[AdminService], listener.http
+        refusals = self._node[AdminService].refusals
+        context.common = self._node[AdmissionService].common
+        context.on_refused = refusals.page(listener.label)
+        context.on_dropped = refusals.message
+        if listener.secure is not None:
+            context.identity = load_identity(Path(config.data))
+
+    def _client_routes(self, config: Config, listener: Listener) -> list[Route]:
+        """Return the routes that an HTTP listener has and an admin listener does not."""
+        routes: list[Route] = []
+        if listener.http.events:
+            keys = self._node[AdminService].api.keys
+            routes += EventsEndpoint(keys.listener, problems.from_error, problems.from_http_error).routes()
+        for integration in integrations_for(config):
+            if is_enabled_on(integration, listener):
+                routes += integration.http_routes(self._node, listener)
+        routes += self._node[FileService].routes()
+        if listener.http.files:
+            routes += static_directory.routes(listener.http.files)
+        return routes
+
+    def _create_site(self, listener: Listener, extra_routes: Iterable[Route] = ()) -> Site:
+        """Return a listener's pages, metrics, health checks and HTTP API, together with the routes in ``extra_routes``."""
+        admin = self._node[AdminService]
+        http = listener.http
         metrics = metrics_handler(http, admin.api.keys, admin.metrics.serve)
-        routes = [*(admin.api.routes(http.openapi) if http.api else ()), *more]
-        return site(pages_of(listener), metrics, self._healthy, self._ready, routes, listener.websocket.path)
+        api_routes = admin.api.routes(http.openapi) if http.api else ()
+        routes = [*api_routes, *extra_routes]
+        return site(
+            pages_of(listener),
+            metrics,
+            self._health_response,
+            self._readiness_response,
+            routes,
+            listener.websocket.path,
+        )
 
     def admin_route(self, request: Request) -> Route:
         """Return the route for a request to an ``AdminResource`` in an application's own site."""
         if self._embedded_site is None:
-            self._embedded_site = self._site(Listener(address=EXTERNAL, protocols=(ADMIN,)))
+            self._embedded_site = self._create_site(Listener(address=EXTERNAL, protocols=(ADMIN,)))
         return self._embedded_site.find(request)
 
-    def _admin_server(self, context: ListenerContext) -> HttpAcceptor:
+    def _create_admin_server(self, context: ListenerContext) -> HttpAcceptor:
         # Imported lazily: twisted.web's server adds to the start-up time, and only an admin listener needs it.
         from relay.admin.resource import AdminResource
         from relay.protocols.http.web_site import WebSiteServer, listener_peer
 
-        routes = AdmittedRoutes(context, self._site(context.listener))
+        routes = AdmittedRoutes(context, self._create_site(context.listener))
         resource = AdminResource(_AdminSource(self._node.reactor, routes), listener_peer)
         return WebSiteServer(context, resource, lambda: self._node.config.api.request_bytes_max)
 
@@ -246,27 +272,29 @@ class ListenersService(NodeService, MultiService):
         """Return this worker's shared socket for the listener, if there is one."""
         return None if self._node.worker is None else self._node.worker.sockets.local_socket(listener)
 
-    def _healthy(self) -> tuple[int, object]:
+    def _health_response(self) -> tuple[int, object]:
         return 200, {"status": "ok", "node": self._core.node_id}
 
-    def _ready(self, exclude: Collection[str]) -> tuple[int, object]:
+    def _readiness_response(self, exclude: Collection[str]) -> tuple[int, object]:
         state = self._health.state(exclude)
         body: dict[str, object] = {"status": state, "node": self._core.node_id}
         if state == READY:
             body["sessions"] = len(self._core.hub.sessions)
-        if found := self._health.current():
-            body["problems"] = found
-        return 200 if state == READY else 503, body
+        node_problems = self._health.current()
+        if node_problems:
+            body["problems"] = node_problems
+        status = 200 if state == READY else 503
+        return status, body
 
 
-def _web(config: Config, listener: Listener) -> HttpLocation | None:
+def _http_location(config: Config, listener: Listener) -> HttpLocation | None:
     """Return where HTTP clients of ``listener`` should be directed.
 
     This is the listener itself if it serves HTTP, and otherwise the first listener that does.
     """
-    for each in (listener, *config.listeners):
-        found = endpoint(each.address)
-        port = found.options.get("port", "0")
-        if "http" in each.protocols and each.transport == "stream" and port != "0":
-            return HttpLocation("https" if each.tls is not None else "http", int(port), found.local)
+    for candidate in (listener, *config.listeners):
+        address = endpoint(candidate.address)
+        port = address.options.get("port", "0")
+        if "http" in candidate.protocols and candidate.transport == "stream" and port != "0":
+            return HttpLocation("https" if candidate.tls is not None else "http", int(port), address.local)
     return None

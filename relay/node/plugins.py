@@ -39,19 +39,21 @@ log = Logger(namespace="relay.plugin_load")
 
 def load_plugins(handlers: Handlers) -> list[Any]:
     """Return all plugins in the order in which their hooks are called. May raise ``ConfigError``."""
-    found: list[Any] = []
+    plugins: list[Any] = []
     if handlers.discover:
-        drop_ins.__path__ += [each for each in pluginPackagePaths(drop_ins.__name__) if each not in drop_ins.__path__]
-        found += sorted(getPlugins(IRelayPlugin, drop_ins), key=lambda each: str(each.name))
-    found += [_load_plugin(reference) for reference in handlers.plugins]
-    found = list({id(each): each for each in found}.values())
+        drop_ins.__path__ += [path for path in pluginPackagePaths(drop_ins.__name__) if path not in drop_ins.__path__]
+        plugins += sorted(getPlugins(IRelayPlugin, drop_ins), key=lambda plugin: str(plugin.name))
+    plugins += [_load_plugin(reference) for reference in handlers.plugins]
+    # A plugin may be both discovered and listed.
+    plugins = list({id(plugin): plugin for plugin in plugins}.values())
+
     names: set[str] = set()
-    for plugin in found:
-        _check(plugin)
+    for plugin in plugins:
+        _check_plugin(plugin)
         if plugin.name in names:
             raise ConfigError(f"handlers: two plugins have the name {plugin.name!r}")
         names.add(plugin.name)
-    return found
+    return plugins
 
 
 def add_config_directory_to_path(path: str | None) -> None:
@@ -70,27 +72,29 @@ def attribute_of(reference: str, setting: str) -> Any:
     module_name, _, attribute = reference.partition(":")
     if not module_name or not attribute:
         raise ConfigError(f"{where}: write it as module:attribute")
+
     try:
-        found: Any = importlib.import_module(module_name)
+        target: Any = importlib.import_module(module_name)
     except APPLICATION_EXCEPTIONS as error:
         log.failure("importing {module} failed", module=module_name)
         raise ConfigError(f"{where}: importing {module_name} failed: {type(error).__name__}: {error}") from error
+
     for part in attribute.split("."):
-        if not hasattr(found, part):
-            close = difflib.get_close_matches(part, dir(found), 1)
-            hint = f", did you mean {close[0]!r}?" if close else ""
+        if not hasattr(target, part):
+            similar_names = difflib.get_close_matches(part, dir(target), 1)
+            hint = f", did you mean {similar_names[0]!r}?" if similar_names else ""
             raise ConfigError(f"{where}: {module_name} has no {attribute!r}{hint}")
-        found = getattr(found, part)
-    return found
+        target = getattr(target, part)
+    return target
 
 
 def _load_plugin(reference: str) -> Any:
     """Return the plugin that ``reference`` names, instantiating it if it is a class."""
-    found = attribute_of(reference, "handlers.plugins")
-    if not isinstance(found, type):
-        return found
+    plugin = attribute_of(reference, "handlers.plugins")
+    if not isinstance(plugin, type):
+        return plugin
     try:
-        return found()
+        return plugin()
     except APPLICATION_EXCEPTIONS as error:
         log.failure("creating {reference} failed", reference=reference)
         raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
@@ -99,7 +103,9 @@ def _load_plugin(reference: str) -> Any:
 def _check_message_names(plugin: str, patterns: object) -> None:
     if patterns is None:
         return
-    if not isinstance(patterns, list | tuple | set | frozenset) or not all(isinstance(each, str) for each in patterns):
+    if not isinstance(patterns, list | tuple | set | frozenset) or not all(
+        isinstance(pattern, str) for pattern in patterns
+    ):
         raise ConfigError(f"the plugin {plugin}: message_names must be a list such as ['chat.**'], not {patterns!r}")
     for pattern in patterns:
         try:
@@ -108,19 +114,21 @@ def _check_message_names(plugin: str, patterns: object) -> None:
             raise ConfigError(f"the plugin {plugin}: message_names has the pattern {pattern!r}: {error}") from error
 
 
-def _check(plugin: Any) -> None:
+def _check_plugin(plugin: Any) -> None:
     label = f"the plugin {type(plugin).__name__}"
     name = getattr(plugin, "name", None)
     if not isinstance(name, str) or not name.isprintable() or "." in name or not 0 < len(name) <= NAME_CHARACTERS_MAX:
         raise ConfigError(f"{label} needs a name: 1-{NAME_CHARACTERS_MAX} characters without '.'")
+
     tick_s = getattr(plugin, "tick_s", TICK_S_MIN)
     if not isinstance(tick_s, int | float) or not TICK_S_MIN <= tick_s <= TICK_S_MAX:
         raise ConfigError(
             f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, not {tick_s!r}"
         )
+
     _check_message_names(name, getattr(plugin, "message_names", None))
     for attribute in dir(plugin):
         if attribute.startswith(HOOK_PREFIXES) and attribute not in HOOKS:
-            close = difflib.get_close_matches(attribute, HOOKS, 1)
-            hint = f", did you mean {close[0]!r}?" if close else ""
+            similar_names = difflib.get_close_matches(attribute, HOOKS, 1)
+            hint = f", did you mean {similar_names[0]!r}?" if similar_names else ""
             raise ConfigError(f"the plugin {name}: relay has no hook {attribute!r}{hint}")

@@ -25,22 +25,23 @@ class RoomService(NodeService):
     """Runs the room manager. At shutdown, rooms migrate to other nodes before the clients are disconnected."""
 
     def __init__(self, node: NodeServices) -> None:
-        core, gate = node[CoreService], node[AdmissionService].gate
-        classes = RoomTypes(attribute_of(each, "rooms.classes") for each in node.config.rooms.classes)
-        self._standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
+        core = node[CoreService]
+        gate = node[AdmissionService].gate
+        classes = RoomTypes(attribute_of(reference, "rooms.classes") for reference in node.config.rooms.classes)
+        self._is_standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
         self._rooms = RoomManager(
             core.hub,
             core.access,
             core.router.channels,
             classes,
-            lambda: node.draining or (gate.draining.on and not self._standalone),
+            lambda: node.draining or (gate.draining.on and not self._is_standalone),
             os.urandom,
         )
         self.collectors = (RoomCollector(self._rooms.host, classes),)
         core.provide(self._rooms.procedures)
 
-    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        return attrs.evolve(found, rooms=self._rooms)
+    def collaborators(self, collected: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(collected, rooms=self._rooms)
 
     def startService(self) -> None:
         """Start the room manager's timers."""
@@ -60,7 +61,7 @@ class RoomService(NodeService):
         self._rooms.stop()
 
     async def _drain(self) -> None:
-        if not self._standalone:
+        if not self._is_standalone:
             await self._rooms.move()
         self._rooms.host.end()
 
@@ -75,13 +76,15 @@ class RoomCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         rooms = GaugeMetricFamily("relay_rooms", "Rooms on this node.", labels=["pattern"])
         members = GaugeMetricFamily("relay_room_members", "Players and spectators in rooms.", labels=["pattern"])
-        counted: Counter[str] = Counter()
+
+        room_counts: Counter[str] = Counter()
         member_counts: Counter[str] = Counter()
-        for stage in self._host.runners.values():
-            counted[stage.kind.pattern] += 1
-            member_counts[stage.kind.pattern] += len(stage.occupants)
+        for runner in self._host.runners.values():
+            room_counts[runner.kind.pattern] += 1
+            member_counts[runner.kind.pattern] += len(runner.occupants)
+
         for pattern in self._classes.by_pattern:
-            rooms.add_metric([pattern], counted[pattern])
+            rooms.add_metric([pattern], room_counts[pattern])
             members.add_metric([pattern], member_counts[pattern])
         yield from (rooms, members)
         yield CounterMetricFamily("relay_rooms_moved", "Rooms migrated to another node.", value=self._host.moved)

@@ -55,12 +55,12 @@ class NodeService(Service):
     def __init__(self, node: NodeServices) -> None:
         """Create the service. ``node`` provides the configuration, the reactor and the earlier services."""
 
-    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        """Return a copy of ``found`` that includes any objects that this service provides to the core's ``Hub``.
+    def collaborators(self, collected: HubCollaborators, /) -> HubCollaborators:
+        """Return a copy of ``collected`` that includes any objects that this service provides to the core's ``Hub``.
 
-        ``found`` holds the hub's dependencies that have been collected so far. By default, it is returned unchanged.
+        ``collected`` holds the hub's dependencies that have been collected so far. By default, it is returned unchanged.
         """
-        return found
+        return collected
 
     def startService(self) -> None:
         """Start the service."""
@@ -92,9 +92,9 @@ class NodeService(Service):
         """Finish outstanding work before shutdown. If this returns a Deferred, shutdown waits until it fires."""
 
 
-def _default_name(kind: type[NodeService]) -> str:
+def _default_name(service_class: type[NodeService]) -> str:
     """Derive a service's name from its class: ``RedisStorageService`` is called ``redis-storage``."""
-    return re.sub(r"(?<=.)(?=[A-Z])", "-", kind.__name__.removesuffix("Service")).lower()
+    return re.sub(r"(?<=.)(?=[A-Z])", "-", service_class.__name__.removesuffix("Service")).lower()
 
 
 class NodeServices(MultiService):
@@ -112,7 +112,7 @@ class NodeServices(MultiService):
         self,
         config: Config,
         reactor: Any,
-        kinds: Iterable[type[NodeService]],
+        service_classes: Iterable[type[NodeService]],
         file: ConfigFile | None = None,
         worker: WorkerIdentity | None = None,
         levels: LogLevelFilter | None = None,
@@ -130,52 +130,55 @@ class NodeServices(MultiService):
         self.owns_data = worker is None or not worker.number
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.draining = False
+
         self._by_class: dict[type[NodeService], NodeService] = {}
-        for kind in kinds:
-            service = self._by_class[kind] = kind(self)
-            service.name = service.name or _default_name(kind)
+        for service_class in service_classes:
+            service = self._by_class[service_class] = service_class(self)
+            service.name = service.name or _default_name(service_class)
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
-    def __getitem__(self, kind: type[ServiceT]) -> ServiceT:
-        """Return the service of class ``kind``. Raise ``KeyError`` if it is absent or has not been created yet."""
-        service = self._by_class[kind]
-        assert isinstance(service, kind)
+    def __getitem__(self, service_class: type[ServiceT]) -> ServiceT:
+        """Return the service of class ``service_class``. Raise ``KeyError`` if it is absent or has not been created yet."""
+        service = self._by_class[service_class]
+        assert isinstance(service, service_class)
         return service
 
-    def has_service(self, kind: type[NodeService]) -> bool:
-        """Return whether a service of class ``kind`` has been created."""
-        return kind in self._by_class
+    def has_service(self, service_class: type[NodeService]) -> bool:
+        """Return whether a service of class ``service_class`` has been created."""
+        return service_class in self._by_class
 
     def collaborators(self) -> HubCollaborators:
         """Ask every service for the objects that it provides to the core's ``Hub``, and return them together."""
-        found = HubCollaborators()
-        for each in self._by_class.values():
-            found = each.collaborators(found)
-        return found
+        collected = HubCollaborators()
+        for service in self._by_class.values():
+            collected = service.collaborators(collected)
+        return collected
 
     def collectors(self) -> list[Collector]:
         """Return the metrics collectors of the services created so far."""
-        return [collector for each in self._by_class.values() for collector in each.collectors]
+        return [collector for service in self._by_class.values() for collector in service.collectors]
 
     def problems(self) -> list[Problem]:
         """Return the current problems of this process's running services."""
-        return [problem for each in self._by_class.values() if each.running for problem in each.problems()]
+        return [problem for service in self._by_class.values() if service.running for problem in service.problems()]
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the history stores of this process's running services."""
-        return [catalog for each in self._by_class.values() if each.running for catalog in each.history_catalogs()]
+        return [
+            catalog for service in self._by_class.values() if service.running for catalog in service.history_catalogs()
+        ]
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""
-        done: list[NodeService] = []
+        reconfigured: list[NodeService] = []
         try:
-            for each in self._by_class.values():
-                each.reconfigure(config)
-                done.append(each)
+            for service in self._by_class.values():
+                service.reconfigure(config)
+                reconfigured.append(service)
         except ConfigError:
-            for each in reversed(done):
+            for service in reversed(reconfigured):
                 try:
-                    each.reconfigure(self.config)
+                    service.reconfigure(self.config)
                 except ConfigError as error:  # a file that the old configuration refers to has changed
                     log.error("returning to the old configuration failed: {error}", error=str(error))
             raise
@@ -188,13 +191,13 @@ class NodeServices(MultiService):
         """
         self.config = config
         services = list(self._by_class.values())
-        for each in services[services.index(source) + 1 :]:
-            each.reconfigure(config)
+        for service in services[services.index(source) + 1 :]:
+            service.reconfigure(config)
 
     def tick(self, now_s: float) -> None:
         """Run every service's periodic work."""
-        for each in self._by_class.values():
-            each.tick(now_s)
+        for service in self._by_class.values():
+            service.tick(now_s)
 
     def drain(self) -> Deferred[None]:
         """Drain the services in reverse order, and return a Deferred that fires when all have finished."""
@@ -208,10 +211,10 @@ class NodeServices(MultiService):
 
     async def _call_in_reverse(self, method: str) -> None:
         """Call ``method`` on each service in reverse order, waiting for each. Log failures and continue."""
-        for each in reversed(self._by_class.values()):
+        for service in reversed(self._by_class.values()):
             try:
-                waiting = getattr(each, method)()
+                waiting = getattr(service, method)()
                 if waiting is not None:
                     await waiting
             except APPLICATION_EXCEPTIONS:
-                log.failure("{method} of {name} failed", method=method, name=type(each).__name__)
+                log.failure("{method} of {name} failed", method=method, name=type(service).__name__)

@@ -31,18 +31,20 @@ def check_cluster(config: Config) -> Iterator[str]:
     cluster = config.cluster
     if cluster is None:
         return
+
     listen = cluster.listen or ANY_PORT
     try:
-        local = endpoint(listen).local
+        is_local = endpoint(listen).local
     except ConfigError as error:
         yield f"cluster.listen: {error}"
-        local = True
+        is_local = True
     else:
         if listen == EXTERNAL:
             yield "cluster.listen: only a listener can be external; write an endpoint such as tcp:7400"
         elif (cluster.is_member or cluster.find) and endpoint(listen).kind not in ("tcp", "tcp6"):
             yield f"cluster.listen: with cluster.find expected a TCP endpoint such as tcp:7400, got {listen}"
-    if not local and not cluster.secret and not cluster.token:
+
+    if not is_local and not cluster.secret and not cluster.token:
         yield (
             f"cluster.secret: other machines can reach {listen}, so the nodes need a shared secret; "
             "listen on 127.0.0.1 if all of them are on this machine"
@@ -52,11 +54,15 @@ def check_cluster(config: Config) -> Iterator[str]:
             f"cluster.secret: expected at least {SECRET_BYTES_MIN} bytes of random data; "
             "a weak secret can be guessed from a captured handshake"
         )
-    yield from _member(cluster) if cluster.is_member else _peers(cluster)
-    yield from _find("cluster", cluster, config)
+
+    if cluster.is_member:
+        yield from _check_joining_member(cluster)
+    else:
+        yield from _check_peers(cluster)
+    yield from _check_discovery("cluster", cluster, config)
 
 
-def _peers(cluster: Cluster) -> Iterator[str]:
+def _check_peers(cluster: Cluster) -> Iterator[str]:
     nodes = [peer.node for peer in cluster.peers]
     if not cluster.node:
         yield "cluster.node: missing: set it to this node's number in cluster.peers"
@@ -68,6 +74,7 @@ def _peers(cluster: Cluster) -> Iterator[str]:
         yield "cluster.token: only for non-voting members; a node with cluster.peers needs cluster.secret"
     if not any(peer.voter for peer in cluster.peers):
         yield "cluster.peers: at least one voter is needed"
+
     for index, peer in enumerate(cluster.peers):
         first = nodes.index(peer.node)
         if first != index:
@@ -80,7 +87,7 @@ def _peers(cluster: Cluster) -> Iterator[str]:
             yield f"cluster.peers[{index}].address: expected a client endpoint such as tcp:10.0.0.2:7400: {error}"
 
 
-def _member(cluster: Cluster) -> Iterator[str]:
+def _check_joining_member(cluster: Cluster) -> Iterator[str]:
     if cluster.node or not cluster.find:
         yield (
             "cluster.peers: missing: name all nodes there; or, for a member that joins a running cluster, set "
@@ -104,6 +111,7 @@ def check_mesh(config: Config) -> Iterator[str]:
     mesh = config.mesh
     if mesh is None:
         return
+
     if config.cluster is not None:
         yield "mesh: this node is a member of a cluster (section cluster); remove one of the two sections"
     if isinstance(mesh.secret, str) and len(mesh.secret.encode()) < SECRET_BYTES_MIN:
@@ -111,18 +119,19 @@ def check_mesh(config: Config) -> Iterator[str]:
             f"mesh.secret: expected at least {SECRET_BYTES_MIN} bytes of random data, the same on all nodes; "
             "generate one with `openssl rand -hex 32`"
         )
+
     if mesh.listen:
         try:
             if endpoint(mesh.listen).kind not in ("tcp", "tcp6"):
                 yield f"mesh.listen: expected a TCP endpoint such as tcp:7400, got {mesh.listen}"
         except ConfigError as error:
             yield f"mesh.listen: {error}"
-    yield from _find("mesh", mesh, config)
+    yield from _check_discovery("mesh", mesh, config)
 
 
-def _find(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
+def _check_discovery(key: str, section: Mesh | Cluster, config: Config) -> Iterator[str]:
     checks: list[tuple[str, str, Callable[[str], object]]] = [("group", section.group, multicast_group)]
-    checks += [("find", each, host_and_port) for each in section.find if each not in (MULTICAST, REGISTRY)]
+    checks += [("find", address, host_and_port) for address in section.find if address not in (MULTICAST, REGISTRY)]
     if REGISTRY in section.find and config.registry is None:
         yield f"{key}.find: `registry` needs the section registry"
     elif REGISTRY in section.find and not re.match(SERVICE_PATTERN, section.name):
@@ -139,6 +148,7 @@ def check_registry(config: Config) -> Iterator[str]:
     registry = config.registry
     if registry is None:
         return
+
     for index, server in enumerate(registry.servers):
         if registry.kind == "zookeeper":
             try:
@@ -147,6 +157,7 @@ def check_registry(config: Config) -> Iterator[str]:
                 yield f"registry.servers[{index}]: {error}"
         elif not _URL.fullmatch(server):
             yield f"registry.servers[{index}]: expected a URL such as http://10.0.0.5:2379, without a password"
+
     if registry.kind == "zookeeper" and find_spec("kazoo") is None:
         yield f"registry: kazoo is not installed; {install_hint('zookeeper')}"
     if registry.username and not registry.password:
@@ -155,14 +166,15 @@ def check_registry(config: Config) -> Iterator[str]:
         yield "registry.token: expected printable ASCII without spaces"
     if not re.fullmatch(r"[A-Za-z0-9._:-]*", registry.host):
         yield "registry.host: expected an address or a name, without a port"
+
     if registry.config_key and registry.kind not in ("etcd", "consul", "nacos"):
         yield "registry.config_key: only etcd, Consul and Nacos hold a node's configuration"
     elif registry.config_key and not registry.config_key.lower().endswith((".yaml", ".yml", ".json", ".toml", ".xml")):
         yield "registry.config_key: expected a name that ends in .yaml, .json, .toml or .xml"
-    yield from _services(registry)
+    yield from _check_external_services(registry)
 
 
-def _services(registry: Registry) -> Iterator[str]:
+def _check_external_services(registry: Registry) -> Iterator[str]:
     for index, service in enumerate(registry.services):
         key = f"registry.services[{index}]"
         if service.protocol == "grpc" and find_spec("h2") is None:

@@ -34,15 +34,15 @@ _PLUGIN: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
 
 def check(config: Config) -> None:
     """Raise ``ConfigError`` for the first problem in ``config``, if there is one."""
-    found = problems(config)
-    if found:
-        more = f" (and {len(found) - 1} more: relay config check lists them)" if len(found) > 1 else ""
-        raise ConfigError(found[0] + more)
+    messages = problems(config)
+    if messages:
+        more = f" (and {len(messages) - 1} more: relay config check lists them)" if len(messages) > 1 else ""
+        raise ConfigError(messages[0] + more)
 
 
 def problems(config: Config) -> list[str]:
     """Return a message for each problem in ``config``, starting with the listeners. An empty list means it is valid."""
-    result: list[str] = []
+    messages: list[str] = []
     checks = (
         check_listeners,
         check_anonymous,
@@ -58,42 +58,42 @@ def problems(config: Config) -> list[str]:
         check_registry,
         check_tracing,
         check_limits,
-        _workers,
-        _proxy,
+        _check_workers,
+        _check_proxy,
         _check_miscellaneous,
         check_turn,
-        _tunnels,
-        _brokers,
+        _check_tunnels,
+        _check_brokers,
         _check_integrations,
-        _standby_listeners,
+        _check_standby_listeners,
         check_log_export,
     )
-    for each in checks:
-        result += each(config)
-    return result
+    for run_check in checks:
+        messages += run_check(config)
+    return messages
 
 
-def _brokers(config: Config) -> Iterator[str]:
+def _check_brokers(config: Config) -> Iterator[str]:
     if config.bridges or config.bus is not None:
         from relay.node.checks import brokers  # only needed with brokers
 
         yield from brokers.problems(config)
 
 
-def _workers(config: Config) -> Iterator[str]:
+def _check_workers(config: Config) -> Iterator[str]:
     if config.workers != 1:
-        from relay.node.workers import identity as place
+        from relay.node.workers import identity
 
-        yield from place.problems(config)
+        yield from identity.problems(config)
         if config.files is not None:
             yield "files: the file store needs a single process; use workers: 1, or a separate node for files"
 
 
-def _proxy(config: Config) -> Iterator[str]:
+def _check_proxy(config: Config) -> Iterator[str]:
     if config.proxy != Proxy():
         from relay.nat.proxy import validation
 
-        yield from (f"proxy.{each}" for each in validation.of_section(config.proxy))
+        yield from (f"proxy.{problem}" for problem in validation.of_section(config.proxy))
 
 
 def _check_integrations(config: Config) -> Iterator[str]:
@@ -101,18 +101,18 @@ def _check_integrations(config: Config) -> Iterator[str]:
         yield from integration.check(config)
 
 
-def _standby_listeners(config: Config) -> Iterator[str]:
+def _check_standby_listeners(config: Config) -> Iterator[str]:
     """Check that no standby listener has the name of a different listener.
 
     A standby listener that has been started also appears in ``listeners``, which is not a conflict.
     """
-    known = {each.label: each for each in config.listeners}
+    by_label = {listener.label: listener for listener in config.listeners}
     for index, listener in enumerate(config.standby_listeners):
-        if known.setdefault(listener.label, listener) != listener:
+        if by_label.setdefault(listener.label, listener) != listener:
             yield f"standby_listeners[{index}].name: {listener.label!r} is the name of another listener too"
 
 
-def _tunnels(config: Config) -> Iterator[str]:
+def _check_tunnels(config: Config) -> Iterator[str]:
     if config.tunnels is not None:
         from relay.node.nat.tunnels import check
 
@@ -121,9 +121,9 @@ def _tunnels(config: Config) -> Iterator[str]:
 
 def _check_miscellaneous(config: Config) -> Iterator[str]:
     if config.reactor not in ("auto", "uv"):
-        known = {"auto", "uv", *(each.shortName for each in getReactorTypes())}
-        if config.reactor not in known:
-            yield f"reactor: there is no reactor {config.reactor!r}{nearest(config.reactor, known)}"
+        reactor_names = {"auto", "uv", *(installer.shortName for installer in getReactorTypes())}
+        if config.reactor not in reactor_names:
+            yield f"reactor: there is no reactor {config.reactor!r}{nearest(config.reactor, reactor_names)}"
     for index, plugin in enumerate(config.handlers.plugins):
         if not _PLUGIN.fullmatch(plugin):
             yield f"handlers.plugins[{index}]: expected module:attribute, got {plugin!r}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Http, Listener, Proxies, WebSocket
@@ -15,64 +15,59 @@ from relay.config.grpc import Grpc
 from relay.config.listener import EXTERNAL
 from relay.config.quic import Quic
 from relay.config.udp import Udp
-from relay.dialects.registry import (
-    ADMIN,
-    GRPC,
-    MQTT,
-    PROXY,
-    RELAY,
-    conflicts,
-    on_streams,
-    on_websocket,
-)
+from relay.dialects.registry import ADMIN, GRPC, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError
-from relay.node.checks.common import errors_from
+from relay.node.checks.common import errors_from, has_duplicates
 from relay.node.endpoints import endpoint
 from relay.protocols.tls import context_of
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
-OWN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
+BUILTIN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
 """The paths that the HTTP server itself uses. They cannot be used as the WebSocket path."""
-BindAddress = tuple[str, str, str]
-"""An address as a tuple: its kind (such as ``tcp``), port and interface."""
+
+
+class BindAddress(NamedTuple):
+    """What a listener binds. ``kind`` is the endpoint type, and an empty ``interface`` stands for all of them."""
+
+    kind: str
+    port: str
+    interface: str
 
 
 def check_listeners(config: Config) -> Iterator[str]:
     """Check each listener's settings, and that no two listeners have the same name or address."""
-    labels: dict[str, int] = {}
-    bound: dict[BindAddress, int] = {}
+    index_by_label: dict[str, int] = {}
+    index_by_address: dict[BindAddress, int] = {}
     if not config.listeners:
         yield "listeners: at least one listener is needed"
+
     for index, listener in enumerate(config.listeners):
         path = f"listeners[{index}]"
         label = listener.label
-        first = labels.setdefault(label, index)
-        if first != index:
-            yield f"{path}.name: {label!r} is the name of listeners[{first}] too"
+        first_index = index_by_label.setdefault(label, index)
+        if first_index != index:
+            yield f"{path}.name: {label!r} is the name of listeners[{first_index}] too"
+
         try:
-            found = endpoint(listener.address)
+            address = endpoint(listener.address)
         except ConfigError as error:
             yield f"{path}.address: {error}"
             continue
-        if found.kind in ("tcp", "tcp6", "udp") and found.options["port"] != "0":
-            bind_address = (found.kind, found.options["port"], found.interface)
-            first = bound.setdefault(bind_address, index)
-            if first != index and found.kind == "udp":
-                yield from _check_shared_udp(config, index, first)
-            elif first != index:
-                yield f"{path}.address: {listener.address} is the address of listeners[{first}] too"
+        if address.kind in ("tcp", "tcp6", "udp") and address.options["port"] != "0":
+            bind_address = BindAddress(address.kind, address.options["port"], address.interface)
+            first_index = index_by_address.setdefault(bind_address, index)
+            if first_index != index and address.kind == "udp":
+                yield from _check_shared_udp(config, index, first_index)
+            elif first_index != index:
+                yield f"{path}.address: {listener.address} is the address of listeners[{first_index}] too"
             elif not listener.reuse_port:
-                yield from _check_port_overlap(path, listener.address, bind_address, bound)
-        if listener.reuse_port and found.kind not in ("tcp", "tcp6", "udp"):
-            yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
-        if found.kind == EXTERNAL:
-            if listener.transport == "stun":
-                yield f"{path}.address: transport stun cannot be external; give it an address"
-        elif listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
-            expected = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
-            yield f"{path}.address: transport {listener.transport} needs {expected}, the address is {listener.address}"
+                yield from _check_port_overlap(path, listener.address, bind_address, index_by_address)
+
+        yield from _check_address_kind(listener, path, address.kind)
         yield from _check_protocols(listener, path)
+        yield from _check_http(listener, path)
+        yield from _check_access(listener, path)
         for integration in BUILTIN_INTEGRATIONS:
             yield from integration.check_listener(listener, path)
         yield from _check_datagram_transport(listener, path)
@@ -89,8 +84,22 @@ def check_turn(config: Config) -> Iterator[str]:
     """Check ``direct.turn``, which needs a STUN listener."""
     if config.direct.turn is not None:
         yield from turn_problems(config.direct.turn)
-        if all(each.transport != "stun" for each in config.listeners):
+        if all(listener.transport != "stun" for listener in config.listeners):
             yield "direct.turn: has no effect without a listener with transport: stun"
+
+
+def _check_address_kind(listener: Listener, path: str, kind: str) -> Iterator[str]:
+    """Check that the type of the listener's address suits its transport and options."""
+    if listener.reuse_port and kind not in ("tcp", "tcp6", "udp"):
+        yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
+
+    needs_udp = listener.transport != "stream"
+    if listener.transport == "stun":
+        if kind == EXTERNAL:
+            yield f"{path}.address: transport stun cannot be external; give it an address"
+    elif kind != EXTERNAL and needs_udp != (kind == "udp"):
+        expected = "udp:HOST:PORT" if needs_udp else "one for streams, such as tcp:8000"
+        yield f"{path}.address: transport {listener.transport} needs {expected}, the address is {listener.address}"
 
 
 def _is_dual_stack() -> bool:
@@ -102,77 +111,75 @@ def _is_dual_stack() -> bool:
 
 
 def _check_port_overlap(
-    path: str, address: str, bind_address: BindAddress, bound: dict[BindAddress, int]
+    path: str, address: str, bind_address: BindAddress, index_by_address: dict[BindAddress, int]
 ) -> Iterator[str]:
     """Report listeners that conflict because they have the same port and one of them binds all interfaces.
 
     A ``tcp6`` listener on all interfaces also binds the IPv4 addresses.
     """
     kind, port, interface = bind_address
-    for (other, other_port, other_interface), index in bound.items():
-        if other_port != port or "udp" in (kind, other) or (other, other_interface) == (kind, interface):
+    for (other_kind, other_port, other_interface), index in index_by_address.items():
+        if other_port != port or "udp" in (kind, other_kind) or (other_kind, other_interface) == (kind, interface):
             continue
-        if kind != other and not _is_dual_stack():
+        if kind != other_kind and not _is_dual_stack():
             continue
-        if (other == "tcp6" and not other_interface) or (kind == "tcp6" and not interface):
+        if (other_kind == "tcp6" and not other_interface) or (kind == "tcp6" and not interface):
             yield (
                 f"{path}.address: {address} and listeners[{index}] conflict: tcp6:{port} also accepts IPv4 "
                 "connections. Keep that listener, with the protocols of both"
             )
-        elif kind == other and not (other_interface and interface):
+        elif kind == other_kind and not (other_interface and interface):
             yield f"{path}.address: {address} and listeners[{index}] conflict: one of them binds all interfaces"
 
 
-def _check_shared_udp(config: Config, index: int, first: int) -> Iterator[str]:
+def _check_shared_udp(config: Config, index: int, first_index: int) -> Iterator[str]:
     """Check listeners that share a UDP address.
 
     Sharing is allowed only if they use different transports and the node runs as a single process.
     """
-    listener, before = config.listeners[index], config.listeners[:index]
-    same = [each for each in before if each.address == listener.address]
-    conflict = f"listeners[{index}].address: {listener.address} is the address of listeners[{first}] too"
-    if not same or any(each.transport == listener.transport for each in same):
+    listener = config.listeners[index]
+    earlier = config.listeners[:index]
+    same_address = [other for other in earlier if other.address == listener.address]
+    conflict = f"listeners[{index}].address: {listener.address} is the address of listeners[{first_index}] too"
+    if not same_address or any(other.transport == listener.transport for other in same_address):
         yield conflict
     elif config.workers != 1:
         yield f"{conflict}; transports can share a port only with workers: 1"
-    elif any(each.label == listener.label for each in same):
+    elif any(other.label == listener.label for other in same_address):
         yield f"{conflict}; give each of them a name"
 
 
 def _is_builtin_path(path: str) -> bool:
-    return path in OWN_PATHS or path.startswith("/api/")
+    return path in BUILTIN_PATHS or path.startswith("/api/")
 
 
 def _check_protocols(listener: Listener, path: str) -> Iterator[str]:
-    """Check a listener's protocols and their settings, and its lists of networks."""
-    if len(set(listener.protocols)) != len(listener.protocols):
+    """Check that a listener's protocols can be combined, and that their sections have an effect."""
+    if has_duplicates(listener.protocols):
         yield f"{path}.protocols: a protocol is given twice"
     if "websocket" not in listener.protocols:
-        on_stream = {row.protocol for row in on_streams(listener.protocols)}
-        for name in sorted({row.protocol for row in on_websocket(listener.protocols)} - on_stream - {RELAY}):
+        stream_protocols = {spec.protocol for spec in on_streams(listener.protocols)}
+        websocket_protocols = {spec.protocol for spec in on_websocket(listener.protocols)}
+        for name in sorted(websocket_protocols - stream_protocols - {RELAY}):
             yield f"{path}.protocols: {name} needs WebSocket: add websocket"
     for first, other in conflicts(listener.protocols):
         yield (f"{path}.protocols: relay cannot distinguish {first} from {other}; use a separate listener for each")
+
     if listener.websocket != WebSocket() and "websocket" not in listener.protocols:
         yield f"{path}.websocket: has no effect without websocket in {path}.protocols"
     if GRPC in listener.protocols and not GRPC_INSTALLED:
         yield f"{path}.protocols: grpc needs h2 and protobuf; {install_hint('grpc')}"
     if listener.grpc != Grpc() and GRPC not in listener.protocols:
         yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
+
+
+def _check_http(listener: Listener, path: str) -> Iterator[str]:
     if listener.http != Http() and not {"http", ADMIN, PROXY} & set(listener.protocols):
         yield f"{path}.http: has no effect without http in {path}.protocols"
     if listener.http.files and not Path(listener.http.files).is_dir():
         yield f"{path}.http.files: there is no directory {listener.http.files}"
     if {"http", "websocket"} <= set(listener.protocols) and _is_builtin_path(listener.websocket.path):
         yield f"{path}.websocket.path: {listener.websocket.path} is used by http; choose another path, such as /ws"
-    if listener.secure is not None and listener.tls is not None:
-        yield f"{path}.secure: the listener has tls already; use one of the two"
-    if listener.secure is not None and "relay" not in listener.protocols:
-        yield f"{path}.secure: needs relay's stream protocol, which is not in {path}.protocols"
-    try:
-        check_name(listener.realm)
-    except BadName as error:
-        yield f"{path}.realm: {error}"
     if listener.proxies != Proxies() and not {"http", "websocket", ADMIN, GRPC, PROXY} & set(listener.protocols):
         yield f"{path}.proxies: has no effect without http, websocket or grpc in {path}.protocols; see proxy_protocol"
     if listener.http.demo and not listener.http.page:
@@ -181,14 +188,28 @@ def _check_protocols(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.http.metrics_networks: has no effect with metrics: {listener.http.metrics}; use metrics: local"
     if listener.http.files and ADMIN in listener.protocols:
         yield f"{path}.http.files: an admin listener serves no files; use a listener with http"
-    networks = {
+
+
+def _check_access(listener: Listener, path: str) -> Iterator[str]:
+    """Check a listener's secure channel, its realm and its lists of networks."""
+    if listener.secure is not None and listener.tls is not None:
+        yield f"{path}.secure: the listener has tls already; use one of the two"
+    if listener.secure is not None and "relay" not in listener.protocols:
+        yield f"{path}.secure: needs relay's stream protocol, which is not in {path}.protocols"
+
+    try:
+        check_name(listener.realm)
+    except BadName as error:
+        yield f"{path}.realm: {error}"
+
+    networks_by_setting = {
         "allow": listener.allow,
         "deny": listener.deny,
         "proxies.trusted": listener.proxies.trusted,
         "http.metrics_networks": listener.http.metrics_networks,
     }
-    for name, found in networks.items():
-        for index, network in enumerate(found):
+    for name, networks in networks_by_setting.items():
+        for index, network in enumerate(networks):
             try:
                 ipaddress.ip_network(network, strict=False)
             except ValueError:
@@ -206,25 +227,28 @@ def _check_datagram_transport(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.quic: has no effect without {path}.transport: quic"
     if transport == "stream" or (transport == "stun" and not listener.address.startswith("udp:")):
         return
+
+    supported = {RELAY}
     if transport == "kcp":
-        yield from _kcp(listener, path)
-    supported = {row.protocol for row in on_streams(listener.protocols)} if transport == "kcp" else {RELAY}
-    if transport == "quic":
+        yield from _check_kcp(listener, path)
+        supported = {spec.protocol for spec in on_streams(listener.protocols)}
+    elif transport == "quic":
         supported.add(MQTT)
     for integration in BUILTIN_INTEGRATIONS:
         supported.update(integration.datagram_protocols(listener))
     for name in listener.protocols:
         if name not in supported:
             yield f"{path}.protocols: {transport} does not carry {name}"
+
     if transport == "quic":
-        yield from _quic(listener, path)
+        yield from _check_quic(listener, path)
     elif listener.tls is not None:
         yield f"{path}.tls: works for streams only; {transport} has encryption of its own"
     if listener.proxy_protocol:
         yield f"{path}.proxy_protocol: works for streams only"
 
 
-def _kcp(listener: Listener, path: str) -> Iterator[str]:
+def _check_kcp(listener: Listener, path: str) -> Iterator[str]:
     from relay.protocols.kcp.endpoint import cipher_for, options_of
 
     if listener.secure is not None:
@@ -236,7 +260,7 @@ def _kcp(listener: Listener, path: str) -> Iterator[str]:
         yield from errors_from(f"{path}.kcp", cipher_for, listener.kcp)
 
 
-def _quic(listener: Listener, path: str) -> Iterator[str]:
+def _check_quic(listener: Listener, path: str) -> Iterator[str]:
     from relay.protocols.quic.endpoint import check_package
 
     yield from errors_from(f"{path}.transport", check_package)

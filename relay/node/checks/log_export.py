@@ -11,11 +11,13 @@ from relay.node.checks.common import HTTP_URL, bad_url, errors_from
 
 def check_log_export(config: Config) -> Iterator[str]:
     """Check the addresses of the log's destinations, and the collector's headers."""
-    syslog, otlp = config.log.syslog, config.log.otlp
+    syslog = config.log.syslog
+    otlp = config.log.otlp
     if syslog is not None:
         from relay.bridges.logs.syslog import parse_address  # only needed with syslog
 
         yield from errors_from("", parse_address, syslog.address)
+
     if otlp is not None:
         if not HTTP_URL.fullmatch(otlp.url):
             yield f"log.otlp.url: {bad_url(otlp.url)}"

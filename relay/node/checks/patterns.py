@@ -14,6 +14,8 @@ from relay.config.loader.schema import Path, dotted
 PATTERN_SETTINGS: Final = ("pattern", "names", "delta", "procedures")
 """The settings that hold patterns, in addition to those of ``Permit``."""
 _WILDCARDS: Final = {">": "**", "#": "**", "+": "*"}
+_FOREIGN_WILDCARD: Final = re.compile(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]")
+_TRAILING_GLOB: Final = re.compile(r"[^.*/]\*+$")
 
 
 def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) -> Iterator[str]:
@@ -26,9 +28,12 @@ def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) 
             holds_patterns = isinstance(value, Permit) or name in PATTERN_SETTINGS
             yield from foreign_wildcards(getattr(value, name), (*path, name), holds_patterns)
     elif isinstance(value, tuple):
-        for index, each in enumerate(value):
-            yield from foreign_wildcards(each, (*path, index), is_pattern)
-    elif is_pattern and isinstance(value, str) and (suggestion := _translate_pattern(value)):
+        for index, item in enumerate(value):
+            yield from foreign_wildcards(item, (*path, index), is_pattern)
+    elif is_pattern and isinstance(value, str):
+        suggestion = _translate_pattern(value)
+        if not suggestion:
+            return
         yield (
             f"{dotted(path)}: `{value}` is taken literally, because the only wildcards are `*` and `**` as whole "
             f"segments between dots; did you mean `{suggestion}`?"
@@ -37,10 +42,17 @@ def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) 
 
 def _translate_pattern(pattern: str) -> str:
     """Translate a NATS, AMQP, MQTT or shell pattern to relay's syntax. Return "" if it has no such wildcards."""
-    if not any(re.search(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]", each) for each in pattern.split(".")):
+    if not any(_FOREIGN_WILDCARD.search(segment) for segment in pattern.split(".")):
         return ""
-    segments = [_WILDCARDS.get(each, each) for each in re.split("[.:/]", pattern)]
-    if re.search(r"[^.*/]\*+$", pattern):  # a glob, which matches everything that follows
-        segments[-1:] = [*filter(None, [segments[-1].rstrip("*")]), "**"]
-    segments = ["*" if "*" in each and each != "**" else each for each in segments]
-    return ".".join([*(each.replace("**", "*") for each in segments[:-1]), segments[-1]])
+
+    segments = [_WILDCARDS.get(segment, segment) for segment in re.split("[.:/]", pattern)]
+    if _TRAILING_GLOB.search(pattern):  # it matches everything that follows
+        stem = segments.pop().rstrip("*")
+        if stem:
+            segments.append(stem)
+        segments.append("**")
+
+    translated = ["*" if "*" in segment else segment for segment in segments]
+    if segments[-1] == "**":  # allowed only at the end
+        translated[-1] = "**"
+    return ".".join(translated)

@@ -35,26 +35,28 @@ def with_port_overrides(config: Config, ports: Iterable[str]) -> Config:
         ConfigError: If a port is invalid or the listener does not exist.
     """
     listeners = list(config.listeners)
-    for each in ports:
-        name, _, text = each.rpartition("=")
-        if not text.isdecimal() or int(text) > PORT_MAX:
-            raise ConfigError(f"--port {each}: expected a port from 0 to {PORT_MAX}, or NAME=PORT")
+    for option in ports:
+        name, _, port = option.rpartition("=")
+        if not port.isdecimal() or int(port) > PORT_MAX:
+            raise ConfigError(f"--port {option}: expected a port from 0 to {PORT_MAX}, or NAME=PORT")
+
         index = _find_listener(config, name)
         if index is None:
             names = ", ".join(listener.label for listener in listeners if _port(listener))
-            raise ConfigError(f"--port {each}: no such listener has a port; choose from: {names or 'none'}")
-        address = _with_port(listeners[index].address, text)
+            raise ConfigError(f"--port {option}: no such listener has a port; choose from: {names or 'none'}")
+
+        address = _with_port(listeners[index].address, port)
         listeners[index] = msgspec.structs.replace(listeners[index], address=address)
     return msgspec.structs.replace(config, listeners=tuple(listeners))
 
 
 def _find_listener(config: Config, name: str) -> int | None:
     """Return the index of the listener called ``name``. If ``name`` is empty, prefer the first HTTP listener."""
-    with_port = [index for index, each in enumerate(config.listeners) if _port(each)]
+    with_port = [index for index, listener in enumerate(config.listeners) if _port(listener)]
     if name:
         return next((index for index in with_port if config.listeners[index].label == name), None)
-    pages = [index for index in with_port if "http" in config.listeners[index].protocols]
-    return next(iter(pages or with_port), None)
+    with_http = [index for index in with_port if "http" in config.listeners[index].protocols]
+    return next(iter(with_http or with_port), None)
 
 
 def _port(listener: Listener) -> str:
@@ -66,7 +68,10 @@ def _with_port(address: str, port: str) -> str:
     if words[0] == "udp":
         return ":".join([*words[:-1], port])
     port_index = next((index for index, word in enumerate(words) if word.startswith("port=")), None)
-    words[port_index or 1] = f"port={port}" if port_index else port
+    if port_index:
+        words[port_index] = f"port={port}"
+    else:
+        words[1] = port
     return ":".join(words)
 
 
@@ -78,39 +83,54 @@ def ports(config: Config) -> Iterator[str]:
 
     Ports that are already in use are reported first, together with free ports to use instead.
     """
-    page = _find_listener(config, "")
-    configured = {_port(each) for each in config.listeners}
-    in_use, free, others = [], [], []
+    default_index = _find_listener(config, "")
+    reserved_ports = {_port(listener) for listener in config.listeners}
+    in_use = []
+    suggested_options = []
+    other_errors = []
     for index, listener in enumerate(config.listeners):
         port = _port(listener)
-        error = _try(listener, int(port)) if port not in ("", "0") else None
+        if port in ("", "0"):
+            continue
+        error = _try_bind(listener, int(port))
         if error is None:
             continue
         if error.errno != errno.EADDRINUSE:
-            others.append(f"cannot listen on {listener.address}: {describe_bind_error(error)}")
+            other_errors.append(f"cannot listen on {listener.address}: {describe_bind_error(error)}")
             continue
+
         in_use.append(port)
-        for other in range(int(port) + 1, min(int(port) + TRIES_MAX, PORT_MAX)):
-            if str(other) not in configured and _try(listener, other) is None:
-                configured.add(str(other))
-                free.append(f"--port {other}" if index == page else f"--port {listener.label}={other}")
+        for candidate in range(int(port) + 1, min(int(port) + TRIES_MAX, PORT_MAX)):
+            if str(candidate) not in reserved_ports and _try_bind(listener, candidate) is None:
+                reserved_ports.add(str(candidate))
+                suggested_options.append(
+                    f"--port {candidate}" if index == default_index else f"--port {listener.label}={candidate}"
+                )
                 break
+
     if in_use:
-        subject = f"port {in_use[0]} is" if len(in_use) == 1 else f"ports {' and '.join(in_use)} are"
-        suggestion = f"to use free ones, add {' '.join(free)}" if free else "there is no free one nearby"
+        if len(in_use) == 1:
+            subject = f"port {in_use[0]} is"
+        else:
+            subject = f"ports {' and '.join(in_use)} are"
+        if suggested_options:
+            suggestion = f"to use free ones, add {' '.join(suggested_options)}"
+        else:
+            suggestion = "there is no free one nearby"
         yield f"{subject} in use by another program; {suggestion}"
-    yield from others
+    yield from other_errors
 
 
-def _try(listener: Listener, port: int) -> OSError | None:
+def _try_bind(listener: Listener, port: int) -> OSError | None:
     """Try to bind the listener to ``port``, and return the error if that fails."""
-    found = endpoint(listener.address)
-    interface = "127.0.0.1" if found.interface == "localhost" else found.interface
-    family = socket.AF_INET6 if found.kind == "tcp6" or ":" in interface else socket.AF_INET
-    datagrams = found.kind == "udp"
+    address = endpoint(listener.address)
+    interface = "127.0.0.1" if address.interface == "localhost" else address.interface
+    family = socket.AF_INET6 if address.kind == "tcp6" or ":" in interface else socket.AF_INET
+    is_udp = address.kind == "udp"
+
     try:
-        with socket.socket(family, socket.SOCK_DGRAM if datagrams else socket.SOCK_STREAM) as probe:
-            if not datagrams:
+        with socket.socket(family, socket.SOCK_DGRAM if is_udp else socket.SOCK_STREAM) as probe:
+            if not is_udp:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if listener.reuse_port:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

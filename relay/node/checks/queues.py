@@ -21,20 +21,21 @@ def check_queues(config: Config) -> Iterator[str]:
         for lower, upper in (("lease_s", "lease_s_max"), ("backoff_s_min", "backoff_s_max")):
             if getattr(queue, lower) > getattr(queue, upper):
                 yield f"{path}.{lower}: {getattr(queue, lower)} is more than {upper}, which is {getattr(queue, upper)}"
-    for setting, name, check_ in checks:
+
+    for setting, name, validate in checks:
         try:
-            check_(name)
+            validate(name)
         except BadName as error:
             yield f"{setting}: {error}"
 
 
 def check_schedules(config: Config) -> Iterator[str]:
     """Check each schedule's name, queue and cron expression."""
-    first: dict[str, int] = {}
+    index_by_name: dict[str, int] = {}
     for index, schedule in enumerate(config.schedules):
         path = f"schedules[{index}]"
-        if first.setdefault(schedule.name, index) != index:
-            yield f"{path}.name: {schedule.name!r} is the name of schedules[{first[schedule.name]}] too"
+        if index_by_name.setdefault(schedule.name, index) != index:
+            yield f"{path}.name: {schedule.name!r} is the name of schedules[{index_by_name[schedule.name]}] too"
         try:
             check_name(schedule.queue)
             refuse_own(schedule.queue)

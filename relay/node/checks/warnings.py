@@ -41,7 +41,7 @@ def advise(config: Config, path: str | None = None) -> None:
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
-    for text in _anonymous_disabled(config):
+    for text in _anonymous_disabled_warnings(config):
         yield text, True
     if _auth_settings(config):
         for text in anonymous_name_warnings(config, _auth_settings(config)[0]):
@@ -51,19 +51,20 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
             yield text, True
     for text in foreign_wildcards(config):
         yield text, True
+
     # If every client must authenticate, only ``/metrics`` is exposed.
-    anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)
-    for text in _proxies(config):
-        yield text, anonymous
+    has_anonymous_access = any(anonymous_on(config, listener).enabled for listener in config.listeners)
+    for text in _local_proxy_warnings(config):
+        yield text, has_anonymous_access
 
 
-def _anonymous_disabled(config: Config) -> Iterator[str]:
+def _anonymous_disabled_warnings(config: Config) -> Iterator[str]:
     """Warn if configuring another authentication method has implicitly turned off anonymous access.
 
     Without another method, anonymous access is on by default.
     """
     auth = config.auth
-    if any(each.anonymous is not None for each in config.listeners):
+    if any(listener.anonymous is not None for listener in config.listeners):
         return  # anonymous access was chosen listener by listener
     if (
         IF_ALONE in auth.order
@@ -83,8 +84,8 @@ def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]
 
     There is no warning for a listener on which the ``names`` setting is set explicitly.
     """
-    settings = {each.label: anonymous_on(config, each) for each in config.listeners}
-    affected = [label for label, each in settings.items() if each.enabled and each.names is None]
+    settings = {listener.label: anonymous_on(config, listener) for listener in config.listeners}
+    affected = [label for label, anonymous in settings.items() if anonymous.enabled and anonymous.names is None]
     if affected:
         yield (
             f"anonymous clients that give a user name are refused on listener {', '.join(affected)}, because "
@@ -96,23 +97,29 @@ def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]
 
 def _auth_settings(config: Config) -> list[str]:
     """Return the names of the configured settings that authenticate users."""
+    settings = [f"auth.{name}" for name in credential_settings(config.auth)]
     external = external_credential_setting(config)
-    return [f"auth.{each}" for each in credential_settings(config.auth)] + ([external] if external else [])
+    if external:
+        settings.append(external)
+    return settings
 
 
-def _proxies(config: Config) -> Iterator[str]:
+def _local_proxy_warnings(config: Config) -> Iterator[str]:
     """Warn that a proxy on the same host can make remote clients appear to be local.
 
     That happens unless the proxy forwards the client's Host header or address.
     """
-    exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous_on(config, each).enabled)]
+    exposed = [
+        listener.label
+        for listener in config.listeners
+        if _may_be_proxied(listener, anonymous_on(config, listener).enabled)
+    ]
     if _auth_settings(config) and exposed:
         yield (
             f"listener {', '.join(exposed)} is reachable from this machine only. If a proxy forwards to it, all "
             "clients count as local, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "
             "docs/deployment/load-balancers.md. To silence this message, add the proxy to the listener's "
-            "proxies.trusted, or set "
-            "its proxy_protocol"
+            "proxies.trusted, or set its proxy_protocol"
         )
 
 
@@ -124,6 +131,7 @@ def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
     """
     if listener.protocols == ("proxy",):
         return False
-    if listener.transport != "stream" or not (anonymous or {"http", "websocket", "admin"} & set(listener.protocols)):
+    serves_http = not {"http", "websocket", "admin"}.isdisjoint(listener.protocols)
+    if listener.transport != "stream" or not (anonymous or serves_http):
         return False
     return endpoint(listener.address).local and not (listener.proxies.trusted or listener.proxy_protocol)

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import urllib.error
@@ -64,6 +65,7 @@ class InstalledIntegrationTests(SynchronousTestCase):
         self.enable_protocol()
         self.node.signal(signal.SIGHUP)
         self.node.wait_until(lambda: "protocol line has services that start with the node" in self.node.log)
+        socket.create_connection(("127.0.0.1", self.node.stream), WAIT_S).close()  # the old listener is still open
 
     def test_check_rejects_a_configuration(self):
         self.node.config["workers"] = 2
