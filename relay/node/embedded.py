@@ -247,7 +247,7 @@ class RelayService(MultiService):
         return differences(parts.config, config)
 
     def reload(self) -> tuple[list[str], list[str]]:
-        """Apply the configuration file and return the same lists as ``changes``. On ``ConfigError``, nothing changes."""
+        """Apply the configuration file and return what ``changes`` does. On ``ConfigError``, nothing changes."""
         if self._stopping is not None:
             raise ConfigError("the service has been stopped, so there is nothing to reload")
         parts = self._build()

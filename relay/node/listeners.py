@@ -224,7 +224,7 @@ class ListenersService(NodeService, MultiService):
         return routes
 
     def _create_site(self, listener: Listener, extra_routes: Iterable[Route] = ()) -> Site:
-        """Return a listener's pages, metrics, health checks and HTTP API, together with the routes in ``extra_routes``."""
+        """Return a listener's pages, metrics, health checks and HTTP API, together with ``extra_routes``."""
         admin = self._node[AdminService]
         http = listener.http
         metrics = metrics_handler(http, admin.api.keys, admin.metrics.serve)

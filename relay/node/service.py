@@ -58,7 +58,7 @@ class NodeService(Service):
     def collaborators(self, collected: HubCollaborators, /) -> HubCollaborators:
         """Return a copy of ``collected`` that includes any objects that this service provides to the core's ``Hub``.
 
-        ``collected`` holds the hub's dependencies that have been collected so far. By default, it is returned unchanged.
+        ``collected`` holds the hub's dependencies from the earlier services. By default, it is returned unchanged.
         """
         return collected
 
@@ -138,7 +138,7 @@ class NodeServices(MultiService):
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def __getitem__(self, service_class: type[ServiceT]) -> ServiceT:
-        """Return the service of class ``service_class``. Raise ``KeyError`` if it is absent or has not been created yet."""
+        """Return the service of this class. Raise ``KeyError`` if it is absent or has not been created yet."""
         service = self._by_class[service_class]
         assert isinstance(service, service_class)
         return service

@@ -23,7 +23,7 @@ from relay.admin.rest import problems
 from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.admin.schema import channels, cluster, listeners, messages, node, sessions, status, users
 from relay.admin.schema.base import PAGE_MAX, Operation, Reply
-from relay.admin.schema.base import Request as Asked
+from relay.admin.schema.base import Request as AdminRequest
 from relay.compat.cable.protocol.mapping import KIND, NAMES, TO_ALL, codec_of
 from relay.config import Config, Listener
 from relay.dialects.length_prefixed import parse_integer
@@ -40,8 +40,8 @@ from relay.wire import kinds, names
 if TYPE_CHECKING:
     from relay.bridges.redis.users import RedisUserDirectory
 
-Answer = TypeVar("Answer", bound=Reply)
-Reached = tuple[int, int]
+ReplyT = TypeVar("ReplyT", bound=Reply)
+DeliveryCounts = tuple[int, int]
 """Two counts: the sessions to which a message was addressed, and the sessions to which it was delivered."""
 
 USERS_MAX: Final = 100_000
@@ -83,7 +83,8 @@ class CableApi:
         self._context = context
         self._caller = caller
         directory = context.directory
-        self._directory = directory if directory is not None and directory.writes(caller.realm or "default") else None
+        is_writable = directory is not None and directory.writes(caller.realm or "default")
+        self._directory = directory if is_writable else None
 
     async def is_online(self, user: str) -> bool:
         """Return whether the user has a session on any node."""
@@ -99,30 +100,30 @@ class CableApi:
         """Remove a node from the cluster."""
         await self._execute(cluster.REMOVE_MEMBER, node=number)
 
-    async def send_to_all(self, kind: int, payload: bytes) -> Reached:
+    async def send_to_all(self, kind: int, payload: bytes) -> DeliveryCounts:
         """Send a message to every session in the realm."""
-        done = await self._execute(
-            messages.PUSH, name=_name(kind), everybody=True, metadata=TO_ALL, **_content(payload)
+        reply = await self._execute(
+            messages.PUSH, name=_push_name(kind), everybody=True, metadata=TO_ALL, **_body_fields(payload)
         )
-        return done.addressed, done.reached
+        return reply.addressed, reply.reached
 
-    async def send_to_user(self, user: str, kind: int, payload: bytes) -> Reached:
+    async def send_to_user(self, user: str, kind: int, payload: bytes) -> DeliveryCounts:
         """Send a message to a user's sessions. It is not an error if the user is offline."""
         if not user:
             raise errors.BadBody("uid is needed")
         try:
-            done = await self._execute(messages.PUSH, name=_name(kind), user=user, **_content(payload))
+            reply = await self._execute(messages.PUSH, name=_push_name(kind), user=user, **_body_fields(payload))
         except errors.NoReceiver:
             return 0, 0
-        return done.addressed, done.reached
+        return reply.addressed, reply.reached
 
-    async def send_to_channel(self, channel: str, kind: int, payload: bytes) -> Reached:
+    async def send_to_channel(self, channel: str, kind: int, payload: bytes) -> DeliveryCounts:
         """Publish a message to a channel's subscribers."""
-        metadata = {KIND: str(kind)} if _name(kind) != NAMES[0] else {}
-        done = await self._execute(
-            messages.PUBLISH, channel=names.to_name(channel), metadata=metadata, **_content(payload)
+        metadata = {KIND: str(kind)} if _push_name(kind) != NAMES[0] else {}
+        reply = await self._execute(
+            messages.PUBLISH, channel=names.to_name(channel), metadata=metadata, **_body_fields(payload)
         )
-        return done.reached, done.reached
+        return reply.reached, reply.reached
 
     async def join(self, user: str, roles: Mapping[str, str]) -> None:
         """Add the user to the channels in ``roles``, which maps each channel to the user's role in it."""
@@ -140,49 +141,54 @@ class CableApi:
 
     async def channels_of(self, user: str) -> dict[str, str]:
         """Return the user's channels, with the user's role in each."""
-        found = await self._execute(users.SHOW_USER, user=user)
+        user_info = await self._execute(users.SHOW_USER, user=user)
         stored = {} if self._directory is None else await self._directory.stored(user)
-        return {names.to_text(each.channel): each.role for each in found.memberships} | stored
+        return {names.to_text(membership.channel): membership.role for membership in user_info.memberships} | stored
 
     async def switch_listeners(self, network: str, enabled: bool) -> None:
         """Start or stop the listeners for one of Cable's networks, such as ``wss``, on every node."""
-        view = await self._execute(status.STATUS)
-        labels = [label for label, each in self._context.listeners().items() if network_of(each) == network]
+        cluster_status = await self._execute(status.STATUS)
+        labels = [label for label, listener in self._context.listeners().items() if network_of(listener) == network]
         if not network or not labels:
             raise errors.NotFound(f"no listener or standby listener serves Cable's clients over {network!r}")
+
         config = self._context.config
         # Outside a cluster, each worker appears as a node, although the workers share their listeners.
-        nodes = [each.node for each in view.views] if config.cluster is not None or config.workers == 1 else [""]
+        if config.cluster is not None or config.workers == 1:
+            nodes = [member.node for member in cluster_status.views]
+        else:
+            nodes = [""]
         operation: Operation[Any, Any] = listeners.START_LISTENER if enabled else listeners.STOP_LISTENER
         for number in nodes:
             for label in labels:
                 await self._execute(operation, listener=label, node=number)
-        if view.missing:
-            silent = ", ".join(each.node for each in view.missing)
-            raise errors.Unavailable(f"these nodes did not answer, so their listeners are unchanged: {silent}")
+
+        if cluster_status.missing:
+            silent_nodes = ", ".join(member.node for member in cluster_status.missing)
+            raise errors.Unavailable(f"these nodes did not answer, so their listeners are unchanged: {silent_nodes}")
 
     async def users_of(self, number: str) -> list[str]:
         """List the users on node ``number``, or on all nodes if it is empty."""
-        result: list[str] = []
+        user_names: list[str] = []
         after = ""
-        while len(result) < USERS_MAX:
+        while len(user_names) < USERS_MAX:
             page = await self._execute(users.LIST_USERS, node=number, after=after, limit=PAGE_MAX)
-            result += [each.user for each in page.users]
+            user_names += [entry.user for entry in page.users]
             after = page.next
             if not after:
-                return result
+                return user_names
         raise errors.LimitExceeded(f"more than {USERS_MAX} users; use relay's paginated user.list instead")
 
     async def inspect(self) -> Reply:
         """Return the node's status, in relay's format rather than Cable's."""
         return await self._execute(node.SHOW_NODE)
 
-    async def _execute(self, operation: Operation[Any, Answer], **fields: object) -> Answer:
+    async def _execute(self, operation: Operation[Any, ReplyT], **fields: object) -> ReplyT:
         try:
-            request: Asked = msgspec.convert(fields, operation.request)
+            request: AdminRequest = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(str(error)) from None
-        reply: Answer = await self._context.dispatcher.execute(operation, request, self._caller)
+        reply: ReplyT = await self._context.dispatcher.execute(operation, request, self._caller)
         return reply
 
 
@@ -200,13 +206,13 @@ def network_of(listener: Listener) -> str:
     return "tcp" if listener.tls is None else "tls"
 
 
-def _name(kind: int) -> str:
+def _push_name(kind: int) -> str:
     if not 0 <= kind < len(NAMES):
         raise errors.BadBody(f"kind: expected 0 to {len(NAMES) - 1}")
     return NAMES[kind]
 
 
-def _content(payload: bytes) -> dict[str, object]:
+def _body_fields(payload: bytes) -> dict[str, object]:
     return {"data": payload, "codec": kinds.CODECS[codec_of(payload)]}
 
 
@@ -232,39 +238,42 @@ class _Node(msgspec.Struct):
     id: int
 
 
-def _object(data: bytes) -> dict[str, object]:
+def _decode_object(data: bytes) -> dict[str, object]:
     """Decode a JSON object and convert its keys to lower case, because Cable accepts them in any case."""
     return {key.lower(): value for key, value in msgspec.json.decode(data, type=dict[str, object]).items()}
 
 
-async def _dispatch(methods: CableApi, request: Request, data: bytes) -> object:
+async def _dispatch(api: CableApi, request: Request, data: bytes) -> object:
     """Run the method for the request's path. Return the JSON result, or None if the response is just ``ok``."""
     query = dict(parse_qsl(request.query, max_num_fields=PARAMETERS_MAX))
     user = query.get("uid", "")
     if not user and request.path in ("/isOnline", "/listChannels", "/kickUser"):
         raise errors.BadBody("the query parameter uid is required")
+
     match request.path:
         case "/inspect":
-            return [await methods.inspect()]
+            return [await api.inspect()]
         case "/isOnline":
-            return {"online": await methods.is_online(user)}
+            return {"online": await api.is_online(user)}
         case "/listChannels":
-            return await methods.channels_of(user)
+            return await api.channels_of(user)
         case "/listUsers":
-            return await methods.users_of(query.get("nodeId", ""))
+            return await api.users_of(query.get("nodeId", ""))
         case "/kickUser":
-            await methods.kick_user(user)
+            await api.kick_user(user)
         case "/kickNode":
-            await methods.kick_node(msgspec.convert(_object(data), _Node).id)
+            await api.kick_node(msgspec.convert(_decode_object(data), _Node).id)
         case "/joinChannel" | "/leaveChannel":
-            member = msgspec.convert(_object(data), _Member)
-            await (methods.join if request.path == "/joinChannel" else methods.leave)(member.uid, member.channels)
+            member = msgspec.convert(_decode_object(data), _Member)
+            change_membership = api.join if request.path == "/joinChannel" else api.leave
+            await change_membership(member.uid, member.channels)
         case _:
-            return dict(zip(("total", "success"), await _sent(methods, request, data), strict=True))
+            addressed, reached = await _send_message(api, request, data)
+            return {"total": addressed, "success": reached}
     return None
 
 
-def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached]:
+def _send_message(api: CableApi, request: Request, data: bytes) -> Awaitable[DeliveryCounts]:
     def header(name: bytes) -> str:
         return (request.get(b"message-" + name) or b"").decode()
 
@@ -272,20 +281,24 @@ def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached
     if kind is None:
         raise errors.BadBody("message-kind: a number expected")
     if request.path == "/sendToUser":
-        return methods.send_to_user(header(b"uid"), kind, data)
+        return api.send_to_user(header(b"uid"), kind, data)
     if request.path == "/sendToChannel":
-        return methods.send_to_channel(header(b"channel"), kind, data)
-    return methods.send_to_all(kind, data)
+        return api.send_to_channel(header(b"channel"), kind, data)
+    return api.send_to_all(kind, data)
 
 
 async def _serve(context: CableContext, request: Request) -> Response:
     if is_cross_origin(request):
         # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
-    found = context.keys.backend_caller(request)
-    caller = with_trace_context(found if isinstance(found, Caller) else await found, request)
+
+    caller = context.keys.backend_caller(request)
+    if not isinstance(caller, Caller):
+        caller = await caller
+    caller = with_trace_context(caller, request)
     if caller.source == THIS_MACHINE and not has_fetch_metadata(request):
         raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
+
     data = await request.read()
     try:
         result = await _dispatch(CableApi(context, caller), request, data)
@@ -293,7 +306,10 @@ async def _serve(context: CableContext, request: Request) -> Response:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
     except errors.RelayError as error:
         problem = problems.problem_of(error)
-        raise HttpError(HTTPStatus.BAD_REQUEST if problem.status == 422 else problem.status, str(error)) from None
+        if problem.status == HTTPStatus.UNPROCESSABLE_ENTITY:
+            raise HttpError(HTTPStatus.BAD_REQUEST, str(error)) from None
+        raise HttpError(problem.status, str(error)) from None
+
     if result is None:
         return Response(b"ok", headers=[TEXT, NO_STORE])
     return Response(msgspec.json.encode(result), headers=[JSON, NO_STORE])
@@ -307,7 +323,8 @@ def routes(context: CableContext, ready: Callable[[], bool]) -> list[Route]:
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the node is not ready")
         return Response(b"ok", headers=[TEXT, NO_STORE])
 
-    serve, limits = partial(_serve, context), RouteLimits(context.config.api.request_bytes_max, 60.0, None)
+    serve = partial(_serve, context)
+    limits = RouteLimits(context.config.api.request_bytes_max, 60.0, None)
     paths = {
         "GET": ("/inspect", "/isOnline", "/kickUser", "/listChannels", "/listUsers"),
         "POST": ("/kickNode", "/sendToAll", "/sendToUser", "/sendToChannel", "/joinChannel", "/leaveChannel"),

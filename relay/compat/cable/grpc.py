@@ -15,8 +15,8 @@ from relay.wire.protobuf_fields import FlatMessage, Malformed, flat, read_fields
 
 PREFIX: Final = "/pb.CableService/"
 PATHS: Final = tuple(
-    PREFIX + each
-    for each in (
+    PREFIX + method
+    for method in (
         "IsOnline",
         "KickUser",
         "KickNode",
@@ -34,47 +34,62 @@ PATHS: Final = tuple(
 
 async def handle_request(context: CableContext, request: Request, message: bytes) -> bytes:
     """Authenticate and run a request for one of ``PATHS``, and return the encoded response."""
-    found = context.keys.backend_caller(request)
-    methods = CableApi(context, with_trace_context(found if isinstance(found, Caller) else await found, request))
+    caller = context.keys.backend_caller(request)
+    if not isinstance(caller, Caller):
+        caller = await caller
+    api = CableApi(context, with_trace_context(caller, request))
+
     try:
-        return await _dispatch(methods, request.path.removeprefix(PREFIX), message)
+        return await _dispatch(api, request.path.removeprefix(PREFIX), message)
     except (Malformed, UnicodeDecodeError) as error:
         raise to_grpc_error(problems.problem_of(errors.BadBody(f"the request cannot be read: {error}"))) from None
     except errors.RelayError as error:
         raise to_grpc_error(problems.problem_of(error)) from None
 
 
-async def _dispatch(methods: CableApi, name: str, message: bytes) -> bytes:
+async def _dispatch(api: CableApi, name: str, message: bytes) -> bytes:
     decoded = FlatMessage(message)
     if name == "KickNode":
-        await methods.kick_node(decoded.number(1))
+        await api.kick_node(decoded.number(1))
         return b""
     if name == "SendToAll":
-        return flat(*enumerate(await methods.send_to_all(*_content(message, 1)), 1))
+        addressed, reached = await api.send_to_all(*_read_kind_and_payload(message, first=1))
+        return flat((1, addressed), (2, reached))
+
     target = decoded.data(1).decode()
     match name:
         case "IsOnline":
-            return flat((1, await methods.is_online(target)))
+            return flat((1, await api.is_online(target)))
         case "SendToUser" | "SendToChannel":
-            send = methods.send_to_user if name == "SendToUser" else methods.send_to_channel
-            return flat(*enumerate(await send(target, *_content(message, 2)), 1))
+            send = api.send_to_user if name == "SendToUser" else api.send_to_channel
+            addressed, reached = await send(target, *_read_kind_and_payload(message, first=2))
+            return flat((1, addressed), (2, reached))
         case "ListChannels":
-            roles = await methods.channels_of(target)
-            return flat(*((1, flat((1, key.encode()), (2, role.encode()))) for key, role in roles.items()))
+            roles = await api.channels_of(target)
+            entries = [flat((1, channel.encode()), (2, role.encode())) for channel, role in roles.items()]
+            return flat(*((1, entry) for entry in entries))
         case "KickUser":
-            await methods.kick_user(target)
+            await api.kick_user(target)
         case "StartListener" | "StopListener":
-            await methods.switch_listeners(target, name == "StartListener")
-        case _:
-            entries = [
-                FlatMessage(each) for field, each in read_fields(message) if field == 2 and isinstance(each, bytes)
-            ]
-            roles = {each.data(1).decode(): each.data(2).decode() for each in entries}
-            await (methods.join if name == "JoinChannel" else methods.leave)(target, roles)
+            await api.switch_listeners(target, enabled=name == "StartListener")
+        case "JoinChannel":
+            await api.join(target, _read_roles(message))
+        case "LeaveChannel":
+            await api.leave(target, _read_roles(message))
     return b""
 
 
-def _content(message: bytes, first: int) -> tuple[int, bytes]:
+def _read_roles(message: bytes) -> dict[str, str]:
+    """Decode field 2, which maps channels to roles."""
+    roles = {}
+    for field, value in read_fields(message):
+        if field == 2 and isinstance(value, bytes):
+            entry = FlatMessage(value)
+            roles[entry.data(1).decode()] = entry.data(2).decode()
+    return roles
+
+
+def _read_kind_and_payload(message: bytes, first: int) -> tuple[int, bytes]:
     """Return the kind and payload of a send request.
 
     They are normally in the protobuf fields numbered ``first`` and ``first + 1``. Earlier versions of Cable put a QoS

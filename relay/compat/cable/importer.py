@@ -15,7 +15,7 @@ from relay.errors import ConfigError
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
 SECRET_BYTES_MIN: Final = 32
 KIND_MAX: Final = 63
-NOBODY: Final = {"anonymous": {"enabled": False}}
+NO_ANONYMOUS_ACCESS: Final = {"anonymous": {"enabled": False}}
 USER_KIND, GROUP_KIND = 1, 2
 """The two kinds of message that are exchanged with Kafka in the earlier configuration format."""
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
@@ -25,35 +25,48 @@ def imported(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
-    legacy_format = not old.parts("messageRoute") and not old.parts("auth")
-    method, secret = old.take("auth.method", "pass" if legacy_format else ""), old.take("auth.secret", "")
-    routes, topics = _routes(old)
-    bridges, copies = _kafka(old, topics, legacy_format)
-    permit = _permit({"user", "channel"} if legacy_format else {each["to"] for each in routes}, copies)
-    access, login = _access(method, secret, permit)
-    options = _non_empty(kinds=routes if legacy_format else routes or _drop_all(), copies=copies) | login
-    opened: list[Json] = []
+
+    is_legacy = not old.parts("messageRoute") and not old.parts("auth")
+    method = old.take("auth.method", "pass" if is_legacy else "")
+    secret = old.take("auth.secret", "")
+    routes, topics = _convert_routes(old)
+    bridges, copies = _convert_kafka(old, topics, is_legacy)
+    if is_legacy:
+        permit = _required_permissions({"user", "channel"}, copies)
+    else:
+        permit = _required_permissions({route["to"] for route in routes}, copies)
+        routes = routes or _drop_all()
+    access, login = _listener_access(method, secret, permit)
+    options = _non_empty(kinds=routes, copies=copies) | login
+
+    listeners: list[Json] = []
     standby: list[Json] = []
-    for key in [f"listeners.{each}" for each in old.parts("listeners")]:
-        listener = _listener(old, key) | _non_empty(cable=options) | access
-        (opened if old.take(f"{key}.autoStart", False) else standby).append(listener)
+    for index in old.parts("listeners"):
+        key = f"listeners.{index}"
+        listener = _convert_listener(old, key) | _non_empty(cable=options) | access
+        if old.take(f"{key}.autoStart", False):
+            listeners.append(listener)
+        else:
+            standby.append(listener)
+
     for key, port, transport in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
         listener_fields = {"name": f"api-{transport}", "address": f"tcp:{old.take(key, port)}"}
         # These listeners also accept Cable's clients, whose messages must not bypass the routes there.
-        opened.append(listener_fields | {"protocols": ["cable", transport], "cable": {"kinds": _drop_all()}})
+        listeners.append(listener_fields | {"protocols": ["cable", transport], "cable": {"kinds": _drop_all()}})
     old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
-    found = _non_empty(
-        listeners=opened,
+
+    settings = _non_empty(
+        listeners=listeners,
         standby_listeners=standby,
-        auth=_auth(old, method, secret, permit),
-        redis=_redis(old, method, legacy_format, permit),
+        auth=_convert_auth(old, method, secret, permit),
+        redis=_convert_redis(old, method, is_legacy, permit),
         bridges=bridges,
-        mesh=_mesh(old),
-        log=_log(old),
+        mesh=_convert_mesh(old),
+        log=_convert_log(old),
     )
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
-    return found
+    return settings
 
 
 def _non_empty(**settings: object) -> Json:
@@ -69,59 +82,70 @@ def _drop_all() -> list[Json]:
     return [{"kind": 0, "to": "none"}]
 
 
-def _listener(old: ForeignConfig, key: str) -> Json:
+def _convert_listener(old: ForeignConfig, key: str) -> Json:
     network = old.take(f"{key}.network", "")
     if network not in PORTS:
         raise ConfigError(f"{key}.network: expected one of {', '.join(PORTS)}")
+
     port = old.take(f"{key}.port", PORTS[network])
-    found: Json = {"name": f"{network}-{port}", "address": f"tcp:{port}", "protocols": ["cable"]}
+    listener: Json = {"name": f"{network}-{port}", "address": f"tcp:{port}", "protocols": ["cable"]}
     if network in ("ws", "wss"):
-        found |= {"protocols": ["cable", "websocket"], "websocket": {"origins": ["*"], "native": False}}
+        listener |= {"protocols": ["cable", "websocket"], "websocket": {"origins": ["*"], "native": False}}
     elif network in ("udp", "quic"):
-        found |= {"address": f"udp:0.0.0.0:{port}", "transport": network}
+        listener |= {"address": f"udp:0.0.0.0:{port}", "transport": network}
     if network in ("tls", "wss", "quic"):
-        found["tls"] = {"certificate": old.take(f"{key}.tls.certFile", ""), "key": old.take(f"{key}.tls.keyFile", "")}
+        listener["tls"] = {
+            "certificate": old.take(f"{key}.tls.certFile", ""),
+            "key": old.take(f"{key}.tls.keyFile", ""),
+        }
     old.drop(f"{key}.queueSize", "the send buffer for a client is `slow.queue_bytes_max`")
-    return found
+    return listener
 
 
-def _routes(old: ForeignConfig) -> tuple[list[Json], dict[int, str]]:
+def _convert_routes(old: ForeignConfig) -> tuple[list[Json], dict[int, str]]:
     """Return the rules for ``cable.kinds``, and the Kafka topic of each kind that has one."""
-    rules, topics = [], {}
+    rules = []
+    topics = {}
     for kind in old.parts("messageRoute"):
         key = f"messageRoute.{kind}"
         if not kind.isdecimal() or int(kind) > KIND_MAX:
             raise ConfigError(f"{key}: a kind must be a number from 0 to {KIND_MAX}")
-        to, topic = old.take(f"{key}.resendType", "none"), old.take(f"{key}.kafkaTopic", "")
+        destination = old.take(f"{key}.resendType", "none")
+        topic = old.take(f"{key}.kafkaTopic", "")
         enabled = old.take(f"{key}.enabled", False)
-        rules.append({"kind": int(kind), "to": to if enabled else "none"})
+        rules.append({"kind": int(kind), "to": destination if enabled else "none"})
         if enabled and topic:
             topics[int(kind)] = topic
     return rules, topics
 
 
-def _kafka(old: ForeignConfig, topics: dict[int, str], legacy_format: bool) -> tuple[list[Json], list[Json]]:
+def _convert_kafka(old: ForeignConfig, topics: dict[int, str], is_legacy: bool) -> tuple[list[Json], list[Json]]:
     """Return the settings ``bridges`` and ``cable.copies``."""
     servers = old.texts("kafka.brokers")
-    if not old.take("kafka.enabled", legacy_format) or not servers:
+    if not old.take("kafka.enabled", is_legacy) or not servers:
         old.drop("kafka")
         return [], []
+
     sinks = {kind: _sink(kind, topic, "{user}") for kind, topic in topics.items()}
     for kind, setting, key in ((USER_KIND, "userUpTopic", "toUser"), (GROUP_KIND, "groupUpTopic", "toChannel")):
-        if topic := old.take(f"kafka.{setting}", ""):
+        topic = old.take(f"kafka.{setting}", "")
+        if topic:
             sinks[kind] = _sink(kind, topic, f"{{header.{key}}}")
+
     sources = []
     for name, setting, target in (
         ("users", "userDownTopic", {"user": "{key}", "inbox": False, "route": f"cable.{USER_KIND}"}),
         ("groups", "groupDownTopic", {"channel": "{key}", "metadata": {"cable.kind": str(GROUP_KIND)}}),
     ):
-        if topic := old.take(f"kafka.{setting}", ""):
+        topic = old.take(f"kafka.{setting}", "")
+        if topic:
             sources.append({"name": f"cable-{name}", "topic": topic, "start": "latest", **target})
     if sources and sinks:
         old.notes.append(
             "kafka: relay delivers messages directly, and copies kinds 1 and 2 to the Up topics. If your back end "
             "forwards them to the Down topics, set `to: none` for both in `cable.kinds`, or they will arrive twice"
         )
+
     routes = _non_empty(sources=sources, sinks=list(sinks.values()))
     if not routes:
         old.notes.append("kafka: omitted, because no enabled route has a topic")
@@ -136,16 +160,16 @@ def _sink(kind: int, topic: str, key: str) -> Json:
     return {"name": f"cable-{kind}", "channel": f"cable-copies.{kind}", "topic": topic, "key": key, "headers": headers}
 
 
-def _permit(destinations: set[str], copies: list[Json]) -> Json:
+def _required_permissions(destinations: set[str], copies: list[Json]) -> Json:
     """Return the permissions that the routes need. Cable's server lets its clients do nothing else."""
     return _non_empty(
         push=["**"] if "user" in destinations else [],
-        publish=["**"] if "channel" in destinations else [each["channel"] for each in copies],
+        publish=["**"] if "channel" in destinations else [copy["channel"] for copy in copies],
         broadcast=["cable.*"] if "all" in destinations else [],
     )
 
 
-def _access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
+def _listener_access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
     """Translate Cable's authentication ``method`` to settings for a relay listener.
 
     Returns:
@@ -156,13 +180,15 @@ def _access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
     anonymous_access = {"anonymous": {"access": "public", "names": True, "permissions": permit}}
     if method == "pass":
         return anonymous_access, {"passwords": False}
-    return (anonymous_access, {"shared_password": secret}) if method == "static" and secret else ({}, {})
+    if method == "static" and secret:
+        return (anonymous_access, {"shared_password": secret})
+    return ({}, {})
 
 
-def _auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
+def _convert_auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     old.drop("auth")
     if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
-        return {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permit}]} | NOBODY
+        return {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permit}]} | NO_ANONYMOUS_ACCESS
     if method == "pass" or (method == "static" and secret):
         clients = "any client" if method == "pass" else "any client that knows the password"
         old.notes.append(f"auth.method: as before, {clients} may log in as any user")
@@ -174,26 +200,30 @@ def _auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
         old.notes.append(
             f"auth.method: no client can log in until you set one; {remedy} (docs/guides/authentication.md)"
         )
-    return NOBODY
+    return NO_ANONYMOUS_ACCESS
 
 
-def _redis(old: ForeignConfig, method: str, legacy_format: bool, permit: Json) -> Json:
+def _convert_redis(old: ForeignConfig, method: str, is_legacy: bool, permit: Json) -> Json:
     addresses = old.texts("redis.addresses")
-    if single := old.take("redis.address", ""):
-        addresses.append(single)
+    legacy_address = old.take("redis.address", "")
+    if legacy_address:
+        addresses.append(legacy_address)
         old.notes.append("redis.address: a user's channels are the hash `cable-user-join::USER`, as in later versions")
-    if not old.take("redis.enabled", legacy_format and bool(addresses)):
+    if not old.take("redis.enabled", is_legacy and bool(addresses)):
         old.drop("redis")
         return {}
+
     first, *seeds = addresses or ["127.0.0.1:6379"]
     host, _, port = first.rpartition(":")
     if not port.isdecimal():
         raise ConfigError("redis: expected addresses of the form HOST:PORT")
     host = host.strip("[]").replace(":", "\\:") or "127.0.0.1"
+
     users: Json = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:"), "write": True}
-    passwords, database = old.take("redis.authPrefix", "cable-user-auth:"), old.take("redis.db", 0)
+    auth_prefix = old.take("redis.authPrefix", "cable-user-auth:")
+    database = old.take("redis.db", 0)
     if method == "redis":
-        users |= {"auth_prefix": passwords, "permissions": permit}
+        users |= {"auth_prefix": auth_prefix, "permissions": permit}
     # With several addresses, Cable uses Redis Cluster, which has only database 0.
     return _non_empty(
         address=f"tcp:{host}:{port}",
@@ -204,18 +234,21 @@ def _redis(old: ForeignConfig, method: str, legacy_format: bool, permit: Json) -
     )
 
 
-def _mesh(old: ForeignConfig) -> Json:
-    size, port = max(old.take("clusterSize", 1), old.take("initSize", 1)), old.take("peerPort", 4567)
+def _convert_mesh(old: ForeignConfig) -> Json:
+    size = max(old.take("clusterSize", 1), old.take("initSize", 1))
+    port = old.take("peerPort", 4567)
     old.drop("nodeId")
     if size <= 1:
         old.drop("discovery")
         return {}
+
     old.notes.append("clusterSize: nodes find each other as a mesh, with one secret in RELAY_MESH_SECRET")
     old.drop("discovery", "a mesh uses multicast; for etcd see docs/integrations/service-discovery.md")
     old.drop("peers", "a mesh uses multicast; to list the nodes, use `mesh.find`")
     return {"secret": {"env": "RELAY_MESH_SECRET"}, "listen": f"tcp:{port}"}
 
 
-def _log(old: ForeignConfig) -> Json:
+def _convert_log(old: ForeignConfig) -> Json:
     level = old.take("logger.level", old.take("logLevel", ""))
-    return _non_empty(level=LEVELS.get(level), format=old.take("logger.format", "") == "json" and "json")
+    is_json = old.take("logger.format", "") == "json"
+    return _non_empty(level=LEVELS.get(level), format="json" if is_json else "")

@@ -7,7 +7,8 @@ client ID in a packet. Cable has no way to verify that the source address is gen
 
 from __future__ import annotations
 
-from typing import Any, Final
+from socket import socket
+from typing import Final
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
@@ -19,6 +20,7 @@ from relay.compat.cable.protocol import packets
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of, bound_socket
 from relay.protocols.detection import ProtocolDetectorFactory
+from relay.util.reactor_interface import IReactor
 
 DATAGRAM_BYTES_MAX: Final = 1024
 """The size of the read buffer in Cable's client. The client disconnects if it receives a larger packet."""
@@ -34,30 +36,36 @@ class PacketTransport:
         self.paused = False
         self._port = port
         self._peer_address = address
-        self._open = True
+        self._is_open = True
         self._unsent = b""
 
     def write(self, data: bytes) -> None:
         """Append ``data`` to the output, and send each complete packet as a datagram. Oversized packets are dropped."""
-        data, at, whole = self._unsent + data, 0, []
-        while at < len(data) and 0 < (size := packets.size_of(data, at)) <= len(data) - at:
+        data = self._unsent + data
+        offset = 0
+        datagrams = []
+        while offset < len(data):
+            size = packets.size_of(data, offset)
+            if not 0 < size <= len(data) - offset:
+                break
             if size <= DATAGRAM_BYTES_MAX:
-                whole.append(data[at : at + size])
+                datagrams.append(data[offset : offset + size])
             else:
                 self._port.factory.listener_context.warn(
                     "cable datagram",
                     f"cable: a packet of {size} bytes is dropped, because UDP clients accept at most "
                     f"{DATAGRAM_BYTES_MAX}; send less, or use TCP",
                 )
-            at += size
-        self._unsent = data[at:]
-        if self._open and whole:
-            self._port.send(whole, self._peer_address)
+            offset += size
+
+        self._unsent = data[offset:]
+        if self._is_open and datagrams:
+            self._port.send(datagrams, self._peer_address)
 
     def loseConnection(self) -> None:
         """Remove the client and report the connection as lost."""
-        if self._open:
-            self._open = False
+        if self._is_open:
+            self._is_open = False
             self._port.remove(self._peer_address)
             self._port.soon(lambda: self.protocol.connectionLost(Failure(ConnectionDone())))
 
@@ -84,7 +92,7 @@ class PacketTransport:
 class CablePort(DatagramPort):
     """The UDP port for Cable clients. ``ignored`` counts datagrams that were invalid or could not be delivered."""
 
-    def __init__(self, factory: ProtocolDetectorFactory, reactor: Any) -> None:
+    def __init__(self, factory: ProtocolDetectorFactory, reactor: IReactor) -> None:
         super().__init__(factory, reactor)
         self.ignored = 0
         self._clients: dict[Address, PacketTransport] = {}
@@ -94,7 +102,10 @@ class CablePort(DatagramPort):
         for datagram, address in batch:
             client = None
             if datagram and packets.size_of(datagram, 0) == len(datagram):
-                client = self._begin(address) if datagram[0] >> 4 == packets.CONNECT else self._clients.get(address)
+                if datagram[0] >> 4 == packets.CONNECT:
+                    client = self._accept_client(address)
+                else:
+                    client = self._clients.get(address)
             if client is None or client.paused:
                 self.ignored += 1
             else:
@@ -111,7 +122,7 @@ class CablePort(DatagramPort):
         if self.closing and not self._clients:
             self._close()
 
-    def _begin(self, address: Address) -> PacketTransport | None:
+    def _accept_client(self, address: Address) -> PacketTransport | None:
         """Create a connection for an address, replacing any existing one."""
         protocol = None if self.closing else self.factory.buildProtocol(address_of(address))
         if protocol is None:
@@ -136,7 +147,7 @@ class CableEndpoint:
     If ``inherited`` is a bound socket, the port uses it instead of binding a new one.
     """
 
-    def __init__(self, reactor: Any, address: str, reuse_port: bool, inherited: Any = None) -> None:
+    def __init__(self, reactor: IReactor, address: str, reuse_port: bool, inherited: socket | None = None) -> None:
         self._reactor = reactor
         self._address = address
         self._reuse_port = reuse_port

@@ -3,8 +3,7 @@
     POST /api/METHOD  {…}                            ─▶  {"result": {…}}  or  {"error": {"code": 103, "message": …}}
     POST /api         {"method": …, "params": {…}}   the legacy format, with one command per line or a list of them
 
-Channel names are translated as for Centrifuge clients (``relay.compat.centrifuge.protocol.channels``): ``news:today`` becomes
-``news.today``.
+Channel names are translated as for Centrifuge clients (``protocol.channels``): ``news:today`` becomes ``news.today``.
 """
 
 from __future__ import annotations
@@ -37,7 +36,12 @@ if TYPE_CHECKING:
 PATH: Final = "/api"
 CHANNELS_MAX: Final = 10_000
 """The most channels that the ``channels`` method returns."""
-STATUSES: Final = {102: 404, 104: 404, codes.UNRECOVERABLE: 416, codes.INTERNAL: 500}
+HTTP_STATUS_BY_CODE: Final = {
+    codes.UNKNOWN_CHANNEL: 404,
+    codes.METHOD_NOT_FOUND: 404,
+    codes.UNRECOVERABLE: 416,
+    codes.INTERNAL: 500,
+}
 """Maps Centrifugo's error codes to HTTP statuses, for clients that ask for errors to be reported as statuses.
 
 All other error codes map to 400.
@@ -94,7 +98,7 @@ class StreamPosition(msgspec.Struct, frozen=True):
     epoch: str = ""
 
 
-_fields: Final = msgspec.json.Decoder(dict[str, Raw] | tuple[()] | None).decode
+_decode_object: Final = msgspec.json.Decoder(dict[str, Raw] | tuple[()] | None).decode
 """Decodes a JSON object. It also accepts ``[]`` and ``null``, which PHP and Go send for an empty object."""
 _Commands = Annotated[list[Raw], msgspec.Meta(max_length=messages.MANY_MAX)]
 _PAYLOADS: Final = ("data", "params", "commands")
@@ -125,7 +129,7 @@ class CentrifugoMethods:
     async def execute(self, method: str, data: bytes, caller: Caller) -> Json:
         """Run a method and return a JSON object with its ``result`` or ``error``."""
         if method not in METHODS:
-            return {"error": codes.error(104, f"there is no method {method!r}")}
+            return {"error": codes.error(codes.METHOD_NOT_FOUND, f"there is no method {method!r}")}
         try:
             return {"result": await METHODS[method](self, _decode_params(data or b"{}"), caller)}
         except ApiError as fault:
@@ -133,91 +137,100 @@ class CentrifugoMethods:
         except DECODE_ERRORS as error:
             return {"error": codes.error(codes.BAD_REQUEST, f"{method}: {error}")}
         except errors.RelayError as error:
-            return {"error": _error(errors.number_of(error), str(error))}
+            return {"error": _convert_error(errors.number_of(error), str(error))}
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
     async def _publish(self, params: ApiParams, caller: Caller) -> Json:
-        reply = await self._dispatcher.execute(messages.PUBLISH, _publication(params, params.channel), caller)
+        reply = await self._dispatcher.execute(messages.PUBLISH, _publish_request(params, params.channel), caller)
         return _position(reply)
 
     async def _broadcast(self, params: ApiParams, caller: Caller) -> Json:
         """Publish to several channels and return the outcome for each."""
-        steps = tuple(messages.Step(publish=_publication(params, each)) for each in params.channels)
-        found = await self._dispatcher.execute(messages.BATCH, messages.Batch(steps=steps), caller)
-        return {"responses": [_step_result(each) for each in found.replies]}
+        steps = tuple(messages.Step(publish=_publish_request(params, channel)) for channel in params.channels)
+        batch = await self._dispatcher.execute(messages.BATCH, messages.Batch(steps=steps), caller)
+        return {"responses": [_step_result(step) for step in batch.replies]}
 
     async def _rpc(self, params: ApiParams, caller: Caller) -> Json:
         data = b"" if params.params is UNSET else bytes(params.params)
         call = messages.Call(name=name_of(params.method), data=data, codec="json" if data else "raw")
         answer = await self._dispatcher.execute(messages.CALL, call, caller)
-        return {"data": _value(answer)}
+        return {"data": _body_value(answer)}
 
     # --- channels ---------------------------------------------------------------------------------------------------
 
     async def _presence(self, params: ApiParams, caller: Caller) -> Json:
-        found = await self._members(params, caller)
+        presence = await self._fetch_members(params, caller)
         return {
-            "presence": {each.session: client_info_of(each.user, each.session, each.info) for each in found.members}
+            "presence": {
+                member.session: client_info_of(member.user, member.session, member.info) for member in presence.members
+            }
         }
 
     async def _presence_stats(self, params: ApiParams, caller: Caller) -> Json:
-        found = await self._members(params, caller)
-        return {"num_clients": found.count, "num_users": len({each.user for each in found.members})}
+        presence = await self._fetch_members(params, caller)
+        return {"num_clients": presence.count, "num_users": len({member.user for member in presence.members})}
 
-    async def _members(self, params: ApiParams, caller: Caller) -> channels.MembersShown:
-        request = channels.AskPresence(channel=_channel(params.channel))
+    async def _fetch_members(self, params: ApiParams, caller: Caller) -> channels.MembersShown:
+        request = channels.AskPresence(channel=_require_channel(params.channel))
         return await self._dispatcher.execute(channels.PRESENCE, request, caller)
 
     async def _history(self, params: ApiParams, caller: Caller) -> Json:
         since = params.since or StreamPosition()
         limit = PAGE_MAX if params.limit < 0 else min(params.limit, PAGE_MAX)
         request = channels.AskHistory(
-            channel=_channel(params.channel),
+            channel=_require_channel(params.channel),
             limit=limit,
             backwards=params.reverse,
             after=0 if params.reverse else since.offset,
             before=since.offset if params.reverse else 0,
         )
-        found = await self._dispatcher.execute(channels.HISTORY, request, caller)
-        if found.stale:
+
+        history = await self._dispatcher.execute(channels.HISTORY, request, caller)
+        if history.stale:
             raise errors.Unavailable(STALE)
-        if since.epoch and since.epoch != found.epoch:
+        if since.epoch and since.epoch != history.epoch:
             raise ApiError(codes.UNRECOVERABLE)
-        return {"publications": list(map(_message_json, found.messages)), "offset": found.last, "epoch": found.epoch}
+        return {
+            "publications": list(map(_message_json, history.messages)),
+            "offset": history.last,
+            "epoch": history.epoch,
+        }
 
     async def _history_remove(self, params: ApiParams, caller: Caller) -> Json:
-        request = channels.PurgeHistory(channel=_channel(params.channel))
+        request = channels.PurgeHistory(channel=_require_channel(params.channel))
         await self._dispatcher.execute(channels.PURGE, request, caller)
         return {}
 
     async def _channels(self, params: ApiParams, caller: Caller) -> Json:
         """List the channels that have subscribers, optionally filtered by a shell-style pattern."""
-        found: dict[str, Json] = {}
+        matches: dict[str, Json] = {}
         after = ""
         while True:
             request = channels.ListChannels(limit=PAGE_MAX, after=after)
             page = await self._dispatcher.execute(channels.LIST_CHANNELS, request, caller)
-            for each in page.channels:
-                name = channel_of(each.channel)
+            for channel in page.channels:
+                name = channel_of(channel.channel)
                 if not params.pattern or fnmatchcase(name, params.pattern):
-                    found[name] = {"num_clients": each.members}
+                    matches[name] = {"num_clients": channel.members}
+
             after = page.next
-            if len(found) > CHANNELS_MAX:
-                raise ApiError(106, f"more than {CHANNELS_MAX} channels: give a pattern")
+            if len(matches) > CHANNELS_MAX:
+                raise ApiError(codes.LIMIT_EXCEEDED, f"more than {CHANNELS_MAX} channels: give a pattern")
             if not after:
-                return {"channels": found}
+                return {"channels": matches}
 
     # --- users ------------------------------------------------------------------------------------------------------
 
     async def _subscribe(self, params: ApiParams, caller: Caller) -> Json:
-        request = channels.Subscribe(channel=_channel(params.channel), user=_user(params))
+        request = channels.Subscribe(channel=_require_channel(params.channel), user=_require_user(params))
         await self._dispatcher.execute(channels.SUBSCRIBE, request, caller)
         return {}
 
     async def _unsubscribe(self, params: ApiParams, caller: Caller) -> Json:
         """Unsubscribe a user, no matter whether the server or the client created the subscription."""
-        name, user = _channel(params.channel), _user(params)
+        name = _require_channel(params.channel)
+        user = _require_user(params)
         if not params.client:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
         request = channels.Remove(channel=name, user=user, session=params.client)
@@ -227,24 +240,27 @@ class CentrifugoMethods:
     async def _disconnect(self, params: ApiParams, caller: Caller) -> Json:
         """Disconnect one or all of a user's sessions, except those in the whitelist."""
         if not params.whitelist:
-            await self._end(params, params.client, caller)
+            await self._end_sessions(params, params.client, caller)
             return {}
+
         after = ""
         while True:
-            request = sessions.ListSessions(user=_user(params), session=params.client, limit=PAGE_MAX, after=after)
+            request = sessions.ListSessions(
+                user=_require_user(params), session=params.client, limit=PAGE_MAX, after=after
+            )
             page = await self._dispatcher.execute(sessions.LIST_SESSIONS, request, caller)
-            for each in page.sessions:
-                if each.session not in params.whitelist:
-                    await self._end(params, each.session, caller)
+            for entry in page.sessions:
+                if entry.session not in params.whitelist:
+                    await self._end_sessions(params, entry.session, caller)
             after = page.next
             if not after:
                 return {}
 
-    async def _end(self, params: ApiParams, session: str, caller: Caller) -> None:
+    async def _end_sessions(self, params: ApiParams, session: str, caller: Caller) -> None:
         """Close one of the user's sessions, or all of them if ``session`` is empty."""
         disconnect = params.disconnect or Disconnect()
         end = sessions.EndSessions(
-            user=_user(params), session=session, text=disconnect.reason[:REASON_MAX], code=disconnect.code
+            user=_require_user(params), session=session, text=disconnect.reason[:REASON_MAX], code=disconnect.code
         )
         await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
 
@@ -252,25 +268,25 @@ class CentrifugoMethods:
         """Require the client to present a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if params.expired else max(0.0, params.expire_at - self._wall())
         if params.expired or params.expire_at:
-            request = sessions.RefreshSessions(user=_user(params), session=params.client, within_s=within_s)
+            request = sessions.RefreshSessions(user=_require_user(params), session=params.client, within_s=within_s)
             await self._dispatcher.execute(sessions.REFRESH_SESSIONS, request, caller)
         return {}
 
     # --- the node ---------------------------------------------------------------------------------------------------
 
     async def _info(self, params: ApiParams, caller: Caller) -> Json:
-        found = await self._dispatcher.execute(node.SHOW_NODE, node.ShowNode(), caller)
+        status = await self._dispatcher.execute(node.SHOW_NODE, node.ShowNode(), caller)
         return {
             "nodes": [
                 {
-                    "uid": found.node,
-                    "name": found.node,
-                    "version": found.version,
-                    "num_clients": found.connections,
-                    "num_users": found.users,
-                    "num_channels": found.channels,
+                    "uid": status.node,
+                    "name": status.node,
+                    "version": status.version,
+                    "num_clients": status.connections,
+                    "num_users": status.users,
+                    "num_channels": status.channels,
                     "num_subs": 0,
-                    "uptime": max(0, int(self._wall() - found.started_at_ms / 1000)),
+                    "uptime": max(0, int(self._wall() - status.started_at_ms / 1000)),
                 }
             ]
         }
@@ -278,10 +294,13 @@ class CentrifugoMethods:
     async def _batch(self, params: ApiParams, caller: Caller) -> Json:
         """Run the commands sequentially."""
         if len(params.commands) > messages.MANY_MAX:
-            raise ApiError(106, f"at most {messages.MANY_MAX} commands in a batch")
+            raise ApiError(codes.LIMIT_EXCEEDED, f"at most {messages.MANY_MAX} commands in a batch")
+
         replies: list[Json] = []
         for entry in params.commands:
-            command = {name: each for name, each in entry.items() if bytes(each) != b"null"} or entry
+            command = {name: value for name, value in entry.items() if bytes(value) != b"null"}
+            if not command:  # null stands for the empty parameters of the only method
+                command = entry
             method, data = next(iter(command.items()), ("", Raw(b"")))
             if method not in METHODS or method == "batch" or len(command) != 1:
                 replies.append({"error": codes.error(codes.BAD_REQUEST, f"{method!r} is not allowed in a batch")})
@@ -330,57 +349,66 @@ class CentrifugoApi:
         method = request.rest.rstrip("/")
         if not method:
             return await self._handle_legacy(request)
-        caller = await self._caller(request)
+
+        caller = await self._authenticate(request)
         data = await request.read()
         if method not in METHODS:
             raise HttpError(HTTPStatus.NOT_FOUND, f"there is no method {method!r}; there are {', '.join(METHODS)}")
         try:
-            _fields(data or b"{}")
+            _decode_object(data or b"{}")
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
+
         output = await self._methods.execute(method, data, caller)
         fault = output.get("error")
         status = 200
         if fault is not None and request.get(b"x-centrifugo-error-mode") == b"transport":
-            status, output = STATUSES.get(fault["code"], 400), fault
+            status = HTTP_STATUS_BY_CODE.get(fault["code"], 400)
+            output = fault
         elif fault is None and method == "batch":
             output = output["result"]
         return Response(msgspec.json.encode(output), status, [JSON, NO_STORE])
 
     async def _handle_legacy(self, request: Request) -> Response:
         """Handle the legacy format, in which commands and replies are written one per line or as a list."""
-        caller = await self._caller(request)
+        caller = await self._authenticate(request)
         data = await request.read()
         lines = [data] if is_json(data) else data.split(b"\n", messages.MANY_MAX)
-        answers = []
-        listed = data.lstrip().startswith(b"[")
+        replies = []
+        is_list = data.lstrip().startswith(b"[")
         try:
-            if listed:
-                lines = [bytes(each) for each in msgspec.json.decode(data, type=_Commands)]
+            if is_list:
+                lines = [bytes(command) for command in msgspec.json.decode(data, type=_Commands)]
             commands = [_decode_params(line) for line in lines if line.strip()]
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
-        for each in commands:
-            params = b"{}" if isinstance(each.params, UnsetType) else bytes(each.params)
-            answers.append(msgspec.json.encode(await self._methods.execute(each.method, params, caller)))
-        return Response(b"[%b]" % b",".join(answers) if listed else b"\n".join(answers), headers=[JSON, NO_STORE])
 
-    async def _caller(self, request: Request) -> Caller:
-        found = self._keys.backend_caller(request)
-        return with_trace_context(found if isinstance(found, Caller) else await found, request)
+        for command in commands:
+            params = b"{}" if isinstance(command.params, UnsetType) else bytes(command.params)
+            replies.append(msgspec.json.encode(await self._methods.execute(command.method, params, caller)))
+        body = b"[%b]" % b",".join(replies) if is_list else b"\n".join(replies)
+        return Response(body, headers=[JSON, NO_STORE])
+
+    async def _authenticate(self, request: Request) -> Caller:
+        caller = self._keys.backend_caller(request)
+        if not isinstance(caller, Caller):
+            caller = await caller
+        return with_trace_context(caller, request)
 
 
 def _decode_params(data: bytes) -> ApiParams:
     """Decode parameters as leniently as Centrifugo does: ignore the case of names, and treat null as absent."""
     payloads: Json = {}
     options: Json = {}
-    for key, raw in dict(_fields(data) or {}).items():
+    for key, raw in dict(_decode_object(data) or {}).items():
         name = key.lower()
         if name in _PAYLOADS:
             payloads[name] = raw
         elif name in ApiParams.__struct_fields__ or name in _ALIASES:
-            if (value := msgspec.json.decode(raw)) not in (None, "", []):
+            value = msgspec.json.decode(raw)
+            if value not in (None, "", []):
                 options[_ALIASES.get(name, name)] = _normalize(value)
+
     if "commands" in payloads:
         payloads["commands"] = msgspec.json.decode(payloads["commands"], type=tuple[dict[str, Raw], ...] | None) or ()
     return msgspec.structs.replace(msgspec.convert(options, ApiParams, strict=False), **payloads)
@@ -389,39 +417,42 @@ def _decode_params(data: bytes) -> ApiParams:
 def _normalize(value: Any) -> Any:
     """Drop nulls, and turn integers such as user ids into text. Numeric parameters are converted back later."""
     if isinstance(value, dict):
-        return {name: _normalize(each) for name, each in value.items() if each is not None}
+        return {name: _normalize(item) for name, item in value.items() if item is not None}
     if isinstance(value, list):
-        return [_normalize(each) for each in value]
-    return str(value) if type(value) is int else value
+        return [_normalize(item) for item in value]
+    if type(value) is int:
+        return str(value)
+    return value
 
 
-def _error(number: int, text: str) -> Json:
+def _convert_error(number: int, text: str) -> Json:
     if number >= errors.APPLICATION_CODE_MIN:
         return codes.error(number, text or "error")
     return codes.error(codes.OF_ERRORS.get(number, codes.INTERNAL), text)
 
 
-def _channel(channel: str) -> str:
+def _require_channel(channel: str) -> str:
     if not channel:
         raise ApiError(codes.BAD_REQUEST, "channel is needed")
     return name_of(channel)
 
 
-def _user(params: ApiParams) -> str:
+def _require_user(params: ApiParams) -> str:
     if not params.user:
         raise ApiError(codes.BAD_REQUEST, "user is needed")
     return params.user
 
 
-def _publication(params: ApiParams, channel: str) -> messages.Publish:
+def _publish_request(params: ApiParams, channel: str) -> messages.Publish:
     codec: Codec = "json"
     data = params.b64data if isinstance(params.data, UnsetType) else bytes(params.data)
     if not data:
         raise ApiError(codes.BAD_REQUEST, "data is needed")
     if params.b64data and not is_json(data):
         codec = "text" if text_or_raw(data) == kinds.TEXT else "raw"
+
     return messages.Publish(
-        channel=_channel(channel),
+        channel=_require_channel(channel),
         data=data,
         codec=codec,
         tags=params.tags,
@@ -435,18 +466,21 @@ def _position(reply: messages.Published) -> Json:
 
 def _step_result(step: messages.Stepped) -> Json:
     if isinstance(step.error, Failed):
-        return {"error": _error(step.error.code, step.error.detail)}
+        return {"error": _convert_error(step.error.code, step.error.detail)}
     assert isinstance(step.publish, messages.Published)
     return {"result": _position(step.publish)}
 
 
-def _value(message: MessageShown | messages.Called) -> Any:
+def _body_value(message: MessageShown | messages.Called) -> Any:
     """Return a message body as Centrifuge's JSON clients receive it."""
-    return next((each for each in (message.body, message.text, message.data) if each is not UNSET), None)
+    for value in (message.body, message.text, message.data):
+        if value is not UNSET:
+            return value
+    return None
 
 
 def _message_json(message: MessageShown) -> Json:
-    output: Json = {"data": _value(message), "offset": message.offset}
+    output: Json = {"data": _body_value(message), "offset": message.offset}
     if message.session:
         output["info"] = client_info_of(message.user, message.session)
     if message.tags:

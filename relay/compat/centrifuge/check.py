@@ -16,13 +16,13 @@ def private_channel_warnings(config: Config) -> Iterator[str]:
     The permission is not enough, because those channels also require a subscription token.
     """
     auth = config.auth
-    permits = [(f"auth.jwt {each.name!r}", each.permissions) for each in auth.jwt]
-    permits += [(f"auth.http {each.name!r}", each.permissions) for each in auth.http]
-    for where, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
-        private = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
-        if private:
+    permits = [(f"auth.jwt {issuer.name!r}", issuer.permissions) for issuer in auth.jwt]
+    permits += [(f"auth.http {webhook.name!r}", webhook.permissions) for webhook in auth.http]
+    for setting, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
+        private_patterns = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
+        if private_patterns:
             yield (
-                f"{where} allows subscribing to {private[0]}, but a Centrifuge client also needs a subscription token "
+                f"{setting} allows subscribing to {private_patterns[0]}, but a Centrifuge client also needs a subscription token "
                 "for a channel that starts with $. Issue such tokens, or rename the channels. See "
                 "docs/guides/permissions.md"
             )

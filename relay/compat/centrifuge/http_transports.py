@@ -31,24 +31,26 @@ if TYPE_CHECKING:
     from relay.dialects.http_streaming import HttpStreamProtocol
 
 PROTOBUF: Final = b"application/octet-stream"
-BEGINNING: Final = b"\r\n"
+SSE_PREAMBLE: Final = b"\r\n"
 """The first bytes of every response. Some clients do not consider the connection open until a byte arrives."""
 
-_emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
+_decode_emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
 
 
 def routes(hub: Hub) -> list[Route]:
     """Return the routes of all of Centrifuge's HTTP transports."""
-    found = [Route("POST", "/emulation", EmulationEndpoint(hub).handle)]
-    for name, factory in {
-        "http_stream": _lines,
-        "sse": _events,
-        "uni_http_stream": _one_way_lines,
-        "uni_sse": _one_way_events,
-    }.items():
+    factories = {
+        "http_stream": _create_http_stream,
+        "sse": _create_sse,
+        "uni_http_stream": _create_uni_http_stream,
+        "uni_sse": _create_uni_sse,
+    }
+    all_routes = [Route("POST", "/emulation", EmulationEndpoint(hub).handle), Route("OPTIONS", "/emulation", preflight)]
+    for name, factory in factories.items():
         path = f"/connection/{name}"
-        found += [Route("POST", path, _stream(name, factory)), Route("GET", path, _stream(name, factory))]
-    return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]
+        handler = _stream_handler(name, factory)
+        all_routes += [Route("POST", path, handler), Route("GET", path, handler), Route("OPTIONS", path, preflight)]
+    return all_routes
 
 
 ProtocolFactory = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]
@@ -66,48 +68,54 @@ def _require_transport(request: Request, *names: str) -> None:
         raise HttpError(HTTPStatus.NOT_FOUND, f"{' or '.join(names)} is not enabled (centrifuge.transports)")
 
 
-def _stream(name: str, make: ProtocolFactory) -> Callable[[Request], Any]:
+def _stream_handler(name: str, create_protocol: ProtocolFactory) -> Callable[[Request], Any]:
     async def serve(request: Request) -> Response:
         _require_transport(request, name)
-        headers = shared(request)
-        if not headers and request.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
+        cors_headers = shared(request)
+        if not cors_headers and request.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
             # A GET request carries commands, and the browser adds the user's client certificate even for an image.
             raise HttpError(HTTPStatus.FORBIDDEN, "a request from another site needs an allowed Origin header")
         if request.method == "HEAD":
-            return Response(headers=headers)
-        data = await request.read() if request.method == "POST" else _in_query(request)
-        setting = arrival_of(request).listener_context
-        machine = make(setting, request.media_type, lambda content_type: head(content_type, headers))
-        return streaming_response(request, machine, data)
+            return Response(headers=cors_headers)
+
+        if request.method == "POST":
+            data = await request.read()
+        else:
+            data = _connect_command_in_query(request)
+        context = arrival_of(request).listener_context
+        protocol = create_protocol(context, request.media_type, lambda content_type: head(content_type, cors_headers))
+        return streaming_response(request, protocol, data)
 
     return serve
 
 
-def _lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
-    if sent == PROTOBUF:
-        return http_streaming.ProtobufStream(setting, start(PROTOBUF))
-    return http_streaming.JsonLines(setting, start(b"application/json"))
+def _create_http_stream(context: Any, request_type: bytes, build_head: Callable[[bytes], bytes]) -> HttpStreamProtocol:
+    if request_type == PROTOBUF:
+        return http_streaming.ProtobufStream(context, build_head(PROTOBUF))
+    return http_streaming.JsonLines(context, build_head(b"application/json"))
 
 
-def _events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
-    return http_streaming.ServerSent(setting, start(b"text/event-stream") + BEGINNING)
+def _create_sse(context: Any, request_type: bytes, build_head: Callable[[bytes], bytes]) -> HttpStreamProtocol:
+    return http_streaming.ServerSent(context, build_head(b"text/event-stream") + SSE_PREAMBLE)
 
 
-def _one_way_lines(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
-    return http_streaming.UnidirectionalLines(setting, start(b"application/json"))
+def _create_uni_http_stream(
+    context: Any, request_type: bytes, build_head: Callable[[bytes], bytes]
+) -> HttpStreamProtocol:
+    return http_streaming.UnidirectionalLines(context, build_head(b"application/json"))
 
 
-def _one_way_events(setting: Any, sent: bytes, start: Callable[[bytes], bytes]) -> HttpStreamProtocol:
-    return http_streaming.UnidirectionalEvents(setting, start(b"text/event-stream") + BEGINNING)
+def _create_uni_sse(context: Any, request_type: bytes, build_head: Callable[[bytes], bytes]) -> HttpStreamProtocol:
+    return http_streaming.UnidirectionalEvents(context, build_head(b"text/event-stream") + SSE_PREAMBLE)
 
 
-def _in_query(request: Request) -> bytes:
+def _connect_command_in_query(request: Request) -> bytes:
     """Return the connect command from the ``cf_connect`` query parameter."""
     try:
-        found = parse_qs(request.query, errors="strict", max_num_fields=100)
+        parameters = parse_qs(request.query, errors="strict", max_num_fields=100)
     except ValueError as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
-    return found.get("cf_connect", [""])[-1].encode()
+    return parameters.get("cf_connect", [""])[-1].encode()
 
 
 class EmulationEndpoint:
@@ -125,24 +133,30 @@ class EmulationEndpoint:
         headers: Headers = shared(request)
         data = await request.read()
         try:
-            parsed = _emulation(data) if data[:1] == b"{" else protobuf.emulation(data)
-            commands = bytes(parsed.data)
-            if data[:1] == b"{":
-                commands = msgspec.json.decode(commands or b'""', type=str).encode()
+            if data.startswith(b"{"):
+                parsed = _decode_emulation(data)
+                commands = msgspec.json.decode(bytes(parsed.data) or b'""', type=str).encode()
+            else:
+                parsed = protobuf.emulation(data)
+                commands = bytes(parsed.data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RemoteProtocolError) as error:
             text = f"expected session, node and data: {error}"
             raise HttpError(HTTPStatus.BAD_REQUEST, text, headers) from None
+
         realm, target = http_streaming.target_of(parsed.session)
-        if not (run_commands(self._hub, realm, target, commands) or await self._remote_nodes(realm, target, commands)):
+        is_delivered = run_commands(self._hub, realm, target, commands)
+        if not is_delivered:
+            is_delivered = await self._forward_to_other_nodes(realm, target, commands)
+        if not is_delivered:
             raise HttpError(HTTPStatus.NOT_FOUND, "there is no such session: connect again", headers)
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
-    async def _remote_nodes(self, realm: str, target: Target, data: bytes) -> bool:
+    async def _forward_to_other_nodes(self, realm: str, target: Target, data: bytes) -> bool:
         """Forward the commands to other nodes, and return whether one of them has the session."""
         remote_nodes = self._hub.remote_nodes
+        if remote_nodes is None:
+            return False
         delivered: Deferred[DeliveryTally] = Deferred()
-        if remote_nodes is None or not remote_nodes.tell(
-            realm, target, Message(kinds.PUSH, "", data), None, delivered.callback
-        ):
+        if not remote_nodes.tell(realm, target, Message(kinds.PUSH, "", data), None, delivered.callback):
             return False
         return (await delivered).reached > 0

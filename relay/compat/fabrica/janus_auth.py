@@ -23,8 +23,8 @@ from relay.wire.handshake import Hello
 from relay.wire.protobuf_fields import FlatMessage, Malformed
 
 NAME: Final = "janus"
-ACCOUNT: Final = 3
-TIMEOUT: Final = 5
+ACCOUNT_FIELD: Final = 3
+EXPIRY_FIELD: Final = 5
 
 
 class JanusAuthenticator(ConfiguredAuthenticator):
@@ -39,6 +39,7 @@ class JanusAuthenticator(ConfiguredAuthenticator):
             self._cipher = AESGCM(secret_text(config.key, "auth.janus.key").encode())
         except ValueError:
             raise ConfigError("auth.janus.key: expected 16, 24 or 32 characters") from None
+
         self.source = source_name(NAME, str(config.key))
         self.entry = Entry(config.permissions, config.subscriptions)
         self._config = config
@@ -52,20 +53,24 @@ class JanusAuthenticator(ConfiguredAuthenticator):
         """
         if peer.dialect != NAME or not hello.token:
             return None
+
         try:
-            plain = unsealed(self._cipher, base64.urlsafe_b64decode(hello.token))
+            plaintext = unsealed(self._cipher, base64.urlsafe_b64decode(hello.token))
         except ValueError:
-            plain = None
-        if plain is None:
+            plaintext = None
+        if plaintext is None:
             raise Declined("the token was not encrypted with auth.janus.key")
+
         try:
-            fields = FlatMessage(plain)
-            account, until_s = fields.number(ACCOUNT), fields.number(TIMEOUT)
+            fields = FlatMessage(plaintext)
+            account = fields.number(ACCOUNT_FIELD)
+            expires_at = fields.number(EXPIRY_FIELD)
         except Malformed as error:
             raise Unauthenticated(f"the token cannot be read: {error}") from None
-        if until_s < self._unix_time():
+        if expires_at < self._unix_time():
             raise Expired("the token has expired")
         if not account:
             raise Unauthenticated("the token names no account")
+
         grant = Grant(account, subscriptions=self._config.subscriptions)
         return identity_of(grant, method=NAME, permit=self._config.permissions)

@@ -8,46 +8,65 @@ from relay.config.imports.source_file import ForeignConfig, Json, listen_address
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "tcp4", "tcp6", "unix", "unixpacket", "kcp", "udp", "udp4", "udp6", "quic")
-ADDRESSES: Final = ("listen_address", "listen_port")
+ADDRESS_SETTINGS: Final = ("listen_address", "listen_port")
 """The settings that hold a server's listen address, in Teleport 3 and later. A peer without them is only a client."""
 
 
 def imported(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file describes no server."""
     # Programs store each ``PeerConfig`` in a section with a name of their choice.
-    prefixes = [key.removesuffix(name) for key in old.remaining() for name in ADDRESSES if key.split(".")[-1] == name]
+    prefixes = []
+    for key in old.remaining():
+        name = key.rpartition(".")[2]
+        if name in ADDRESS_SETTINGS:
+            prefixes.append(key.removesuffix(name))
     if not prefixes:
-        raise ConfigError(f"there is no {' or '.join(ADDRESSES)}; is this the configuration of a Teleport server?")
+        raise ConfigError(
+            f"there is no {' or '.join(ADDRESS_SETTINGS)}; is this the configuration of a Teleport server?"
+        )
+
     old.notes.append("the server's handlers must become relay's procedures; narrow `permissions` to their names")
     old.notes.append(
         "peers need no credentials; if your program checks them in a plugin, remove `anonymous` and set `teleport.auth`"
     )
-    return {"listeners": [_listener(old, prefix) for prefix in dict.fromkeys(prefixes)]}
+    return {"listeners": [_convert_listener(old, prefix) for prefix in dict.fromkeys(prefixes)]}
 
 
-def _listener(old: ForeignConfig, prefix: str) -> Json:
+def _convert_listener(old: ForeignConfig, prefix: str) -> Json:
     network = old.take(f"{prefix}network", "tcp")
     if network not in NETWORKS:
         raise ConfigError(f"{prefix}network: expected one of {', '.join(NETWORKS)}")
-    host, number = old.take(f"{prefix}local_ip", "0.0.0.0"), old.take(f"{prefix}listen_port", 0)
-    written = old.take(f"{prefix}listen_address", f"{host}:{number}")
-    host, _, port = written.rpartition(":")
+
+    host = old.take(f"{prefix}local_ip", "0.0.0.0")
+    listen_port = old.take(f"{prefix}listen_port", 0)
+    old_address = old.take(f"{prefix}listen_address", f"{host}:{listen_port}")
+    host, _, port = old_address.rpartition(":")
+
     anonymous = {"access": "public", "permissions": {"call": ["**"], "push": ["**"]}}
-    found: Json = {"protocols": ["teleport"], "anonymous": anonymous}
+    listener: Json = {"protocols": ["teleport"], "anonymous": anonymous}
     if network.startswith("unix"):
-        address = f"{network}:" + written.replace(":", "\\:")
+        address = f"{network}:" + old_address.replace(":", "\\:")
     elif not port.isdecimal():
         raise ConfigError(f"{prefix}listen_address: expected HOST:PORT")
     elif network.startswith("tcp"):
         address = listen_address(host, int(port), old.notes)
     else:
-        address = f"udp:[{host.strip('[]')}]:{port}" if ":" in host else f"udp:{host or '0.0.0.0'}:{port}"
-        kcp = {"transport": "kcp", "kcp": {"cipher": "null", "error_correction": "10/3"}}
-        found |= {"transport": "quic"} if network == "quic" else kcp
-    if certificate := old.take(f"{prefix}tls_cert_file", ""):
-        found["tls"] = {"certificate": certificate, "key": old.take(f"{prefix}tls_key_file", "")}
+        if ":" in host:
+            address = f"udp:[{host.strip('[]')}]:{port}"
+        else:
+            address = f"udp:{host or '0.0.0.0'}:{port}"
+        if network == "quic":
+            listener["transport"] = "quic"
+        else:
+            listener |= {"transport": "kcp", "kcp": {"cipher": "null", "error_correction": "10/3"}}
+
+    certificate = old.take(f"{prefix}tls_cert_file", "")
+    if certificate:
+        listener["tls"] = {"certificate": certificate, "key": old.take(f"{prefix}tls_key_file", "")}
     elif network == "quic":
         old.notes.append(f"{prefix}network: QUIC needs a certificate; add `tls` to the listener")
     else:
-        old.notes.append(f"port {port or written}: if your program turns on TLS in its code, add `tls` to the listener")
-    return {"address": address} | found
+        old.notes.append(
+            f"port {port or old_address}: if your program turns on TLS in its code, add `tls` to the listener"
+        )
+    return {"address": address} | listener

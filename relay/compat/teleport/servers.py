@@ -49,7 +49,9 @@ class TeleportServersService(NodeService):
     """Keeps one connection to each server."""
 
     def __init__(self, node: NodeServices) -> None:
-        core, gate, config = node[CoreService], node[AdmissionService].gate, node.config
+        core = node[CoreService]
+        gate = node[AdmissionService].gate
+        config = node.config
         self._dialers = []
         for server in config.teleport_servers:
             options = Teleport(
@@ -64,18 +66,20 @@ class TeleportServersService(NodeService):
     def startService(self) -> None:
         """Start connecting. The node starts even if a server is down."""
         super().startService()
-        for each in self._dialers:
-            each.start()
+        for dialer in self._dialers:
+            dialer.start()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits to future connections."""
-        for each in self._dialers:
-            each.context.limits, each.context.timing, each.context.slow = config.limits, config.timing, config.slow
+        for dialer in self._dialers:
+            dialer.context.limits = config.limits
+            dialer.context.timing = config.timing
+            dialer.context.slow = config.slow
 
     def drain(self) -> None:
         """Stop reconnecting. The core closes the open connections along with its other sessions."""
-        for each in self._dialers:
-            each.stop()
+        for dialer in self._dialers:
+            dialer.stop()
 
     def stopService(self) -> None:
         """Stop reconnecting."""
@@ -105,18 +109,23 @@ class ServerDialer:
             self._task.cancel()
 
     async def _run(self) -> None:
-        server, clock = self._server, self.context.clock
+        server = self._server
+        clock = self.context.clock
         backoff = Backoff(REDIAL_S_MIN, server.timeout_s)
         while True:
-            connection, started_s = _Connection(self.context, server), clock.seconds()
+            connection = _Connection(self.context, server)
+            started_s = clock.seconds()
             connecting = connectProtocol(self._endpoint, connection).addTimeout(server.timeout_s, clock)
             # Each type of endpoint has its own exceptions, and all of them call for another attempt.
-            why = await connecting.addCallbacks(lambda connected: connected.closed, lambda failure: repr(failure.value))
+            reason = await connecting.addCallbacks(
+                lambda connected: connected.closed, lambda failure: repr(failure.value)
+            )
             if self._stopped:
                 return
+
             if connection.established and clock.seconds() - started_s > backoff.delay_s:
                 backoff.reset()
-            self.context.warn(server.address, f"no connection to {server.address}, trying again: {why}")
+            self.context.warn(server.address, f"no connection to {server.address}, trying again: {reason}")
             await deferLater(clock, backoff.next_s())
 
 
@@ -132,17 +141,20 @@ class _Connection(Protocol):
         self.established = False
 
     def connectionMade(self) -> None:
-        context, server = self._context, self._server
+        context = self._context
+        server = self._server
         transport: Any = self.transport
         permit = replace(server.permissions, register=(*server.permissions.register, *server.provides))
         identity = Identity("", server.realm, permissions_for(permit, ""), NAME)
-        machine = DialledTeleportProtocol(context, identity, str(server.token))
-        label = server.address.partition(":")[0]
-        if label != "unix":
+        dialect = DialledTeleportProtocol(context, identity, str(server.token))
+
+        transport_name = server.address.partition(":")[0]
+        if transport_name != "unix":
             transport.setTcpNoDelay(True)
             transport.setTcpKeepAlive(True)  # The protocol has no ping that every server answers.
-        peer = Peer(PendingConnection(context, None, server.address), transport, label, machine)
-        self._stream = DialectStreamProtocol(context, peer, machine)
+
+        peer = Peer(PendingConnection(context, None, server.address), transport, transport_name, dialect)
+        self._stream = DialectStreamProtocol(context, peer, dialect)
         self.established = True
         context.arrive(server.address)
         self._stream.makeConnection(transport)
@@ -152,7 +164,8 @@ class _Connection(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._stream.connectionLost(reason)
-        self.closed.callback(str(self._stream.dialect.failed or self._stream.peer.ended or reason.getErrorMessage()))
+        cause = self._stream.dialect.failed or self._stream.peer.ended or reason.getErrorMessage()
+        self.closed.callback(str(cause))
 
 
 @implementer(IReactorPluggableNameResolver)
@@ -176,6 +189,7 @@ def check_servers(servers: Sequence[TeleportServer]) -> Iterator[str]:
                 yield expected
         except (ValueError, TypeError, KeyError, IndexError, OSError, SSL.Error, crypto.Error) as error:
             yield f"{expected}: {error!r}"
+
         try:
             for pattern in server.provides:
                 check_pattern(pattern)

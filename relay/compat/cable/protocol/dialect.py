@@ -29,8 +29,8 @@ from relay.wire import kinds, names
 from relay.wire.handshake import Goodbye, Login, read, write
 from relay.wire.message import Fields, Message
 
-IDS: Final = 0x10000
-TABLES_KNOWN_MAX: Final = 64
+REQUEST_ID_COUNT: Final = 0x10000
+CACHED_TABLES_MAX: Final = 64
 WRONG_PASSWORD: Final = "the password is not the listener's cable.shared_password"
 
 
@@ -49,39 +49,43 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
-        self._table = _table_of(setting.listener.cable)
-        self._copies = _copies_of(setting.listener.cable)
-        self._client = ""
+        self._destination_by_kind = _destinations_of(setting.listener.cable)
+        self._copy_channel_by_kind = _copies_of(setting.listener.cable)
+        self._client_id = ""
         self._hello_sent = self._welcomed = False
-        self._calls: dict[bytes, int] = {}
+        self._seq_by_request_id: dict[bytes, int] = {}
         """Maps the Cable ID of each call that the client has not answered to the core's sequence number."""
-        self._own_user_properties = ("", NO_PROPERTIES)
-        """The session's user, and the cached properties of a message addressed to that user."""
+        self._cached_user = ""
+        self._cached_properties = NO_PROPERTIES
+        """The encoded properties of a message that is addressed to ``_cached_user``."""
 
     def size_of(self, data: bytes, at: int) -> int:
         return packets.size_of(data, at)
 
     def handle_frame(self, frame: bytes) -> Iterable[Message]:
         # Fast path: from one user to another.
-        plain = packets.to_user(frame) if self._hello_sent and not self._copies else None
-        if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
-            kind, user, payload = plain
-            return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
+        if self._hello_sent and not self._copy_channel_by_kind:
+            direct_message = packets.to_user(frame)
+            if direct_message is not None:
+                kind, user, payload = direct_message
+                if not self._destination_by_kind or self._destination_by_kind.get(kind) == "user":
+                    return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
+
         body = Reader(frame)
         if not self._hello_sent:
-            return (self._connect(body),)
+            return (self._handle_connect(body),)
         match body.type:
             case packets.MESSAGE:
-                return self._message(body.byte(), _forwarded_properties(body), body.rest())
+                return self._handle_message(body.byte(), _forwarded_properties(body), body.rest())
             case packets.REQUEST:
-                number, name = body.data(2), names.to_name(body.text())
-                return (
-                    _message_with(kinds.PULL, name, _forwarded_properties(body), body.rest(), self.add_pending(number)),
-                )
+                request_id = body.data(2)
+                name = names.to_name(body.text())
+                properties = _forwarded_properties(body)
+                return (_build_message(kinds.PULL, name, properties, body.rest(), self.add_pending(request_id)),)
             case packets.RESPONSE:
-                return self._response(
-                    self._calls.pop(body.data(2), 0), body.byte(), _forwarded_properties(body), body.rest()
-                )
+                seq = self._seq_by_request_id.pop(body.data(2), 0)
+                status = body.byte()
+                return self._handle_response(seq, status, _forwarded_properties(body), body.rest())
             case packets.PING:
                 self.line.write(packet(packets.PONG))
             case packets.CLOSE:
@@ -98,18 +102,19 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         if message.kind == kinds.PUSH and message.fields is None:
             # Fast path: from one user to another.
             user = self.identity.user
-            if self._own_user_properties[0] != user:
-                self._own_user_properties = user, packets.properties({USER: user} if user else {})
-            body = mapping.BYTES.get(message.name, b"\0") + self._own_user_properties[1] + message.body
+            if self._cached_user != user:
+                self._cached_user = user
+                self._cached_properties = packets.properties({USER: user} if user else {})
+            body = mapping.BYTES.get(message.name, b"\0") + self._cached_properties + message.body
             self.line.write(packets.head(packets.MESSAGE, len(body)), body, key, flags)
         elif message.kind in ONE_WAY_KINDS:
             self.line.write(b"", shared.packet or self._encode_message(shared), key, flags)
         elif message.kind in ANSWERS:
-            self._answered(message)
+            self._send_response(message)
         elif message.kind == kinds.PULL:
-            self._call(message)
+            self._send_request(message)
         elif message.kind == kinds.CANCEL:
-            self._calls.pop(_id_of(message), None)
+            self._seq_by_request_id.pop(_request_id_of(message), None)
         elif message.kind == kinds.PING:
             self.line.write(packet(packets.PING))
         elif message.kind == kinds.WELCOME:
@@ -126,59 +131,79 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
     # --- from the client --------------------------------------------------------------------------------------------
 
-    def _connect(self, body: Reader) -> Message:
+    def _handle_connect(self, body: Reader) -> Message:
         if body.type != packets.CONNECT:
             raise errors.RemoteProtocolError("CONNECT is expected first")
         self._hello_sent = True
-        _, user, client, password = body.byte(), body.text(), body.text(), body.text()
-        self._client = client
+        body.byte()  # the protocol version
+        user = body.text()
+        client = body.text()
+        password = body.text()
+        self._client_id = client
+
         options = self.setting.listener.cable
-        shared = str(options.shared_password)
-        if shared and not hmac.compare_digest(password.encode(), shared.encode()):
+        shared_password = str(options.shared_password)
+        if shared_password and not hmac.compare_digest(password.encode(), shared_password.encode()):
             self._write_code(packets.CONNACK, mapping.AUTH_FAILED)
             self.line.rejected(errors.Unauthenticated(WRONG_PASSWORD), kinds.HELLO)
             raise errors.RemoteProtocolError(WRONG_PASSWORD)
-        if shared or not options.passwords:
+
+        if shared_password or not options.passwords:
             password = ""
         if is_token(password):
             return hello(Login(user=user, device=client, token=password, client=self.name))
         return hello(Login(user=user, device=client, password=password, client=self.name))
 
-    def _message(self, kind: int, properties: Properties, payload: bytes) -> Iterable[Message]:
-        named: To = "user" if USER in properties else "channel" if CHANNEL in properties else "procedure"
-        to = self._table.get(kind) if self._table else named
-        if kind not in self._copies:
-            return self._routed(to, kind, properties, payload)
-        routing = {"toUser": properties.get(USER), "toChannel": properties.get(CHANNEL), "fromClient": self._client}
-        copy = _message_with(
-            kinds.PUBLISH, self._copies[kind], {}, payload, more={k: v for k, v in routing.items() if v}
-        )
-        routed = self._routed(to, kind, properties, payload)
-        return (*routed, copy) if routed or to == "none" else NOTHING
+    def _handle_message(self, kind: int, properties: Properties, payload: bytes) -> Iterable[Message]:
+        if self._destination_by_kind:
+            destination = self._destination_by_kind.get(kind)
+        elif USER in properties:
+            destination = "user"
+        elif CHANNEL in properties:
+            destination = "channel"
+        else:
+            destination = "procedure"
+        if kind not in self._copy_channel_by_kind:
+            return self._route_message(destination, kind, properties, payload)
 
-    def _routed(self, to: To | None, kind: int, properties: Properties, payload: bytes) -> tuple[Message, ...]:
-        if to == "user" and USER in properties:
-            return (
-                _message_with(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: properties.pop(USER)}),
-            )
-        if to == "channel" and CHANNEL in properties:
+        routing = {"toUser": properties.get(USER), "toChannel": properties.get(CHANNEL), "fromClient": self._client_id}
+        metadata = {key: value for key, value in routing.items() if value}
+        copy = _build_message(kinds.PUBLISH, self._copy_channel_by_kind[kind], {}, payload, extra_metadata=metadata)
+        routed = self._route_message(destination, kind, properties, payload)
+        if routed or destination == "none":
+            return (*routed, copy)
+        return NOTHING
+
+    def _route_message(
+        self, destination: To | None, kind: int, properties: Properties, payload: bytes
+    ) -> tuple[Message, ...]:
+        if destination == "user" and USER in properties:
+            user = properties.pop(USER)
+            return (_build_message(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: user}),)
+        if destination == "channel" and CHANNEL in properties:
             channel = names.to_name(properties.pop(CHANNEL))
-            declared = {mapping.KIND: str(kind)} if kind else None
-            return (_message_with(kinds.PUBLISH, channel, properties, payload, more=declared),)
-        if to == "all":
-            return (_message_with(kinds.PUSH, NAMES[kind], properties, payload, 0, {kinds.ALL: True}, mapping.TO_ALL),)
-        if to == "procedure":
-            return (_message_with(kinds.PUSH, NAMES[kind], properties, payload),)
-        if to != "none":
-            reason = "is not in cable.kinds" if to is None else f"names no {to}"
+            kind_metadata = {mapping.KIND: str(kind)} if kind else None
+            return (_build_message(kinds.PUBLISH, channel, properties, payload, extra_metadata=kind_metadata),)
+        if destination == "all":
+            fields: Fields = {kinds.ALL: True}
+            return (
+                _build_message(
+                    kinds.PUSH, NAMES[kind], properties, payload, fields=fields, extra_metadata=mapping.TO_ALL
+                ),
+            )
+        if destination == "procedure":
+            return (_build_message(kinds.PUSH, NAMES[kind], properties, payload),)
+        if destination != "none":
+            reason = "is not in cable.kinds" if destination is None else f"names no {destination}"
             self.setting.warn("cable kind", f"cable: dropped a message of kind {kind} that {reason}")
         return NOTHING
 
-    def _response(self, seq: int, status: int, properties: Properties, payload: bytes) -> Iterable[Message]:
+    def _handle_response(self, seq: int, status: int, properties: Properties, payload: bytes) -> Iterable[Message]:
         if not seq:
             return NOTHING
         if status == mapping.OK:
-            return (_message_with(kinds.REPLY, "", properties, payload, seq),)
+            return (_build_message(kinds.REPLY, "", properties, payload, seq),)
+
         code = mapping.ERRORS.get(status, errors.APPLICATION_CODE_MIN)
         error_message = payload.decode(errors="replace") or f"the client answered with the status {status}"
         fields: Fields = {kinds.ERROR_CODE: code, kinds.OUTCOME: "unknown"}
@@ -188,41 +213,45 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
     def _encode_message(self, encoded: EncodedMessage) -> bytes:
         """Encode a push or event with its body unchanged, and add the destination user or channel as a property."""
-        message, user = encoded.message, self.identity.user
+        message = encoded.message
+        user = self.identity.user
         properties = properties_of(message)
-        for_all = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
+        is_shared = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
         if message.kind == kinds.EVENT:
             properties = _prepend_property(CHANNEL, names.to_text(message.name), properties)
-        elif user and not for_all:
+        elif user and not is_shared:
             properties = _prepend_property(USER, user, properties)
-        body = b"%c%b%b" % (mapping.kind_of(message), packets.properties(properties), message.body)
-        found = packet(packets.MESSAGE, body)
-        if for_all:
-            encoded.packet = found
-        return found
 
-    def _answered(self, message: Message) -> None:
+        body = b"%c%b%b" % (mapping.kind_of(message), packets.properties(properties), message.body)
+        data = packet(packets.MESSAGE, body)
+        if is_shared:
+            encoded.packet = data
+        return data
+
+    def _send_response(self, message: Message) -> None:
         """Send the response to a request. Only the last part of a streamed reply is sent."""
-        number = self.answered(message)
-        if number is None:
+        request_id = self.answered(message)
+        if request_id is None:
             if message.kind == kinds.ERROR and message.get(kinds.ERROR_CODE) != errors.NoReceiver.code:
                 self.log_error(message, f"a message to {message.name} is refused")
         elif not message.flags & kinds.MORE:
-            status, payload = mapping.OK, message.body
+            status = mapping.OK
+            payload = message.body
             if message.kind == kinds.ERROR:
                 status = mapping.STATUSES.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
                 payload = error_text(message).encode()
-            body = b"%b%c%b%b" % (number, status, packets.properties(properties_of(message)), payload)
+            body = b"%b%c%b%b" % (request_id, status, packets.properties(properties_of(message)), payload)
             self.line.write(packets.head(packets.RESPONSE, len(body)), body)
 
-    def _call(self, message: Message) -> None:
-        number = _id_of(message)
-        if number in self._calls:
+    def _send_request(self, message: Message) -> None:
+        request_id = _request_id_of(message)
+        if request_id in self._seq_by_request_id:
             self.refuse(message, errors.Full("the client has not answered an earlier call with this id"))
             return
-        self._calls[number] = message.seq
-        before = number + packets.text(names.to_text(message.name)) + packets.properties(properties_of(message))
-        body = before + message.body
+
+        self._seq_by_request_id[request_id] = message.seq
+        header = request_id + packets.text(names.to_text(message.name)) + packets.properties(properties_of(message))
+        body = header + message.body
         self.line.write(packets.head(packets.REQUEST, len(body)), body)
 
     def _write_code(self, type_: int, code: int) -> None:
@@ -239,18 +268,18 @@ def _forwarded_properties(body: Reader) -> Properties:
     return properties
 
 
-def _message_with(
+def _build_message(
     kind: int,
     name: str,
     properties: Properties,
     payload: bytes,
     seq: int = 0,
     fields: Fields | None = None,
-    more: dict[str, str] | None = None,
+    extra_metadata: dict[str, str] | None = None,
 ) -> Message:
-    """Build a message whose metadata combines ``properties`` and ``more``."""
-    if properties or more:
-        fields = {**(fields or {}), kinds.METADATA: metadata_of(properties) | (more or {})}
+    """Build a message whose metadata combines ``properties`` and ``extra_metadata``."""
+    if properties or extra_metadata:
+        fields = {**(fields or {}), kinds.METADATA: metadata_of(properties) | (extra_metadata or {})}
     return Message(kind, name, payload, codec_of(payload), 0, seq, fields)
 
 
@@ -264,15 +293,15 @@ def _prepend_property(key: int, value: str, properties: Properties) -> Propertie
     return {key: value} | properties
 
 
-def _id_of(call: Message) -> bytes:
-    return (call.seq % IDS).to_bytes(2)
+def _request_id_of(call: Message) -> bytes:
+    return (call.seq % REQUEST_ID_COUNT).to_bytes(2)
 
 
-@lru_cache(TABLES_KNOWN_MAX)
-def _table_of(options: Options) -> dict[int, To]:
-    return {each.kind: each.to for each in options.kinds}
+@lru_cache(CACHED_TABLES_MAX)
+def _destinations_of(options: Options) -> dict[int, To]:
+    return {rule.kind: rule.to for rule in options.kinds}
 
 
-@lru_cache(TABLES_KNOWN_MAX)
+@lru_cache(CACHED_TABLES_MAX)
 def _copies_of(options: Options) -> dict[int, str]:
-    return {each.kind: each.channel for each in options.copies}
+    return {rule.kind: rule.channel for rule in options.copies}

@@ -71,7 +71,9 @@ def codec_of(payload: bytes) -> int:
     """Guess a payload's codec: JSON for a JSON object or array, text for other UTF-8, and otherwise raw."""
     if not payload:
         return kinds.RAW
-    return kinds.JSON if payload[0] in b"{[" and is_json(payload) else text_or_raw(payload)
+    if payload[0] in b"{[" and is_json(payload):
+        return kinds.JSON
+    return text_or_raw(payload)
 
 
 def metadata_of(properties: Properties) -> dict[str, str]:
@@ -87,7 +89,10 @@ def properties_of(message: Message) -> Properties:
 
 def kind_of(message: Message) -> int:
     """Return the Cable message kind of a push or event, or 0 if it has none."""
-    declared = parse_integer((message.get(kinds.METADATA) or {}).get(KIND, ""))
+    metadata = message.get(kinds.METADATA) or {}
+    declared = parse_integer(metadata.get(KIND, ""))
     if declared is not None and 0 <= declared < len(NAMES):
         return declared
-    return NUMBERS.get(message.name, 0) if message.kind == kinds.PUSH else 0
+    if message.kind == kinds.PUSH:
+        return NUMBERS.get(message.name, 0)
+    return 0

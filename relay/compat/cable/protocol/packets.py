@@ -38,18 +38,22 @@ def size_of(data: bytes, at: int) -> int:
     # Fast path: a body of less than 1 KiB.
     if not first & 0x0C and at + 1 < len(data):
         return 2 + ((first & 3) << 8 | data[at + 1])
-    end = at + 2 + (first >> 2 & 3)
-    if end > len(data):
+
+    length_bytes = 1 + (first >> 2 & 3)  # those after the first byte
+    body_start = at + 1 + length_bytes
+    if body_start > len(data):
         return 0
-    return end - at + ((first & 3) << 8 * (end - at - 1) | int.from_bytes(data[at + 1 : end]))
+    body_bytes = (first & 3) << 8 * length_bytes | int.from_bytes(data[at + 1 : body_start])
+    return 1 + length_bytes + body_bytes
 
 
 def head(type_: int, body_bytes: int) -> bytes:
     """Encode a packet header."""
     if not body_bytes >> LENGTH_BITS:
         return (type_ << 12 | body_bytes).to_bytes(2)
-    more = -(-(body_bytes.bit_length() - LENGTH_BITS) // 8)
-    return ((type_ << 2 | more) << LENGTH_BITS + 8 * more | body_bytes).to_bytes(2 + more)
+    extra_bytes = (body_bytes.bit_length() - LENGTH_BITS + 7) // 8
+    length_bits = LENGTH_BITS + 8 * extra_bytes
+    return ((type_ << 2 | extra_bytes) << length_bits | body_bytes).to_bytes(2 + extra_bytes)
 
 
 def packet(type_: int, body: bytes = NO_PROPERTIES) -> bytes:
@@ -62,9 +66,9 @@ def text(value: str) -> bytes:
     return sized(value.encode())
 
 
-def properties(found: Properties) -> bytes:
+def properties(values: Properties) -> bytes:
     """Encode properties, dropping any after the first ``PROPERTIES_MAX``."""
-    limited = list(found.items())[:PROPERTIES_MAX]
+    limited = list(values.items())[:PROPERTIES_MAX]
     return b"%c%b" % (len(limited), b"".join([b"%c%b" % (key, text(value)) for key, value in limited]))
 
 
@@ -76,12 +80,18 @@ def to_user(data: bytes) -> tuple[int, str, bytes] | None:
     Returns:
         The kind, user and payload, or None for any other packet.
     """
-    at = 2 + (data[0] >> 2 & 3)
+    body_start = 2 + (data[0] >> 2 & 3)
     try:
-        end = at + 4 + data[at + 3]
-        if data[0] >> 4 != MESSAGE or data[at + 1] != 1 or data[at + 2] != USER or data[at + 3] > 127:
+        property_count = data[body_start + 1]
+        property_key = data[body_start + 2]
+        user_bytes = data[body_start + 3]
+        if data[0] >> 4 != MESSAGE or property_count != 1 or property_key != USER or user_bytes > 127:
             return None
-        return (data[at], data[at + 4 : end].decode(), data[end:]) if end <= len(data) else None
+
+        user_end = body_start + 4 + user_bytes
+        if user_end > len(data):
+            return None
+        return data[body_start], data[body_start + 4 : user_end].decode(), data[user_end:]
     except (IndexError, UnicodeDecodeError):
         return None  # ``Reader`` will report the error.
 
@@ -89,20 +99,20 @@ def to_user(data: bytes) -> tuple[int, str, bytes] | None:
 class Reader:
     """Reads the fields of a packet body in order. Raises ``RemoteProtocolError`` for malformed input."""
 
-    __slots__ = ("_at", "_data", "type")
+    __slots__ = ("_data", "_offset", "type")
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 2 + (data[0] >> 2 & 3)
+        self._offset = 2 + (data[0] >> 2 & 3)
         self.type = data[0] >> 4
 
     def data(self, size: int) -> bytes:
         """Read ``size`` bytes."""
-        start = self._at
-        self._at += size
-        if self._at > len(self._data):
+        start = self._offset
+        self._offset += size
+        if self._offset > len(self._data):
             raise RemoteProtocolError("a field extends past the end of the packet")
-        return self._data[start : self._at]
+        return self._data[start : self._offset]
 
     def byte(self) -> int:
         """Read a u8."""
@@ -110,7 +120,7 @@ class Reader:
 
     def text(self) -> str:
         """Read a length-prefixed string."""
-        size, self._at = read_varint(self._data, self._at)
+        size, self._offset = read_varint(self._data, self._offset)
         try:
             return self.data(size).decode()
         except UnicodeDecodeError:
@@ -122,4 +132,4 @@ class Reader:
 
     def rest(self) -> bytes:
         """Return the rest of the packet, which is its payload."""
-        return self._data[self._at :]
+        return self._data[self._offset :]

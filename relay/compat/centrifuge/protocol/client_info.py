@@ -23,7 +23,9 @@ def info_of(connection: Any, channel: Any) -> Any:
     """Combine connection and channel info into one value. Connection info on its own is returned unchanged."""
     if channel is None:
         return connection
-    return {CHANNEL: channel} if connection is None else {CONNECTION: connection, CHANNEL: channel}
+    if connection is None:
+        return {CHANNEL: channel}
+    return {CONNECTION: connection, CHANNEL: channel}
 
 
 def client_info_of(user: str, client: str, info: Any = None) -> Json:

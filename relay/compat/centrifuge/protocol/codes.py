@@ -17,28 +17,33 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 INTERNAL: Final = 100
+UNKNOWN_CHANNEL: Final = 102
 DENIED: Final = 103
+METHOD_NOT_FOUND: Final = 104
 ALREADY_SUBSCRIBED: Final = 105
+LIMIT_EXCEEDED: Final = 106
 BAD_REQUEST: Final = 107
+NOT_AVAILABLE: Final = 108
 TOKEN_EXPIRED: Final = 109
+TOO_MANY_REQUESTS: Final = 111
 UNRECOVERABLE: Final = 112
 
 TEXTS: Final = {
     INTERNAL: "internal server error",
-    102: "unknown channel",
+    UNKNOWN_CHANNEL: "unknown channel",
     DENIED: "permission denied",
-    104: "method not found",
+    METHOD_NOT_FOUND: "method not found",
     ALREADY_SUBSCRIBED: "already subscribed",
-    106: "limit exceeded",
+    LIMIT_EXCEEDED: "limit exceeded",
     BAD_REQUEST: "bad request",
-    108: "not available",
+    NOT_AVAILABLE: "not available",
     TOKEN_EXPIRED: "token expired",
-    111: "too many requests",
+    TOO_MANY_REQUESTS: "too many requests",
     UNRECOVERABLE: "unrecoverable position",
 }
 """Error messages by code, as listed in Centrifugo's documentation."""
 OF_ERRORS: Final[dict[int, int]] = {
-    errors.Unsupported.code: 108,
+    errors.Unsupported.code: NOT_AVAILABLE,
     errors.BadName.code: BAD_REQUEST,
     errors.BadBody.code: BAD_REQUEST,
     errors.FilterError.code: BAD_REQUEST,
@@ -46,12 +51,20 @@ OF_ERRORS: Final[dict[int, int]] = {
     errors.Denied.code: DENIED,
     errors.Refused.code: DENIED,
     errors.Expired.code: TOKEN_EXPIRED,
-    errors.NoProvider.code: 104,
-    errors.NotFound.code: 102,
-    errors.RateExceeded.code: 111,
-    errors.LimitExceeded.code: 106,
+    errors.NoProvider.code: METHOD_NOT_FOUND,
+    errors.NotFound.code: UNKNOWN_CHANNEL,
+    errors.RateExceeded.code: TOO_MANY_REQUESTS,
+    errors.LimitExceeded.code: LIMIT_EXCEEDED,
 }
-PERMANENT: Final = (102, DENIED, 104, 106, BAD_REQUEST, 108, TOKEN_EXPIRED)
+PERMANENT: Final = (
+    UNKNOWN_CHANNEL,
+    DENIED,
+    METHOD_NOT_FOUND,
+    LIMIT_EXCEEDED,
+    BAD_REQUEST,
+    NOT_AVAILABLE,
+    TOKEN_EXPIRED,
+)
 """Errors that are never marked temporary, because the SDK would retry forever."""
 
 INVALID_TOKEN: Final = 3500
@@ -107,14 +120,15 @@ def error_of(message: Message) -> dict[str, Any]:
     if number >= errors.APPLICATION_CODE_MIN:
         return error(number, text or "error")
     code = OF_ERRORS.get(number, INTERNAL)
-    return error(code, text, code not in PERMANENT and bool(message.get(kinds.TEMPORARY)))
+    is_temporary = code not in PERMANENT and bool(message.get(kinds.TEMPORARY))
+    return error(code, text, is_temporary)
 
 
 def text_of(message: Message) -> str:
     """Return the human-readable text of an error message."""
     if message.codec == kinds.JSON:
         try:
-            return _detail(checked(message.body)).message
+            return _decode_detail(checked(message.body)).message
         except (msgspec.DecodeError, errors.BadBody):
             pass  # Fall back to the body as plain text.
     return message.body.decode("utf-8", "replace")
@@ -124,4 +138,4 @@ class _Detail(msgspec.Struct):
     message: str = ""
 
 
-_detail: Final = msgspec.json.Decoder(_Detail).decode
+_decode_detail: Final = msgspec.json.Decoder(_Detail).decode

@@ -152,11 +152,15 @@ class Command(msgspec.Struct, frozen=True):
 
     def request(self) -> object:
         """Return the request that is set, or None."""
-        return next((found for name in REQUESTS if (found := getattr(self, name)) is not None), None)
+        for name in REQUESTS:
+            request = getattr(self, name)
+            if request is not None:
+                return request
+        return None
 
 
 REQUESTS: Final = Command.__struct_fields__[1:]
-_read: Final = msgspec.json.Decoder(Command).decode
+_decode_command: Final = msgspec.json.Decoder(Command).decode
 
 
 def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
@@ -167,14 +171,15 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
     lines = data.split(b"\n", commands_max)
     if len(lines) > commands_max:
         raise too_many(commands_max)
+
     for line in lines:
         if not line or line.isspace():
             continue
         try:
             try:
-                command = _read(line)
+                command = _decode_command(line)
             except msgspec.DecodeError:
-                command = _read(repaired(line))
+                command = _decode_command(repaired(line))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
         yield checked(command, line.strip() == b"{}")

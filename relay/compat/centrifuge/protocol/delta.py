@@ -21,7 +21,7 @@ from typing import Final
 DIGITS: Final = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz~"
 BLOCK: Final = 12
 """The shortest match to look for. A copy instruction itself takes about six bytes."""
-NEAR: Final = 256
+SEARCH_RADIUS: Final = 256
 """How many bytes to search on either side of the expected position."""
 MISSES_MAX: Final = 256
 """The search stops after this many consecutive blocks without a match, because the payloads have little in common."""
@@ -35,13 +35,13 @@ def delta(old: bytes, new: bytes, text: bool = False) -> bytes:
 
     If ``text`` is true and both inputs are valid UTF-8, then the delta is valid UTF-8 too.
     """
-    parts = [_number(len(new)), b"\n"]
-    for start, end, at in _pieces(old, new, text and not new.isascii()):
-        if at < 0:
-            parts += [_number(end - start), b":", new[start:end]]
+    parts = [_encode_number(len(new)), b"\n"]
+    for start, end, old_offset in _split_into_pieces(old, new, text and not new.isascii()):
+        if old_offset < 0:
+            parts += [_encode_number(end - start), b":", new[start:end]]
         else:
-            parts += [_number(end - start), b"@", _number(at), b","]
-    return b"".join([*parts, _number(checksum(new)), b";"])
+            parts += [_encode_number(end - start), b"@", _encode_number(old_offset), b","]
+    return b"".join([*parts, _encode_number(checksum(new)), b";"])
 
 
 def checksum(data: bytes) -> int:
@@ -51,57 +51,66 @@ def checksum(data: bytes) -> int:
     return sum(words) & 0xFFFF_FFFF
 
 
-def _pieces(old: bytes, new: bytes, text: bool) -> Iterator[Piece]:
+def _split_into_pieces(old: bytes, new: bytes, text: bool) -> Iterator[Piece]:
     """Split ``new`` into non-empty pieces, in order. With ``text``, never split inside a UTF-8 character."""
-    done = 0
-    for start, end, at in _found(old, new):
-        first = max(start, done)
+    covered = 0
+    for start, end, old_offset in _matching_ranges(old, new):
+        first = max(start, covered)
         if text:
             first = _character_boundary(new, first, 1)
             end = _character_boundary(new, end, -1)
         if end - first <= 0:
             continue
-        if first > done:
-            yield done, first, -1
-        yield first, end, at + first - start
-        done = end
-    if done < len(new):
-        yield done, len(new), -1
+
+        if first > covered:
+            yield covered, first, -1
+        yield first, end, old_offset + first - start
+        covered = end
+
+    if covered < len(new):
+        yield covered, len(new), -1
 
 
-def _found(old: bytes, new: bytes) -> Iterator[Piece]:
+def _matching_ranges(old: bytes, new: bytes) -> Iterator[Piece]:
     """Yield the ranges of ``new`` that also occur in ``old``, in order."""
-    head = _head(old, new)
-    tail = _tail(old[head:], new[head:])
-    if head:
-        yield 0, head, 0
-    end = len(new) - tail
-    yield from _blocks(old, new, head, end)
-    if tail:
-        yield end, len(new), len(old) - tail
+    prefix_length = _common_prefix_length(old, new)
+    suffix_length = _common_suffix_length(old[prefix_length:], new[prefix_length:])
+    if prefix_length:
+        yield 0, prefix_length, 0
+    end = len(new) - suffix_length
+    yield from _matching_blocks(old, new, prefix_length, end)
+    if suffix_length:
+        yield end, len(new), len(old) - suffix_length
 
 
-def _blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
+def _matching_blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
     """Yield matching ranges of at least one block between ``start`` and ``end``."""
-    position, shift, misses = start, 0, 0
+    position = start
+    shift = 0
+    misses = 0
     while position <= end - BLOCK and misses < MISSES_MAX:
         expected = position + shift
-        at = old.find(new[position : position + BLOCK], max(0, expected - NEAR), expected + NEAR)
-        if at < 0:
+        old_offset = old.find(
+            new[position : position + BLOCK], max(0, expected - SEARCH_RADIUS), expected + SEARCH_RADIUS
+        )
+        if old_offset < 0:
             position += BLOCK
             misses += 1
             continue
+
         # Extend the match in both directions.
-        back = _tail(old[:at], new[start:position])
-        size = _head(old[at:], new[position:end])
-        yield position - back, position + size, at - back
-        shift, misses = at - position, 0
+        backward_length = _common_suffix_length(old[:old_offset], new[start:position])
+        size = _common_prefix_length(old[old_offset:], new[position:end])
+        yield position - backward_length, position + size, old_offset - backward_length
+        shift = old_offset - position
+        misses = 0
         start = position = position + size
 
 
-def _head(one: bytes, other: bytes) -> int:
+def _common_prefix_length(one: bytes, other: bytes) -> int:
     """Return the length of the common prefix."""
-    low, high = 0, min(len(one), len(other))
+    low = 0
+    high = min(len(one), len(other))
     while low < high:
         size = (low + high + 1) // 2
         if one.startswith(other[low:size], low):
@@ -111,9 +120,10 @@ def _head(one: bytes, other: bytes) -> int:
     return low
 
 
-def _tail(one: bytes, other: bytes) -> int:
+def _common_suffix_length(one: bytes, other: bytes) -> int:
     """Return the length of the common suffix."""
-    low, high = 0, min(len(one), len(other))
+    low = 0
+    high = min(len(one), len(other))
     while low < high:
         size = (low + high + 1) // 2
         if one.endswith(other[len(other) - size : len(other) - low], 0, len(one) - low):
@@ -123,14 +133,14 @@ def _tail(one: bytes, other: bytes) -> int:
     return low
 
 
-def _character_boundary(data: bytes, at: int, step: int) -> int:
+def _character_boundary(data: bytes, offset: int, step: int) -> int:
     """Return the nearest UTF-8 character boundary in the direction of ``step``."""
-    while 0 < at < len(data) and data[at] & 0xC0 == 0x80:
-        at += step
-    return at
+    while 0 < offset < len(data) and data[offset] & 0xC0 == 0x80:
+        offset += step
+    return offset
 
 
-def _number(value: int) -> bytes:
+def _encode_number(value: int) -> bytes:
     digits = bytearray()
     while True:
         digits.append(DIGITS[value & 63])

@@ -1,6 +1,6 @@
 """The state machine of a Centrifuge client connection.
 
-    waiting ──connect──▶ checking ──welcome and server-side subscriptions──▶ open ──▶ closed
+    waiting ──connect──▶ connecting ──welcome and server-side subscriptions──▶ open ──▶ closed
 
 A client may send further commands in the same frame as its ``connect`` command. The core buffers those commands, and
 this module buffers their replies until the reply to ``connect`` has been sent.
@@ -15,8 +15,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from relay.compat.centrifuge.protocol import codes, replies
-from relay.compat.centrifuge.protocol import commands as c
+from relay.compat.centrifuge.protocol import codes, commands, replies
 from relay.compat.centrifuge.protocol.channels import Subscription, channel_of, is_private
 from relay.compat.centrifuge.protocol.client_info import client_info_of
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
@@ -32,7 +31,7 @@ from relay.wire.handshake import Login, Welcome, read, write
 from relay.wire.message import Message
 
 WAITING: Final = 0
-CHECKING: Final = 1
+CONNECTING: Final = 1
 OPEN: Final = 2
 CLOSED: Final = 3
 
@@ -40,12 +39,14 @@ PING: Final[Json] = {}
 HEARTBEATS_TO_PING: Final = 1.5
 """The core pings at most this many heartbeat intervals after the client's last activity."""
 VERSION: Final = "relay"
-FRAME: Final = 0
+FRAME_VARIANT: Final = 0
 """The value to store for a channel in ``DialectProtocol.ready``.
 
 That value selects a variant of the event frame that is encoded once and shared by many clients. Each Centrifuge
 encoding has only one variant, so the value is always 0.
 """
+REJECT_UNRECOVERED: Final = 2
+"""The bit of a subscribe command's ``flag`` that makes a failed recovery an error."""
 FOSSIL: Final = "fossil"
 """The delta format that the SDKs support."""
 PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
@@ -76,11 +77,11 @@ class CentrifugeProtocol(DialectProtocol):
         self._user = self._session = ""
         self._server_subscriptions: dict[str, Json] = {}
         """The server-side subscriptions to list in the connect reply."""
-        self._missing = 0
+        self._unanswered_subscriptions = 0
         """The number of server-side subscriptions that the core has not answered yet."""
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
-        self._close = 0
+        self._close_code = 0
         """A close code that overrides the one derived from relay's close reason."""
         self._pinged_at = 0.0
 
@@ -96,12 +97,12 @@ class CentrifugeProtocol(DialectProtocol):
             for id_, request in self.serializer.read(data, self._options.commands_max):
                 if request is None:
                     yield Message(kinds.PONG)
-                elif (self.state == WAITING) != (type(request) is c.Connect):
+                elif (self.state == WAITING) != (type(request) is commands.Connect):
                     raise CentrifugeProtocolError(BAD_COMMAND, "connect must be the first command, and sent only once")
-                elif type(request) is c.Connect:
+                elif type(request) is commands.Connect:
                     yield from self._connect(id_, request)
-                elif type(request) is c.Send:
-                    self._sent()
+                elif type(request) is commands.Send:
+                    self._handle_send()
                 else:
                     yield from self._requests.of(id_, request)
         except RemoteProtocolError as error:
@@ -113,30 +114,30 @@ class CentrifugeProtocol(DialectProtocol):
         self._requests.channels.clear()
         self._requests.claims = claims_of("")
 
-    def _connect(self, id_: int, request: c.Connect) -> Iterator[Message]:
-        self.state = CHECKING
+    def _connect(self, id_: int, request: commands.Connect) -> Iterator[Message]:
+        self.state = CONNECTING
         self._connect_id = id_
         claims = self._requests.claims = claims_of(request.token)
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
         client_data = request.data if bytes(request.data) else None
         self._requests.user = claims.sub
-        subscriptions = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe())
-        subscriptions |= {
-            channel: command
-            for channel, command in request.subs.items()
-            if self._requests.may(channel) and (channel in subscriptions or not is_private(channel))
-        }
-        self._missing = len(subscriptions)
+
+        subscriptions = dict.fromkeys([*claims.channels, *claims.subs], commands.Subscribe())
+        for channel, command in request.subs.items():
+            if self._requests.may(channel) and (channel in subscriptions or not is_private(channel)):
+                subscriptions[channel] = command
+        self._unanswered_subscriptions = len(subscriptions)
+
         yield write(kinds.HELLO, Login(token=request.token, client=client, info=client_data))
         for channel, command in subscriptions.items():
-            own = claims.subs.get(channel) or ServerSideSubscription()
+            options = claims.subs.get(channel) or ServerSideSubscription()
             try:
-                message = self._requests.join(0, msgspec.structs.replace(command, channel=channel, token=""), own)
+                message = self._requests.join(0, msgspec.structs.replace(command, channel=channel, token=""), options)
             except (BadBody, LimitExceeded) as error:
                 raise CentrifugeProtocolError(BAD_COMMAND, f"{channel}: {error}") from None
             yield message
 
-    def _sent(self) -> None:
+    def _handle_send(self) -> None:
         """Discard a ``send`` command, and ping the client if a ping is due.
 
         A ping is due one heartbeat interval after the last one. The core pings only idle clients, and a ``send``
@@ -169,13 +170,14 @@ class CentrifugeProtocol(DialectProtocol):
                     self._write(shared.data, key, flags)
         elif kind in (kinds.REPLY, kinds.ERROR):
             if message.seq in self._requests.pending:
-                self._answered(message)
+                self._handle_response(message)
         elif kind == kinds.WELCOME:
             welcome = self._welcome = read(message, Welcome)
-            self._user, self._session = welcome.user, welcome.session
+            self._user = welcome.user
+            self._session = welcome.session
             self._requests.user = welcome.user
-            if not self._missing:
-                self._open()
+            if not self._unanswered_subscriptions:
+                self._finish_connecting()
         elif kind == kinds.PING:
             self._ping(self.setting.wall())
         elif kind == kinds.GOODBYE:
@@ -185,101 +187,124 @@ class CentrifugeProtocol(DialectProtocol):
                 return
             self._write(shared.data)
 
-    def _answered(self, message: Message) -> None:
+    def _handle_response(self, message: Message) -> None:
         pending = self._requests.pending[message.seq]
         request = pending.request
         if message.flags & kinds.MORE:
-            if type(request) is c.History:
+            if type(request) is commands.History:
                 try:
                     pending.publications.append(publication(message, self.serializer))
                 except BadBody as error:
                     skipped = BadBody(f"a publication was left out of the history: {error}")
                     self.line.rejected(skipped, kinds.HISTORY, pending.name)
             return
+
         del self._requests.pending[message.seq]
-        if type(request) is c.Subscribe:
-            self._joined(pending, message)
+        if type(request) is commands.Subscribe:
+            self._handle_subscribe_response(pending, message)
         elif message.kind == kinds.ERROR:
-            if type(request) is c.Refresh:
+            if type(request) is commands.Refresh:
                 self._refresh_failed(message)
             else:
                 self._write_reply({"id": pending.id, "error": codes.error_of(message)})
-        elif type(request) is c.History:
+        elif type(request) is commands.History:
             self._write_reply({"id": pending.id} | replies.history(message, pending))
         else:
-            reply_key, result = _RESULTS[type(request)]
+            reply_key, build_result = _RESULT_BUILDERS[type(request)]
             try:
-                self._reply(pending.id, reply_key, result(self, pending, message))
+                self._reply(pending.id, reply_key, build_result(self, pending, message))
             except BadBody as error:
                 self._write_reply({"id": pending.id, "error": codes.error(codes.INTERNAL, str(error))})
 
-    def _refreshed(self, pending: PendingCommand, message: Message) -> Json:
+    def _apply_refresh(self, pending: PendingCommand, message: Message) -> Json:
         """Apply a refreshed token.
 
         If the new token lists different channels than the previous token, close the connection so that the SDK
         reconnects.
         """
-        before, claims = self._requests.claims, pending.detail
+        old_claims = self._requests.claims
+        claims = pending.detail
         self._requests.claims = claims
-        if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:
-            self._close = self._close or codes.INSUFFICIENT
+        if {*claims.channels, *claims.subs} != {*old_claims.channels, *old_claims.subs}:
+            self._close_code = self._close_code or codes.INSUFFICIENT
             self.line.disconnect(kinds.NORMAL, "the refreshed token lists different channels")
-        left_ms = msgspec.json.decode(message.body)["expires_in_ms"]
-        return self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
 
-    def _joined(self, pending: PendingCommand, message: Message) -> None:
+        expires_in_ms = msgspec.json.decode(message.body)["expires_in_ms"]
+        return self._client_fields() | replies.lifetime(None if expires_in_ms is None else expires_in_ms / 1000)
+
+    def _handle_subscribe_response(self, pending: PendingCommand, message: Message) -> None:
         """Handle the core's response to a subscribe request."""
         pending_subscription: PendingSubscription = pending.detail
         subscription = pending_subscription.subscription
-        current = self._requests.channels.get(pending.name) is subscription
-        failed = codes.error_of(message) if message.kind == kinds.ERROR else None
-        document = {} if failed is not None else replies.subscribed(message, pending_subscription)
-        if pending_subscription.command.flag & 2 and document.get("was_recovering") and not document.get("recovered"):
-            failed = codes.error(codes.UNRECOVERABLE)
-            if current:
-                self._to_unsubscribe.append(pending.name)
-        if failed is None:
-            subscription.live = True
-            patterns = self._options.delta
-            if pending_subscription.command.delta == FOSSIL and any(
-                names.matches(each, pending.name) for each in patterns
-            ):
-                subscription.delta = document["delta"] = True
-        elif current:
-            del self._requests.channels[pending.name]
-        if pending_subscription.server_side:
-            self._missing -= 1
-            if self.state == OPEN and failed is None:
-                push_fields: Json = {key: document[key] for key in PUSH_FIELDS if key in document}
-                self._write_reply(push(pending_subscription.command.channel, "subscribe", push_fields))
-            elif failed is None:
-                self._server_subscriptions[pending_subscription.command.channel] = document
-            if not self._missing:
-                self._open()
-        elif failed is not None:
-            self._write_reply({"id": pending.id, "error": failed})
-        else:
-            self._reply(pending.id, "subscribe", document)
-            if current and self.state == OPEN and not subscription.delta and subscription.tag_filter is None:
-                self.ready[pending.name] = FRAME  # Events with a history offset still go through ``send``.
-            if subscription.join_leave:
-                client_info = client_info_of(self._user, self._session, subscription.info)
-                self._write_reply(push(pending_subscription.command.channel, "join", {"info": client_info}))
+        command = pending_subscription.command
+        is_current = self._requests.channels.get(pending.name) is subscription
 
-    def _open(self) -> None:
+        error = None
+        result: Json = {}
+        if message.kind == kinds.ERROR:
+            error = codes.error_of(message)
+        else:
+            result = replies.subscribed(message, pending_subscription)
+        if command.flag & REJECT_UNRECOVERED and result.get("was_recovering") and not result.get("recovered"):
+            error = codes.error(codes.UNRECOVERABLE)
+            if is_current:
+                self._to_unsubscribe.append(pending.name)
+
+        if error is None:
+            subscription.live = True
+            if command.delta == FOSSIL and any(names.matches(pattern, pending.name) for pattern in self._options.delta):
+                subscription.delta = result["delta"] = True
+        elif is_current:
+            del self._requests.channels[pending.name]
+
+        if pending_subscription.server_side:
+            self._finish_server_subscription(command.channel, result if error is None else None)
+        elif error is not None:
+            self._write_reply({"id": pending.id, "error": error})
+        else:
+            self._confirm_subscription(pending, result, is_current)
+
+    def _finish_server_subscription(self, channel: str, result: Json | None) -> None:
+        """Announce a server-side subscription to the client. ``result`` is None if the subscription failed."""
+        self._unanswered_subscriptions -= 1
+        if result is not None:
+            if self.state == OPEN:
+                push_fields = {key: result[key] for key in PUSH_FIELDS if key in result}
+                self._write_reply(push(channel, "subscribe", push_fields))
+            else:
+                self._server_subscriptions[channel] = result
+        if not self._unanswered_subscriptions:
+            self._finish_connecting()
+
+    def _confirm_subscription(self, pending: PendingCommand, result: Json, is_current: bool) -> None:
+        """Reply to a subscribe command. ``is_current`` is false if the client has unsubscribed in the meantime."""
+        pending_subscription: PendingSubscription = pending.detail
+        subscription = pending_subscription.subscription
+        self._reply(pending.id, "subscribe", result)
+
+        can_share_frames = not subscription.delta and subscription.tag_filter is None
+        if is_current and self.state == OPEN and can_share_frames:
+            self.ready[pending.name] = FRAME_VARIANT  # Events with a history offset still go through ``send``.
+        if subscription.join_leave:
+            client_info = client_info_of(self._user, self._session, subscription.info)
+            self._write_reply(push(pending_subscription.command.channel, "join", {"info": client_info}))
+
+    def _finish_connecting(self) -> None:
         """Send the connect reply, followed by the buffered output."""
         welcome = self._welcome
-        if welcome is None or self.state != CHECKING:
+        if welcome is None or self.state != CONNECTING:
             return
+
         self.state = OPEN
         self._welcome = None
         for name in welcome.subscriptions:
             if not names.is_pattern(name) and name not in self._requests.channels:
                 self._requests.channels[name] = Subscription(live=True)
                 self._server_subscriptions[channel_of(name)] = {}
+
         heartbeat_s = welcome.heartbeat_ms / 1000
-        left_ms = welcome.expires_in_ms
-        document = self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
+        expires_in_ms = welcome.expires_in_ms
+        document = self._client_fields() | replies.lifetime(None if expires_in_ms is None else expires_in_ms / 1000)
         document |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
         if self.answers_pings:
             document["pong"] = True
@@ -287,13 +312,15 @@ class CentrifugeProtocol(DialectProtocol):
             document["session"] = self.address
         if self._server_subscriptions:
             document["subs"] = self._server_subscriptions
+
         self._server_subscriptions = {}
         self._reply(self._connect_id, "connect", document)
-        buffered, self._buffered = self._buffered, []
+        buffered = self._buffered
+        self._buffered = []
         for data in buffered:
             self._write(data)
 
-    def _client(self) -> Json:
+    def _client_fields(self) -> Json:
         return {"client": self._session, "version": VERSION}
 
     def _handle_goodbye(self) -> None:
@@ -301,8 +328,9 @@ class CentrifugeProtocol(DialectProtocol):
 
         An expired token is also reported as an error reply, which makes the SDK fetch a new one.
         """
-        state, self.state = self.state, CLOSED
-        if state == CHECKING and isinstance(self.refused, Expired):
+        state = self.state
+        self.state = CLOSED
+        if state == CONNECTING and isinstance(self.refused, Expired):
             document = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
             self.line.write(self.serializer.write(document))
 
@@ -324,12 +352,12 @@ class CentrifugeProtocol(DialectProtocol):
             self._write_reply(push(channel_of(name), "unsubscribe", document))
 
     def dismiss(self, code: int) -> None:
-        self._close = code
+        self._close_code = code
 
     def close_code(self, reason: int) -> int:
         if isinstance(self.failed, CentrifugeProtocolError):
             return self.failed.close
-        return self._close or codes.CLOSES[reason]
+        return self._close_code or codes.CLOSES[reason]
 
     def _ping(self, now: float) -> None:
         self._pinged_at = now
@@ -344,11 +372,11 @@ class CentrifugeProtocol(DialectProtocol):
     def _write(self, data: bytes, key: str | None = None, flags: int = 0) -> None:
         if self.state == OPEN:
             self.line.write(data, b"", key, flags)
-        elif self.state == CHECKING:
+        elif self.state == CONNECTING:
             self._buffered.append(data)
             self._buffered_bytes += len(data)
             if self._buffered_bytes > self._options.held_bytes_max:
-                self._open()  # The remaining server-side subscriptions will be sent as pushes.
+                self._finish_connecting()  # The remaining server-side subscriptions will be sent as pushes.
 
 
 class CentrifugeJson(CentrifugeProtocol):
@@ -368,12 +396,12 @@ class CentrifugeProtobuf(CentrifugeProtocol):
     encode = ProtobufPush
 
 
-_RESULTS: Final[dict[type, tuple[str, Callable[[CentrifugeProtocol, PendingCommand, Message], Json]]]] = {
-    c.Publish: ("publish", lambda protocol, pending, message: {}),
-    c.Unsubscribe: ("unsubscribe", lambda protocol, pending, message: {}),
-    c.Presence: ("presence", lambda protocol, pending, message: replies.presence(message)),
-    c.PresenceStats: ("presence_stats", lambda protocol, pending, message: replies.presence_stats(message)),
-    c.Rpc: ("rpc", lambda protocol, pending, message: {"data": protocol.serializer.data(message)}),
-    c.Refresh: ("refresh", CentrifugeProtocol._refreshed),
-    c.SubRefresh: ("sub_refresh", lambda protocol, pending, message: replies.lifetime(pending.detail)),
+_RESULT_BUILDERS: Final[dict[type, tuple[str, Callable[[CentrifugeProtocol, PendingCommand, Message], Json]]]] = {
+    commands.Publish: ("publish", lambda protocol, pending, message: {}),
+    commands.Unsubscribe: ("unsubscribe", lambda protocol, pending, message: {}),
+    commands.Presence: ("presence", lambda protocol, pending, message: replies.presence(message)),
+    commands.PresenceStats: ("presence_stats", lambda protocol, pending, message: replies.presence_stats(message)),
+    commands.Rpc: ("rpc", lambda protocol, pending, message: {"data": protocol.serializer.data(message)}),
+    commands.Refresh: ("refresh", CentrifugeProtocol._apply_refresh),
+    commands.SubRefresh: ("sub_refresh", lambda protocol, pending, message: replies.lifetime(pending.detail)),
 }

@@ -62,7 +62,8 @@ class JsonEncoding:
 
     def data(self, message: Message) -> Raw:
         """Convert a message body to JSON on a single line."""
-        body, codec = message.body, message.codec
+        body = message.body
+        codec = message.codec
         if codec in (kinds.JSON, kinds.WAMP):
             # Newlines separate messages. In JSON they occur only between tokens, so replacing them is safe.
             return Raw(checked(body).replace(b"\n", b" ") if body else NULL)

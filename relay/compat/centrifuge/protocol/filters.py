@@ -33,80 +33,90 @@ class Filter(msgspec.Struct, frozen=True):
     nodes: tuple[Filter, ...] = ()
 
 
-_TEXTS: Final[dict[str, Callable[[str | None, str, frozenset[str]], bool]]] = {
-    "eq": lambda found, value, values: found == value,
-    "neq": lambda found, value, values: found != value,
-    "in": lambda found, value, values: (found or "") in values,
-    "nin": lambda found, value, values: (found or "") not in values,
-    "ex": lambda found, value, values: found is not None,
-    "nex": lambda found, value, values: found is None,
-    "sw": lambda found, value, values: found is not None and found.startswith(value),
-    "ew": lambda found, value, values: found is not None and found.endswith(value),
-    "ct": lambda found, value, values: found is not None and value in found,
+_STRING_COMPARISONS: Final[dict[str, Callable[[str | None, str, frozenset[str]], bool]]] = {
+    "eq": lambda tag, value, values: tag == value,
+    "neq": lambda tag, value, values: tag != value,
+    "in": lambda tag, value, values: (tag or "") in values,
+    "nin": lambda tag, value, values: (tag or "") not in values,
+    "ex": lambda tag, value, values: tag is not None,
+    "nex": lambda tag, value, values: tag is None,
+    "sw": lambda tag, value, values: tag is not None and tag.startswith(value),
+    "ew": lambda tag, value, values: tag is not None and tag.endswith(value),
+    "ct": lambda tag, value, values: tag is not None and value in tag,
 }
-_NUMBERS: Final[dict[str, Callable[[Decimal, Decimal], bool]]] = {
+_NUMERIC_COMPARISONS: Final[dict[str, Callable[[Decimal, Decimal], bool]]] = {
     "gt": operator.gt,
     "gte": operator.ge,
     "lt": operator.lt,
     "lte": operator.le,
 }
-_TOGETHER: Final = ("and", "or", "not")
+_LOGICAL_OPERATORS: Final = ("and", "or", "not")
 CHARACTERS_MAX: Final = 4096
 """Limits the total length of a filter's strings, because a client may keep one filter per subscription."""
 
 
 def test_of(tree: Filter, nodes_max: int) -> Test:
     """Compile a filter into a predicate. Raises ``BadBody`` if it is invalid, or ``LimitExceeded`` if too large."""
-    count, characters, waiting = 0, 0, [tree]
-    while waiting:
+    count = 0
+    characters = 0
+    unvisited = [tree]
+    while unvisited:
         count += 1
-        node = waiting.pop()
-        waiting += node.nodes
+        node = unvisited.pop()
+        unvisited += node.nodes
         characters += sum(map(len, (node.key, node.val, *node.vals)))
+
     if count > nodes_max:
         raise LimitExceeded(
             f"the filter has {count} nodes; at most {nodes_max} are allowed (centrifuge.filter_nodes_max)"
         )
     if characters > CHARACTERS_MAX:
         raise LimitExceeded(f"the filter's strings have {characters} characters; at most {CHARACTERS_MAX} are allowed")
-    return _test(tree)
+    return _compile_node(tree)
 
 
-def _test(node: Filter) -> Test:
+def _compile_node(node: Filter) -> Test:
     if not node.op:
-        return _comparison(node)
-    tests = [_test(each) for each in node.nodes]
-    if node.op not in _TOGETHER:
-        raise BadBody(f"a filter's op is one of {', '.join(_TOGETHER)}, or absent; not {node.op!r}")
-    if not tests or (node.op == "not" and len(tests) > 1):
-        raise BadBody(f"a filter's {node.op!r} has {len(tests)} nodes")
+        return _compile_comparison(node)
+    predicates = [_compile_node(child) for child in node.nodes]
+    if node.op not in _LOGICAL_OPERATORS:
+        raise BadBody(f"a filter's op is one of {', '.join(_LOGICAL_OPERATORS)}, or absent; not {node.op!r}")
+    if not predicates or (node.op == "not" and len(predicates) > 1):
+        raise BadBody(f"a filter's {node.op!r} has {len(predicates)} nodes")
+
     if node.op == "not":
-        return lambda tags: not tests[0](tags)
+        return lambda tags: not predicates[0](tags)
     combine = all if node.op == "and" else any
-    return lambda tags: combine(test(tags) for test in tests)
+    return lambda tags: combine(predicate(tags) for predicate in predicates)
 
 
-def _comparison(node: Filter) -> Test:
-    key, value, values = node.key, node.val, frozenset(node.vals)
-    if node.cmp in _TEXTS:
-        fits = _TEXTS[node.cmp]
-        return lambda tags: fits(tags.get(key), value, values)
-    if node.cmp not in _NUMBERS:
-        raise BadBody(f"a filter's cmp is one of {', '.join([*_TEXTS, *_NUMBERS])}; not {node.cmp!r}")
-    compare, limit = _NUMBERS[node.cmp], _number(value)
+def _compile_comparison(node: Filter) -> Test:
+    key = node.key
+    value = node.val
+    values = frozenset(node.vals)
+    if node.cmp in _STRING_COMPARISONS:
+        compare_strings = _STRING_COMPARISONS[node.cmp]
+        return lambda tags: compare_strings(tags.get(key), value, values)
+
+    if node.cmp not in _NUMERIC_COMPARISONS:
+        raise BadBody(
+            f"a filter's cmp is one of {', '.join([*_STRING_COMPARISONS, *_NUMERIC_COMPARISONS])}; not {node.cmp!r}"
+        )
+    compare = _NUMERIC_COMPARISONS[node.cmp]
+    limit = _parse_number(value)
     if limit is None:
         raise BadBody(f"a filter compares {key!r} with {value!r}, which is not a number")
 
-    def compared(tags: Mapping[str, str]) -> bool:
-        found = _number(tags.get(key))
-        return found is not None and compare(found, limit)
+    def compare_number(tags: Mapping[str, str]) -> bool:
+        number = _parse_number(tags.get(key))
+        return number is not None and compare(number, limit)
 
-    return compared
+    return compare_number
 
 
-def _number(text: str | None) -> Decimal | None:
+def _parse_number(text: str | None) -> Decimal | None:
     try:
-        found = Decimal(text or "")
+        number = Decimal(text or "")
     except InvalidOperation:
         return None
-    return found if found.is_finite() else None
+    return number if number.is_finite() else None

@@ -17,8 +17,7 @@ from typing import Final
 
 import msgspec
 
-from relay.compat.centrifuge.protocol import codes
-from relay.compat.centrifuge.protocol import commands as c
+from relay.compat.centrifuge.protocol import codes, commands
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.dialect import WAITING, CentrifugeJson, CentrifugeProtobuf, CentrifugeProtocol
 from relay.compat.centrifuge.protocol.encodings import Json
@@ -35,7 +34,7 @@ SECRET_BYTES: Final = 18
 SEPARATOR: Final = "/"
 """Separates the secret, session and realm in an address. It never occurs in secrets or session IDs."""
 
-_connect: Final = msgspec.json.Decoder(c.Connect).decode
+_decode_connect: Final = msgspec.json.Decoder(commands.Connect).decode
 
 
 def target_of(address: str) -> tuple[str, Target]:
@@ -102,10 +101,10 @@ class UnidirectionalPush(JsonPush):
     """A push without its envelope."""
 
     def wrapped(self, document: Json) -> Json:
-        return bare(document)
+        return strip_envelope(document)
 
 
-def bare(document: Json) -> Json:
+def strip_envelope(document: Json) -> Json:
     """Strip the envelope from a push, or the ID from a reply, for a unidirectional client."""
     inner: Json | None = document.get("push")
     if inner is not None:
@@ -128,7 +127,7 @@ class Unidirectional(CentrifugeJson):
                     BAD_COMMAND, "this transport is receive-only; use the HTTP API to publish and call"
                 )
             try:
-                request = _connect(data if data.strip() else b"{}")
+                request = _decode_connect(data if data.strip() else b"{}")
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 raise CentrifugeProtocolError(BAD_COMMAND, f"invalid connect request: {error}") from None
             yield from self._connect(0, request)
@@ -136,7 +135,7 @@ class Unidirectional(CentrifugeJson):
             self.failed = error
 
     def _write_reply(self, document: Json) -> None:
-        super()._write_reply(bare(document))
+        super()._write_reply(strip_envelope(document))
 
     def _ping(self, now: float) -> None:
         super()._ping(now)

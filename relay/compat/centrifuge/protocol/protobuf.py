@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from relay.compat.centrifuge.protocol import commands as c
+from relay.compat.centrifuge.protocol import commands
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.filters import Filter
 from relay.wire.protobuf_fields import LENGTH, Malformed, read_fields, read_varint, sized, varint
@@ -26,13 +26,15 @@ BYTES: Final = "bytes"
 LIST: Final = "list of "
 MAP: Final = "map of "
 """Put ``LIST`` or ``MAP`` before a type to name a list or map of values of that type. Map keys are strings."""
+_MAP_KEY_TAG: Final = b"\x0a"
+_MAP_VALUE_TAG: Final = b"\x12"
 
 Table = dict[int, tuple[str, str]]
 """Maps field numbers to a name and a type, which is one of the constants above or the name of another table."""
 
 RECEIVED: Final[dict[str, tuple[type, Table]]] = {
     "command": (
-        c.Command,
+        commands.Command,
         {
             1: ("id", NUMBER),
             4: ("connect", "connect"),
@@ -49,7 +51,7 @@ RECEIVED: Final[dict[str, tuple[type, Table]]] = {
         },
     ),
     "connect": (
-        c.Connect,
+        commands.Connect,
         {
             1: ("token", TEXT),
             2: ("data", BYTES),
@@ -59,7 +61,7 @@ RECEIVED: Final[dict[str, tuple[type, Table]]] = {
         },
     ),
     "subscribe": (
-        c.Subscribe,
+        commands.Subscribe,
         {
             1: ("channel", TEXT),
             2: ("token", TEXT),
@@ -83,17 +85,20 @@ RECEIVED: Final[dict[str, tuple[type, Table]]] = {
             6: ("nodes", f"{LIST}filter"),
         },
     ),
-    "unsubscribe": (c.Unsubscribe, {1: ("channel", TEXT)}),
-    "publish": (c.Publish, {1: ("channel", TEXT), 2: ("data", BYTES)}),
-    "presence": (c.Presence, {1: ("channel", TEXT)}),
-    "presence_stats": (c.PresenceStats, {1: ("channel", TEXT)}),
-    "history": (c.History, {1: ("channel", TEXT), 7: ("limit", SIGNED), 8: ("since", "since"), 9: ("reverse", FLAG)}),
-    "since": (c.Since, {1: ("offset", NUMBER), 2: ("epoch", TEXT)}),
-    "send": (c.Send, {1: ("data", BYTES)}),
-    "rpc": (c.Rpc, {1: ("data", BYTES), 2: ("method", TEXT)}),
-    "refresh": (c.Refresh, {1: ("token", TEXT)}),
-    "sub_refresh": (c.SubRefresh, {1: ("channel", TEXT), 2: ("token", TEXT)}),
-    "emulation": (c.Emulation, {1: ("node", TEXT), 2: ("session", TEXT), 3: ("data", BYTES)}),
+    "unsubscribe": (commands.Unsubscribe, {1: ("channel", TEXT)}),
+    "publish": (commands.Publish, {1: ("channel", TEXT), 2: ("data", BYTES)}),
+    "presence": (commands.Presence, {1: ("channel", TEXT)}),
+    "presence_stats": (commands.PresenceStats, {1: ("channel", TEXT)}),
+    "history": (
+        commands.History,
+        {1: ("channel", TEXT), 7: ("limit", SIGNED), 8: ("since", "since"), 9: ("reverse", FLAG)},
+    ),
+    "since": (commands.Since, {1: ("offset", NUMBER), 2: ("epoch", TEXT)}),
+    "send": (commands.Send, {1: ("data", BYTES)}),
+    "rpc": (commands.Rpc, {1: ("data", BYTES), 2: ("method", TEXT)}),
+    "refresh": (commands.Refresh, {1: ("token", TEXT)}),
+    "sub_refresh": (commands.SubRefresh, {1: ("channel", TEXT), 2: ("token", TEXT)}),
+    "emulation": (commands.Emulation, {1: ("node", TEXT), 2: ("session", TEXT), 3: ("data", BYTES)}),
 }
 
 _SENT: Final[dict[str, Table]] = {
@@ -149,7 +154,7 @@ _SENT: Final[dict[str, Table]] = {
         6: ("leave", "member"),
         7: ("unsubscribe", "unsubscribed"),
         8: ("message", "message"),
-        9: ("subscribe", "place"),
+        9: ("subscribe", "subscribe_push"),
         11: ("disconnect", "disconnected"),
     },
     "pub": {
@@ -165,7 +170,7 @@ _SENT: Final[dict[str, Table]] = {
     "unsubscribed": {2: ("code", NUMBER), 3: ("reason", TEXT)},
     "message": {1: ("data", BYTES)},
     "disconnected": {1: ("code", NUMBER), 2: ("reason", TEXT)},
-    "place": {
+    "subscribe_push": {
         1: ("recoverable", FLAG),
         4: ("epoch", TEXT),
         5: ("offset", NUMBER),
@@ -181,70 +186,75 @@ SENT: Final = {
 
 def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
     """Yield the ID and request of each command in a frame, like ``commands.read``."""
-    at = found = 0
-    while at < len(data):
-        found += 1
-        if found > commands_max:
-            raise c.too_many(commands_max)
+    offset = command_count = 0
+    while offset < len(data):
+        command_count += 1
+        if command_count > commands_max:
+            raise commands.too_many(commands_max)
+
         try:
-            size, start = read_varint(data, at)
-            at = start + size
-            if at > len(data):
+            size, start = read_varint(data, offset)
+            offset = start + size
+            if offset > len(data):
                 raise CentrifugeProtocolError(BAD_COMMAND, "the frame ends in the middle of a command")
-            command = _message(data[start:at], "command")
+            command = _decode_message(data[start:offset], "command")
         except Malformed as error:
             raise CentrifugeProtocolError(BAD_COMMAND, str(error)) from None
         except RecursionError:
             raise CentrifugeProtocolError(BAD_COMMAND, "invalid command: the filter is nested too deeply") from None
-        yield c.checked(command, not size)
+        yield commands.checked(command, not size)
 
 
-def emulation(data: bytes) -> c.Emulation:
+def emulation(data: bytes) -> commands.Emulation:
     """Decode the body of a request to ``/emulation``. Raises ``CentrifugeProtocolError`` if it is malformed.
 
     A client posts its commands there if its transport, such as server-sent events, can only receive.
     """
     try:
-        found: c.Emulation = _message(data, "emulation")
+        request: commands.Emulation = _decode_message(data, "emulation")
     except Malformed as error:
         raise CentrifugeProtocolError(BAD_COMMAND, str(error)) from None
-    return found
+    return request
 
 
 def write(document: dict[str, Any]) -> bytes:
     """Encode a length-prefixed reply."""
-    return sized(_written(document, "reply"))
+    return sized(_encode_message(document, "reply"))
 
 
-def _message(data: bytes, table: str) -> Any:
-    type_, known = RECEIVED[table]
-    found: dict[str, Any] = {}
+def _decode_message(data: bytes, table: str) -> Any:
+    type_, fields = RECEIVED[table]
+    values: dict[str, Any] = {}
     for number, value in read_fields(data):
-        if number not in known:
+        if number not in fields:
             continue
-        name, kind = known[number]
+        name, kind = fields[number]
         if kind.startswith(MAP):
-            entry = dict(read_fields(_bytes(value)))
-            key = _value(entry.get(1, b""), TEXT)
-            found.setdefault(name, {})[key] = _value(entry.get(2, b""), kind.removeprefix(MAP))
+            entry = dict(read_fields(_require_bytes(value)))
+            key = _decode_value(entry.get(1, b""), TEXT)
+            values.setdefault(name, {})[key] = _decode_value(entry.get(2, b""), kind.removeprefix(MAP))
         elif kind.startswith(LIST):
-            found.setdefault(name, []).append(_value(value, kind.removeprefix(LIST)))
+            values.setdefault(name, []).append(_decode_value(value, kind.removeprefix(LIST)))
         else:
-            found[name] = _value(value, kind)
+            values[name] = _decode_value(value, kind)
+
     try:
-        return msgspec.convert(found, type_)
+        return msgspec.convert(values, type_)
     except msgspec.ValidationError as error:
         raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
 
 
-def _value(value: int | bytes, kind: str) -> Any:
+def _decode_value(value: int | bytes, kind: str) -> Any:
     if kind in (NUMBER, SIGNED, FLAG):
         if not isinstance(value, int):
             raise CentrifugeProtocolError(BAD_COMMAND, "a number expected")
         if kind == FLAG:
             return bool(value)
-        return value - 2**64 if kind == SIGNED and value >= 2**63 else value
-    data = _bytes(value)
+        if kind == SIGNED and value >= 2**63:
+            return value - 2**64
+        return value
+
+    data = _require_bytes(value)
     if kind == BYTES:
         return Raw(data)
     if kind == TEXT:
@@ -252,37 +262,43 @@ def _value(value: int | bytes, kind: str) -> Any:
             return data.decode()
         except UnicodeDecodeError:
             raise CentrifugeProtocolError(BAD_COMMAND, "a string is not valid UTF-8") from None
-    return _message(data, kind)
+    return _decode_message(data, kind)
 
 
-def _bytes(value: int | bytes) -> bytes:
+def _require_bytes(value: int | bytes) -> bytes:
     if isinstance(value, int):
         raise CentrifugeProtocolError(BAD_COMMAND, "bytes expected")
     return value
 
 
-def _written(document: dict[str, Any], table: str) -> bytes:
-    known = SENT[table]
+def _encode_message(document: dict[str, Any], table: str) -> bytes:
+    fields = SENT[table]
     parts = []
     for name, value in document.items():
-        number, kind = known[name]
+        number, kind = fields[name]
         if kind in (NUMBER, FLAG):
             if value:
                 parts.append(varint(number << 3) + varint(int(value)))
             continue
+
         if kind.startswith(MAP):
-            inner = kind.removeprefix(MAP)
-            values = [b"\x0a" + sized(key.encode()) + b"\x12" + sized(_one(each, inner)) for key, each in value.items()]
+            item_kind = kind.removeprefix(MAP)
+            payloads = [
+                _MAP_KEY_TAG + sized(key.encode()) + _MAP_VALUE_TAG + sized(_encode_value(item, item_kind))
+                for key, item in value.items()
+            ]
+        elif kind.startswith(LIST):
+            item_kind = kind.removeprefix(LIST)
+            payloads = [_encode_value(item, item_kind) for item in value]
         else:
-            inner = kind.removeprefix(LIST)
-            values = [_one(each, inner) for each in (value if inner != kind else [value])]
-        parts += [varint(number << 3 | LENGTH) + sized(each) for each in values]
+            payloads = [_encode_value(value, kind)]
+        parts += [varint(number << 3 | LENGTH) + sized(payload) for payload in payloads]
     return b"".join(parts)
 
 
-def _one(value: Any, kind: str) -> bytes:
+def _encode_value(value: Any, kind: str) -> bytes:
     if kind == TEXT:
         return str(value).encode()
     if kind == BYTES:
         return bytes(value) if isinstance(value, Raw) else msgspec.json.encode(value)
-    return _written(value, kind)
+    return _encode_message(value, kind)

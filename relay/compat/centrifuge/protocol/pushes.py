@@ -33,6 +33,7 @@ def publication(message: Message, serializer: Encoding) -> Json:
         document["info"] = client_info_of(sender.user, sender.session)
     elif message.get(kinds.FROM_SESSION):
         document["info"] = client_info_of(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
+
     offset = message.get(kinds.OFFSET)
     if offset:
         document["offset"] = offset
@@ -58,10 +59,10 @@ class EncodedPush(SharedEncoding):
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
-        self._after: dict[int, tuple[bytes | None, bytes]] = {}
+        self._frame_by_base: dict[int, tuple[bytes | None, bytes]] = {}
         if message.kind == kinds.EVENT and not message.get(kinds.OFFSET):
             self.name = message.name
-        document = self._pushed()
+        document = self._build_push()
         self.data = b"" if document is None else self.serializer.write(self.wrapped(document))
 
     def frame(self, number: int) -> bytes:
@@ -73,25 +74,31 @@ class EncodedPush(SharedEncoding):
         A delta against ``base`` is used if it is shorter than the payload. The result is cached for all clients that
         have the same base.
         """
-        known = self._after.get(id(base))
-        if known is None:
-            document = publication(self.message, self.serializer)
-            payload = self.payload = self.payload or bytes(document["data"])
-            changed = payload if base is None else delta(base, payload, self.serializer.text)
-            if len(changed) < len(payload):
+        cached = self._frame_by_base.get(id(base))
+        if cached is not None:
+            _, frame = cached
+            return frame
+
+        document = publication(self.message, self.serializer)
+        if not self.payload:
+            self.payload = bytes(document["data"])
+        data = self.payload
+        if base is not None:
+            difference = delta(base, data, self.serializer.text)
+            if len(difference) < len(data):
                 document["delta"] = True
-            else:
-                changed = payload
-            document["data"] = self.serializer.chained(changed)
-            frame = self.serializer.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
-            known = self._after[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
-        return known[1]
+                data = difference
+        document["data"] = self.serializer.chained(data)
+
+        frame = self.serializer.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
+        self._frame_by_base[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
+        return frame
 
     def wrapped(self, document: Json) -> Json:
         """Return the push in the envelope that these clients expect."""
         return document
 
-    def _pushed(self) -> Json | None:
+    def _build_push(self) -> Json | None:
         message = self.message
         kind = message.kind
         if kind == kinds.EVENT:

@@ -56,11 +56,12 @@ class PendingSubscription(msgspec.Struct, frozen=True):
     data: Any = None
 
 
-def lifetime(left_s: float | None) -> Json:
-    """Return the ``expires`` and ``ttl`` fields for a lifetime of ``left_s`` seconds (None if unlimited)."""
-    if left_s is None:
+def lifetime(remaining_s: float | None) -> Json:
+    """Return the ``expires`` and ``ttl`` fields for a lifetime of ``remaining_s`` seconds (None if unlimited)."""
+    if remaining_s is None:
         return {}
-    return {"expires": True, "ttl": max(1, math.floor(left_s - min(REFRESH_AHEAD_S, left_s / 2)))}
+    margin_s = min(REFRESH_AHEAD_S, remaining_s / 2)
+    return {"expires": True, "ttl": max(1, math.floor(remaining_s - margin_s))}
 
 
 def subscribed(message: Message, pending_subscription: PendingSubscription) -> Json:
@@ -86,7 +87,7 @@ def subscribed(message: Message, pending_subscription: PendingSubscription) -> J
 
 def presence(message: Message) -> Json:
     """Build the result of a presence command."""
-    return {"presence": {each.session: member_of(each) for each in read(message, Members).members}}
+    return {"presence": {member.session: member_of(member) for member in read(message, Members).members}}
 
 
 def presence_stats(message: Message) -> Json:
@@ -95,7 +96,7 @@ def presence_stats(message: Message) -> Json:
     The user count covers only the members in the core's response, whose list may be truncated.
     """
     members = read(message, Members)
-    return {"num_clients": members.count, "num_users": len({each.user for each in members.members})}
+    return {"num_clients": members.count, "num_users": len({member.user for member in members.members})}
 
 
 def history(message: Message, pending: PendingCommand) -> Json:
@@ -105,6 +106,7 @@ def history(message: Message, pending: PendingCommand) -> Json:
     since = pending.request.since
     if since is not None and since.epoch and since.epoch != end.epoch:
         return {"error": codes.error(codes.UNRECOVERABLE)}
+
     document: Json = {"epoch": end.epoch}
     if end.last:
         document["offset"] = end.last

@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any, Final
 
-from relay.compat.centrifuge.protocol import codes
-from relay.compat.centrifuge.protocol import commands as c
+from relay.compat.centrifuge.protocol import codes, commands
 from relay.compat.centrifuge.protocol.channels import Subscription, is_private, name_of
 from relay.compat.centrifuge.protocol.client_info import info_of
 from relay.compat.centrifuge.protocol.codes import INVALID_TOKEN, CentrifugeProtocolError
@@ -26,13 +25,13 @@ from relay.wire import kinds
 from relay.wire.handshake import HistoryOptions, Position, RefreshOptions, SubscribeOptions, write
 from relay.wire.message import Message
 
-NO_RECOVERY: Final = c.Subscribe()
+NO_RECOVERY: Final = commands.Subscribe()
 BEGINNING_MS: Final = 1
 """The time from which to replay a history if the client asks for recovery without giving a position.
 
 Such a client gets the entire history.
 """
-NONE: Final[tuple[Message, ...]] = ()
+NO_MESSAGES: Final[tuple[Message, ...]] = ()
 
 
 class CommandHandler:
@@ -68,7 +67,8 @@ class CommandHandler:
         """
         if "#" not in channel or not self._setting.listener.centrifuge.user_channels:
             return True
-        return self.user != "" and self.user in channel.rpartition("#")[2].split(",")
+        allowed_users = channel.rpartition("#")[2].split(",")
+        return self.user != "" and self.user in allowed_users
 
     def of(self, id_: int, request: object) -> Iterable[Message]:
         """Translate a command into messages for the core. Raises ``CentrifugeProtocolError``."""
@@ -83,34 +83,44 @@ class CommandHandler:
 
         A private channel needs a token even if the client's permissions allow the channel.
         """
-        if isinstance(request, c.Subscribe):
+        if isinstance(request, commands.Subscribe):
             return is_private(request.channel) and not request.token
-        if isinstance(request, c.Publish | c.History | c.Presence | c.PresenceStats) and is_private(request.channel):
+        if isinstance(
+            request, commands.Publish | commands.History | commands.Presence | commands.PresenceStats
+        ) and is_private(request.channel):
             subscription = self.channels.get(name_of(request.channel))
             return subscription is None or not subscription.live
         return False
 
     def join(
-        self, id_: int, command: c.Subscribe, own: ServerSideSubscription | None = None, claims: Claims = NOTHING
+        self,
+        id_: int,
+        command: commands.Subscribe,
+        server_side: ServerSideSubscription | None = None,
+        claims: Claims = NOTHING,
     ) -> Message:
         """Record a subscription and build its request. Raises ``BadBody`` or ``LimitExceeded`` for a bad filter.
 
         Args:
-            own: The options of a server-side subscription, or None if the client requested it.
+            server_side: The options of a server-side subscription, or None if the client requested it.
             claims: The claims of the subscription token.
         """
         limit = self._setting.listener.centrifuge.filter_nodes_max
         tag_filter = None if command.tf is None else test_of(command.tf, limit)
         name = name_of(command.channel)
-        info = info_of(self.claims.info, claims.info if own is None else own.info)
+        info = info_of(self.claims.info, claims.info if server_side is None else server_side.info)
         subscription = self.channels[name] = Subscription(command.join_leave, info=info)
         subscription.tag_filter = tag_filter
+
         pending_subscription = PendingSubscription(
-            command, subscription, own is not None, self._ttl_s(claims), own and own.data
+            command,
+            subscription,
+            server_side=server_side is not None,
+            ttl_s=self._ttl_s(claims),
+            data=None if server_side is None else server_side.data,
         )
-        return self._member(
-            self._add_pending(id_, command, name, pending_subscription), name, subscription, command.token, command
-        )
+        seq = self._add_pending(id_, command, name, pending_subscription)
+        return self._subscribe_request(seq, name, subscription, command.token, command)
 
     def drop(self, name: str) -> bool:
         """Remove a subscription. Return False if there was none."""
@@ -120,75 +130,81 @@ class CommandHandler:
     def refuse(self, id_: int, code: int, text: str = "") -> tuple[Message, ...]:
         """Send an error reply."""
         self._write_reply({"id": id_, "error": codes.error(code, text)})
-        return NONE
+        return NO_MESSAGES
 
-    def _subscribe(self, id_: int, request: c.Subscribe) -> Iterable[Message]:
+    def _subscribe(self, id_: int, request: commands.Subscribe) -> Iterable[Message]:
         if name_of(request.channel) in self.channels:
             return self.refuse(id_, codes.ALREADY_SUBSCRIBED)
+
         claims = NOTHING
         if request.token:
             claims = claims_of(request.token)
             if not claims.channel:
                 return self.refuse(id_, codes.DENIED, "the token is not a subscription token: it has no channel claim")
             _check_channel(request.channel, claims)
+
         try:
             return (self.join(id_, request, None, claims),)
         except (BadBody, LimitExceeded) as error:
             return self.refuse(id_, codes.OF_ERRORS[error.code], str(error))
 
-    def _sub_refresh(self, id_: int, request: c.SubRefresh) -> Iterable[Message]:
+    def _sub_refresh(self, id_: int, request: commands.SubRefresh) -> Iterable[Message]:
         name = name_of(request.channel)
         subscription = self.channels.get(name)
         if subscription is None:
             return self.refuse(id_, codes.DENIED, "not subscribed")
+
         claims = claims_of(request.token)
         _check_channel(request.channel, claims)
         subscription.info = info_of(self.claims.info, claims.info)
         seq = self._add_pending(id_, request, name, self._ttl_s(claims))
-        return (self._member(seq, name, subscription, request.token),)
+        return (self._subscribe_request(seq, name, subscription, request.token),)
 
     def _ttl_s(self, claims: Claims) -> float | None:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""
-        return None if claims.ends is None else max(0.0, claims.ends - self._setting.wall())
+        if claims.ends is None:
+            return None
+        return max(0.0, claims.ends - self._setting.wall())
 
-    def _member(
-        self, seq: int, name: str, subscription: Subscription, token: str, command: c.Subscribe = NO_RECOVERY
+    def _subscribe_request(
+        self, seq: int, name: str, subscription: Subscription, token: str, command: commands.Subscribe = NO_RECOVERY
     ) -> Message:
-        known = command.offset > 0 or command.epoch != ""
+        has_position = command.offset > 0 or command.epoch != ""
         options = SubscribeOptions(
             presence=subscription.join_leave,
             info=subscription.info,
             token=token,
-            since=Position(command.offset, command.epoch) if command.recover and known else None,
-            since_time=BEGINNING_MS if command.recover and not known else 0,
+            since=Position(command.offset, command.epoch) if command.recover and has_position else None,
+            since_time=BEGINNING_MS if command.recover and not has_position else 0,
         )
         message = write(kinds.SUBSCRIBE, options, seq, name)
         if token:
             message.fields = {kinds.BEYOND: True}
         return message
 
-    def _unsubscribe(self, id_: int, request: c.Unsubscribe) -> Iterable[Message]:
+    def _unsubscribe(self, id_: int, request: commands.Unsubscribe) -> Iterable[Message]:
         name = name_of(request.channel)
         if not self.drop(name):
             self._write_reply({"id": id_, "unsubscribe": {}})
-            return NONE
+            return NO_MESSAGES
         return (Message(kinds.UNSUBSCRIBE, name, seq=self._add_pending(id_, request)),)
 
-    def _publish(self, id_: int, request: c.Publish) -> Iterable[Message]:
+    def _publish(self, id_: int, request: commands.Publish) -> Iterable[Message]:
         data = bytes(request.data)
         if not data:
             return self.refuse(id_, codes.BAD_REQUEST, "a publication needs data")
         codec = self._serializer.codec(data)
         return (Message(kinds.PUBLISH, name_of(request.channel), data, codec, 0, self._add_pending(id_, request)),)
 
-    def _presence(self, id_: int, request: c.Presence | c.PresenceStats) -> Iterable[Message]:
+    def _presence(self, id_: int, request: commands.Presence | commands.PresenceStats) -> Iterable[Message]:
         return (Message(kinds.PRESENCE, name_of(request.channel), seq=self._add_pending(id_, request)),)
 
-    def _history(self, id_: int, request: c.History) -> Iterable[Message]:
+    def _history(self, id_: int, request: commands.History) -> Iterable[Message]:
         limit = self._setting.listener.centrifuge.history_max
         if not limit:
             return self.refuse(id_, codes.DENIED, "clients may not read the history (centrifuge.history_max)")
-        since = request.since or c.Since()
+
+        since = request.since or commands.Since()
         options = HistoryOptions(
             after=0 if request.reverse else since.offset,
             before=since.offset if request.reverse else 0,
@@ -200,14 +216,14 @@ class CommandHandler:
         name = name_of(request.channel)
         return (write(kinds.HISTORY, options, self._add_pending(id_, request, name), name),)
 
-    def _rpc(self, id_: int, request: c.Rpc) -> Iterable[Message]:
+    def _rpc(self, id_: int, request: commands.Rpc) -> Iterable[Message]:
         data = bytes(request.data)
         codec = self._serializer.codec(data)
         return (Message(kinds.PULL, name_of(request.method), data, codec, 0, self._add_pending(id_, request)),)
 
-    def _refresh(self, id_: int, request: c.Refresh) -> Iterable[Message]:
-        detail = claims_of(request.token)
-        return (write(kinds.REFRESH, RefreshOptions(request.token), self._add_pending(id_, request, "", detail)),)
+    def _refresh(self, id_: int, request: commands.Refresh) -> Iterable[Message]:
+        seq = self._add_pending(id_, request, detail=claims_of(request.token))
+        return (write(kinds.REFRESH, RefreshOptions(request.token), seq),)
 
     def _add_pending(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:
         """Record a pending command and return the sequence number for its request to the core."""
@@ -223,13 +239,13 @@ def _check_channel(channel: str, claims: Claims) -> None:
 
 
 _HANDLERS: Final[dict[type, Callable[[CommandHandler, int, Any], Iterable[Message]]]] = {
-    c.Subscribe: CommandHandler._subscribe,
-    c.SubRefresh: CommandHandler._sub_refresh,
-    c.Unsubscribe: CommandHandler._unsubscribe,
-    c.Publish: CommandHandler._publish,
-    c.Presence: CommandHandler._presence,
-    c.PresenceStats: CommandHandler._presence,
-    c.History: CommandHandler._history,
-    c.Rpc: CommandHandler._rpc,
-    c.Refresh: CommandHandler._refresh,
+    commands.Subscribe: CommandHandler._subscribe,
+    commands.SubRefresh: CommandHandler._sub_refresh,
+    commands.Unsubscribe: CommandHandler._unsubscribe,
+    commands.Publish: CommandHandler._publish,
+    commands.Presence: CommandHandler._presence,
+    commands.PresenceStats: CommandHandler._presence,
+    commands.History: CommandHandler._history,
+    commands.Rpc: CommandHandler._rpc,
+    commands.Refresh: CommandHandler._refresh,
 }

@@ -54,11 +54,13 @@ class Claims(msgspec.Struct, frozen=True):
     @property
     def ends(self) -> float | None:
         """The Unix time at which the connection or subscription expires, or None for never."""
-        return self.exp if self.expire_at is None else self.expire_at or None
+        if self.expire_at is None:
+            return self.exp
+        return self.expire_at or None
 
 
 NOTHING: Final = Claims()
-_claims: Final = msgspec.json.Decoder(Claims).decode
+_decode_claims: Final = msgspec.json.Decoder(Claims).decode
 
 
 def claims_of(token: str) -> Claims:
@@ -66,20 +68,25 @@ def claims_of(token: str) -> Claims:
     parts = token.split(".")
     if len(parts) != 3 or len(token) > TOKEN_BYTES_MAX:
         return NOTHING
+
+    payload = parts[1]
+    padding = "=" * (-len(payload) % 4)
     try:
-        claims = _claims(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
-        subs = {name: _plain(own) for name, own in claims.subs.items()}
-        return msgspec.structs.replace(claims, info=_value(claims.info, claims.b64info), subs=subs)
+        claims = _decode_claims(base64.urlsafe_b64decode(payload + padding))
+        subs = {name: _decode_subscription(options) for name, options in claims.subs.items()}
+        return msgspec.structs.replace(claims, info=_plain_or_base64(claims.info, claims.b64info), subs=subs)
     except (ValueError, RecursionError):  # Invalid base64, UTF-8 or JSON.
         return NOTHING
 
 
-def _plain(own: ServerSideSubscription | None) -> ServerSideSubscription:
+def _decode_subscription(options: ServerSideSubscription | None) -> ServerSideSubscription:
     """Decode the base64 fields of a server-side subscription."""
-    if own is None:
+    if options is None:
         return ServerSideSubscription()
-    return ServerSideSubscription(info=_value(own.info, own.b64info), data=_value(own.data, own.b64data))
+    return ServerSideSubscription(
+        info=_plain_or_base64(options.info, options.b64info), data=_plain_or_base64(options.data, options.b64data)
+    )
 
 
-def _value(value: Any, encoded: str) -> Any:
+def _plain_or_base64(value: Any, encoded: str) -> Any:
     return msgspec.json.decode(base64.b64decode(encoded)) if encoded else value

@@ -28,10 +28,10 @@ from relay.wire.handshake import Goodbye, Login, write
 from relay.wire.message import Fields, Message
 
 LENGTH_BYTES: Final = 4
-PLAYER: Final = "player"
-AUTH: Final = "fabrica.auth"
-PACK: Final = "fabrica.pack"
-RAW: Final = Packet()
+DEFAULT_OBJECT_TYPE: Final = "player"
+AUTH_PROCEDURE: Final = "fabrica.auth"
+PACK_PROCEDURE: Final = "fabrica.pack"
+UNPARSED_PACKET: Final = Packet()
 """An empty packet that stands in for a request that was not parsed.
 
 The protocol keeps each pending request's packet, to build the response from it. If a frame is forwarded to the core
@@ -79,24 +79,26 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
 
     def packet_of(self, message: Message, request: Packet | None) -> Packet | None:
         """Convert ``message`` to a packet, or log a warning and return None if that is not possible."""
-        found = packets.packet_of(self.name, message, request)
-        if found is None:
+        packet = packets.packet_of(self.name, message, request)
+        if packet is None:
             reason = f"{message.name!r} is not a packet name; use {self.name}.MOD.SEQ, or the metadata mod and seq"
             self.setting.warn(f"{self.name} name", f"{self.name}: {reason}")
-        return found
+        return packet
 
     def call(self, packet: Packet) -> Message:
         """Convert a packet to a call.
 
         All calls for the same game object have the same ordering key, so that they reach the same provider.
         """
-        body, packet.data = packet.data or b"", b""
-        type_ = next((each.type for each in self.options.modules if each.mod == packet.mod), PLAYER)
-        fields: Fields = {kinds.ORDERING_KEY: f"{type_}:{packet.obj}", kinds.METADATA: packet.metadata()}
-        name = packets.name_of(self.name, packet.mod, packet.seq)
-        return Message(
-            kinds.PULL, name, body, kinds.CODEC_NUMBERS[self.options.codec], 0, self.add_pending(packet), fields
+        body = packet.data or b""
+        packet.data = b""
+        object_type = next(
+            (module.type for module in self.options.modules if module.mod == packet.mod), DEFAULT_OBJECT_TYPE
         )
+        fields: Fields = {kinds.ORDERING_KEY: f"{object_type}:{packet.obj}", kinds.METADATA: packet.metadata()}
+        name = packets.name_of(self.name, packet.mod, packet.seq)
+        codec = kinds.CODEC_NUMBERS[self.options.codec]
+        return Message(kinds.PULL, name, body, codec, seq=self.add_pending(packet), fields=fields)
 
     def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
         """Send a pack to the client.
@@ -117,8 +119,8 @@ class FabricaProtocol(PackProtocol):
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting, setting.listener.fabrica)
-        self._raw = setting.listener.fabrica.packets == "raw"
-        self._admitted = False
+        self._is_raw = setting.listener.fabrica.packets == "raw"
+        self._is_logged_in = False
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Start an anonymous session."""
@@ -126,31 +128,34 @@ class FabricaProtocol(PackProtocol):
         return (hello(Login(client=self.name, silence_s=self.options.idle_timeout_s)),)
 
     def handle_frame(self, frame: bytes) -> Iterable[Message]:
-        if self._seq and not self._admitted:
+        if self._seq and not self._is_logged_in:
             raise RemoteProtocolError("a pack arrived before the first one was answered")
-        if not self._raw:
+        if not self._is_raw:
             return (self.call(packets.from_json(frame[LENGTH_BYTES:])),)
-        name, codec = PACK if self._admitted else AUTH, kinds.CODEC_NUMBERS[self.options.codec]
-        return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.add_pending(RAW)),)
+        name = PACK_PROCEDURE if self._is_logged_in else AUTH_PROCEDURE
+        codec = kinds.CODEC_NUMBERS[self.options.codec]
+        return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.add_pending(UNPARSED_PACKET)),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         """Write a message to the client. Pushes and events are dropped until the client's login has been answered."""
         message = shared.message
         if message.kind == kinds.ERROR:
             self.answered(message)
-            self.log_error(message, "a pack is not answered" if self._admitted else "a login is refused")
-            if not self._admitted:
+            self.log_error(message, "a pack is not answered" if self._is_logged_in else "a login is refused")
+            if not self._is_logged_in:
                 self.scheduler.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="as its login was refused")))
             return
-        self._admitted = self._admitted or (message.kind == kinds.REPLY and message.seq in self.pending)
-        if self._admitted or message.kind == kinds.PULL:
+
+        if not self._is_logged_in and message.kind == kinds.REPLY and message.seq in self.pending:
+            self._is_logged_in = True
+        if self._is_logged_in or message.kind == kinds.PULL:
             super().send(shared, key, flags)
         elif message.kind in (kinds.EVENT, kinds.PUSH):
             error = Unauthenticated("a message was dropped, because the client's login has not been answered")
             self.line.rejected(error, message.kind, message.name)
 
     def pack_of(self, message: Message, request: Packet | None) -> bytes:
-        if self._raw:
+        if self._is_raw:
             return message.body
         packet = self.packet_of(message, request)
         return b"" if packet is None else msgspec.json.encode(packet)

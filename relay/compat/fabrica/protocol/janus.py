@@ -38,7 +38,7 @@ HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
 FIRST_INDEX: Final = 1
 SUCCEEDED: Final = 1
 KEY_BYTES: Final = 32
-LOGOUTS: Final = {kinds.UNAUTHORIZED: 2, kinds.EXPIRED: 2, kinds.REPLACED: 3, kinds.KICKED: 4, kinds.REVOKED: 5}
+LOGOUT_CODES: Final = {kinds.UNAUTHORIZED: 2, kinds.EXPIRED: 2, kinds.REPLACED: 3, kinds.KICKED: 4, kinds.REVOKED: 5}
 
 
 class JanusProtocol(PackProtocol):
@@ -49,75 +49,86 @@ class JanusProtocol(PackProtocol):
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting, setting.listener.janus)
         self._janus = setting.listener.janus
-        self._answer = b""
+        self._handshake_response = b""
         """The handshake response, or empty until the request has arrived."""
         self._welcomed = False
         self._cipher: AESGCM | None = None
-        self._index = FIRST_INDEX
+        self._expected_index = FIRST_INDEX
 
     def handle_frame(self, frame: bytes) -> Iterable[Message]:
         pack = frame[LENGTH_BYTES:]
-        if not self._answer:
-            return (self._handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
+        if not self._handshake_response:
+            return (self._handle_handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
         if not self._welcomed:
             raise RemoteProtocolError("a pack arrived before the handshake was answered")
-        plain = pack if self._cipher is None else unsealed(self._cipher, pack)
-        if plain is None:
+
+        plaintext = pack if self._cipher is None else unsealed(self._cipher, pack)
+        if plaintext is None:
             raise RemoteProtocolError("a pack is not encrypted with the handshake's key")
-        packet = packets.from_protobuf(plain, self.unpacked_max(pack))
-        if self._cipher is not None and packet.index != self._index:
-            raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._index}")
-        self._index += 1
-        if not packet.obj and (account := parse_integer(self.identity.user)) is not None and account in SIGNED:
-            packet.obj = account
+        packet = packets.from_protobuf(plaintext, self.unpacked_max(pack))
+        if self._cipher is not None and packet.index != self._expected_index:
+            raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._expected_index}")
+        self._expected_index += 1
+
+        if not packet.obj:
+            account = parse_integer(self.identity.user)
+            if account is not None and account in SIGNED:
+                packet.obj = account
         return (self.call(packet),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         if message.kind == kinds.WELCOME:
             self._welcomed = True
-            self.write(self._answer)
+            self.write(self._handshake_response)
         elif message.kind == kinds.ERROR:
-            self._failed(message, self.answered(message) or Packet())
+            self._report_failure(message, self.answered(message) or Packet())
         elif message.kind == kinds.GOODBYE and self._welcomed:
-            code = LOGOUTS.get(read(message, Goodbye).reason, 0)
-            self.write(self._sealed(Packet(SYSTEM, LOGOUT, data=flat((1, code)))))
+            code = LOGOUT_CODES.get(read(message, Goodbye).reason, 0)
+            self.write(self._encode_and_encrypt(Packet(SYSTEM, LOGOUT, data=flat((1, code)))))
         else:
             super().send(shared, key, flags)
 
     def pack_of(self, message: Message, request: Packet | None) -> bytes:
         packet = self.packet_of(message, request)
-        return b"" if packet is None else self._sealed(packet)
+        return b"" if packet is None else self._encode_and_encrypt(packet)
 
-    def _handshake(self, packet: Packet) -> Message:
+    def _handle_handshake(self, packet: Packet) -> Message:
         if packet.seq != HANDSHAKE:
             raise RemoteProtocolError("a handshake is expected first")
-        request, now_s = FlatMessage(packet.data or b""), self.setting.wall()
-        if abs(request.number(5) - now_s) > self._janus.clock_skew_s_max:
+        request = FlatMessage(packet.data or b"")
+        now_s = self.setting.wall()
+        client_time_s = request.number(5)
+        if abs(client_time_s - now_s) > self._janus.clock_skew_s_max:
             raise RemoteProtocolError("the client's clock is too far from the node's (janus.clock_skew_s_max)")
-        key, signature = bytes(KEY_BYTES), b""
+
+        key = bytes(KEY_BYTES)
+        signature = b""
         if self._janus.encrypted:
-            key, signature = self._exchange(request.data(1), request.data(2), now_s)
+            key, signature = self._exchange_keys(key=request.data(1), signature=request.data(2), now_s=now_s)
         answer = flat((1, key), (2, signature), (3, int(now_s)), (5, FIRST_INDEX))
-        self._answer = packets.to_protobuf(Packet(packet.mod, packet.seq, data=answer))
+        self._handshake_response = packets.to_protobuf(Packet(packet.mod, packet.seq, data=answer))
+
         token = text_of(request.data(3), "the token")
         return hello(Login(token=token, client=self.name, silence_s=self._janus.idle_timeout_s))
 
-    def _exchange(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
+    def _exchange_keys(self, key: bytes, signature: bytes, now_s: float) -> tuple[bytes, bytes]:
         """Verify the client's key and set up the cipher. Return the server's public key and its signature."""
         keys = keys_of(self._janus)
-        if not keys.valid[0] <= now_s <= keys.valid[1]:
+        not_before, not_after = keys.valid
+        if not not_before <= now_s <= not_after:
             raise RemoteProtocolError("the certificate in janus.client_key is not valid now")
-        own = X25519PrivateKey.from_private_bytes(self.setting.random_bytes(KEY_BYTES))
+
+        private_key = X25519PrivateKey.from_private_bytes(self.setting.random_bytes(KEY_BYTES))
         try:
             keys.client.verify(signature, key)
-            self._cipher = AESGCM(own.exchange(X25519PublicKey.from_public_bytes(key)))
+            self._cipher = AESGCM(private_key.exchange(X25519PublicKey.from_public_bytes(key)))
         except (InvalidSignature, ValueError):
             raise RemoteProtocolError("the client's key is invalid or not signed by janus.client_key") from None
-        public = own.public_key().public_bytes_raw()
-        return public, keys.server.sign(public)
+        public_key = private_key.public_key().public_bytes_raw()
+        return public_key, keys.server.sign(public_key)
 
-    def _failed(self, error: Message, request: Packet) -> None:
+    def _report_failure(self, error: Message, request: Packet) -> None:
         """Report a failed call to the client.
 
         Heartbeats are forwarded as calls too. If the application has no handler for them, answer the heartbeat here
@@ -125,11 +136,13 @@ class JanusProtocol(PackProtocol):
         """
         if (request.mod, request.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
             request.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
-            self.write(self._sealed(request))
+            self.write(self._encode_and_encrypt(request))
         else:
             self.log_error(error, f"{packets.name_of(self.name, request.mod, request.seq)} has failed")
-            self.write(self._sealed(Packet(SYSTEM, UNEXPECTED_ERROR, request.obj, request.index)))
+            self.write(self._encode_and_encrypt(Packet(SYSTEM, UNEXPECTED_ERROR, request.obj, request.index)))
 
-    def _sealed(self, packet: Packet) -> bytes:
+    def _encode_and_encrypt(self, packet: Packet) -> bytes:
         pack = packets.to_protobuf(packet)
-        return pack if self._cipher is None else sealed(self._cipher, self.setting.random_bytes(NONCE_BYTES), pack)
+        if self._cipher is None:
+            return pack
+        return sealed(self._cipher, self.setting.random_bytes(NONCE_BYTES), pack)

@@ -20,7 +20,7 @@ from relay.config.fabrica import Janus
 from relay.errors import ConfigError
 
 NONCE_BYTES: Final = 12
-KEYS_KNOWN_MAX: Final = 64
+CACHED_KEYS_MAX: Final = 64
 KEY_ERRORS: Final = (ValueError, TypeError, UnsupportedAlgorithm)
 
 
@@ -32,19 +32,21 @@ class Keys(msgspec.Struct, frozen=True):
     valid: tuple[float, float]
 
 
-@lru_cache(KEYS_KNOWN_MAX)
+@lru_cache(CACHED_KEYS_MAX)
 def keys_of(options: Janus) -> Keys:
     """Load the configured keys. Raises ``ConfigError`` if one is missing or invalid."""
     if not isinstance(options.client_key, str) or not isinstance(options.server_key, str):
         raise ConfigError("client_key and server_key are needed, or `encrypted: false`")
+
     try:
-        client, valid = _public(options.client_key.strip())
+        client, valid = _load_public_key(options.client_key.strip())
     except KEY_ERRORS:
         client = None
     if not isinstance(client, Ed25519PublicKey):
         raise ConfigError("client_key: expected a certificate or public key of Ed25519 in PEM, or 64 hex digits")
+
     try:
-        server = _private(options.server_key.strip())
+        server = _load_private_key(options.server_key.strip())
     except KEY_ERRORS:
         server = None
     if not isinstance(server, Ed25519PrivateKey):
@@ -65,16 +67,19 @@ def unsealed(cipher: AESGCM, data: bytes) -> bytes | None:
         return None
 
 
-def _public(text: str) -> tuple[object, tuple[float, float]]:
+def _load_public_key(text: str) -> tuple[object, tuple[float, float]]:
     if "CERTIFICATE" in text:
-        found = x509.load_pem_x509_certificate(text.encode())
-        return found.public_key(), (found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp())
+        certificate = x509.load_pem_x509_certificate(text.encode())
+        return certificate.public_key(), (
+            certificate.not_valid_before_utc.timestamp(),
+            certificate.not_valid_after_utc.timestamp(),
+        )
     if "-----" in text:
         return serialization.load_pem_public_key(text.encode()), (0, math.inf)
     return Ed25519PublicKey.from_public_bytes(bytes.fromhex(text)), (0, math.inf)
 
 
-def _private(text: str) -> object:
+def _load_private_key(text: str) -> object:
     if "-----" in text:
         return serialization.load_pem_private_key(text.encode(), None)
     return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(text))

@@ -37,7 +37,7 @@ NUMBERS: Final = {
     "frag_index": 11,
 }
 """The protobuf field numbers of Janus's ``Packet``."""
-IN_NAME: Final = ("mod", "seq")
+NAME_FIELDS: Final = ("mod", "seq")
 COMPRESSED_BYTES_MIN: Final = 10_240
 SIGNED: Final = range(-(2**63), 2**63)
 
@@ -59,16 +59,22 @@ class Packet(msgspec.Struct, gc=False):
 
     def metadata(self) -> dict[str, str]:
         """Return the non-zero numeric fields as metadata, except those that form the name."""
-        return {key: str(value) for key in NUMBERS if key not in IN_NAME and (value := getattr(self, key))}
+        metadata = {}
+        for key in NUMBERS:
+            if key not in NAME_FIELDS:
+                value = getattr(self, key)
+                if value:
+                    metadata[key] = str(value)
+        return metadata
 
 
-_json: Final = msgspec.json.Decoder(Packet).decode
+_decode_json: Final = msgspec.json.Decoder(Packet).decode
 
 
 def from_json(pack: bytes) -> Packet:
     """Decode a JSON packet. Raises ``RemoteProtocolError`` if it is malformed."""
     try:
-        return _json(pack)
+        return _decode_json(pack)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"a pack is not a valid JSON packet (fabrica.packets): {error}") from None
 
@@ -78,14 +84,14 @@ def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
     fields = FlatMessage(pack)
     data = fields.data(DATA)
     if fields.number(COMPRESS):
-        unpacking = zlib.decompressobj()
+        decompressor = zlib.decompressobj()
         try:
-            data = unpacking.decompress(data, bytes_max + 1)
+            data = decompressor.decompress(data, bytes_max + 1)
         except zlib.error as error:
             raise RemoteProtocolError(f"the data of a packet: {error}") from None
         if len(data) > bytes_max:
             raise FrameTooLarge(f"a packet unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})")
-        if not unpacking.eof:
+        if not decompressor.eof:
             raise RemoteProtocolError("the compressed data of a packet is truncated")
     return Packet(data=data, **{key: fields.number(number) for key, number in NUMBERS.items()})
 
@@ -93,9 +99,11 @@ def from_protobuf(pack: bytes, bytes_max: int) -> Packet:
 def to_protobuf(packet: Packet) -> bytes:
     """Encode a packet as protobuf, compressing large payloads."""
     data = packet.data or b""
-    large = len(data) >= COMPRESSED_BYTES_MIN
+    is_compressed = len(data) >= COMPRESSED_BYTES_MIN
+    if is_compressed:
+        data = zlib.compress(data, 1)
     numbers = [(number, getattr(packet, key) or 0) for key, number in NUMBERS.items()]
-    return flat((DATA, zlib.compress(data, 1) if large else data), *numbers, (COMPRESS, large))
+    return flat((DATA, data), *numbers, (COMPRESS, is_compressed))
 
 
 def name_of(prefix: str, mod: int, seq: int) -> str:
@@ -106,8 +114,12 @@ def name_of(prefix: str, mod: int, seq: int) -> str:
 def mod_and_seq_of(prefix: str, name: str) -> tuple[int, int] | None:
     """Parse a procedure name into ``mod`` and ``seq``. Return None if it has a different format."""
     first, *numbers = name.split(".")
-    mod, seq = map(parse_integer, numbers) if first == prefix and len(numbers) == 2 else (None, None)
-    return None if mod is None or seq is None or mod not in SIGNED or seq not in SIGNED else (mod, seq)
+    if first != prefix or len(numbers) != 2:
+        return None
+    mod, seq = map(parse_integer, numbers)
+    if mod is None or seq is None or mod not in SIGNED or seq not in SIGNED:
+        return None
+    return (mod, seq)
 
 
 def packet_of(prefix: str, message: Message, request: Packet | None) -> Packet | None:
@@ -119,9 +131,17 @@ def packet_of(prefix: str, message: Message, request: Packet | None) -> Packet |
     numbers = {}
     if request is not None:
         numbers = {"mod": request.mod, "seq": request.seq, "obj": request.obj, "index": request.index}
-    elif (mod_and_seq := mod_and_seq_of(prefix, message.name)) is not None:
-        numbers = dict(zip(IN_NAME, mod_and_seq, strict=True))
+    else:
+        mod_and_seq = mod_and_seq_of(prefix, message.name)
+        if mod_and_seq is not None:
+            numbers["mod"], numbers["seq"] = mod_and_seq
+
     for key, text in (message.get(kinds.METADATA) or {}).items():
-        if key in NUMBERS and (value := parse_integer(text)) is not None and value in SIGNED:
-            numbers[key] = value
-    return Packet(data=message.body, **numbers) if "mod" in numbers else None
+        if key in NUMBERS:
+            value = parse_integer(text)
+            if value is not None and value in SIGNED:
+                numbers[key] = value
+
+    if "mod" in numbers:
+        return Packet(data=message.body, **numbers)
+    return None

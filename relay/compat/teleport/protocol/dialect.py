@@ -31,7 +31,7 @@ from relay.wire.handshake import Login, RegisterOptions, write
 from relay.wire.message import Fields, Message
 
 HEARTBEATS: Final = ("heartbeat", "heart.beat")
-CHANNELS: Final = {
+CHANNEL_OPERATIONS: Final = {
     "relay.publish": kinds.PUBLISH,
     "relay.subscribe": kinds.SUBSCRIBE,
     "relay.unsubscribe": kinds.UNSUBSCRIBE,
@@ -55,24 +55,26 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         super().__init__(setting)
         self._options = setting.listener.teleport
         self._version = frames.JSON if self._options.protocol == "json" else frames.VERSIONS.get(self._options.version)
-        self._uncounted = SIZE_BYTES if self._version is frames.JSON else 0
+        self._size_adjustment = SIZE_BYTES if self._version is frames.JSON else 0
         """The number of bytes to add to the value of a frame's size field to get the frame's total size."""
         self._hello_sent = False
-        self._login: Frame | None = None
+        self._pending_login: Frame | None = None
         """The pending AUTH_CALL."""
-        self._calls: dict[bytes, int] = {}
+        self._seq_by_wire_seq: dict[bytes, int] = {}
         """Maps the wire seq of each call that the peer has not answered to the core's sequence number."""
-        self._sent = 0
+        self._requests_sent = 0
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Start the session, unless the peer must authenticate first."""
         super().opened(turns)
-        return NOTHING if self._options.auth else self._start_session(Login(client=self.name, silence_s=0))
+        if self._options.auth:
+            return NOTHING
+        return self._start_session(Login(client=self.name, silence_s=0))
 
     def size_of(self, data: bytes, at: int) -> int:
         if len(data) < at + SIZE_BYTES:
             return 0
-        size: int = frames.SIZE.unpack_from(data, at)[0] + self._uncounted
+        size: int = frames.SIZE.unpack_from(data, at)[0] + self._size_adjustment
         if size <= SIZE_BYTES:
             raise RemoteProtocolError(f"a frame of {size} bytes")
         return size
@@ -85,102 +87,119 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             try:
                 frame = frames.read(self._version, data, self.unpacked_max(data))
             except frames.Oversized as error:
-                return self._oversized(error)
+                return self._reject_oversized(error)
+
         if not self._hello_sent:
             return self._log_in(frame)
         if frame.type in (CALL, PUSH):
-            return self._request(frame)
+            return self._handle_request(frame)
         if frame.type == REPLY:
-            seq = self._calls.pop(frame.seq, 0)
+            seq = self._seq_by_wire_seq.pop(frame.seq, 0)
             return (mapping.answer_of(frame, seq),) if seq else NOTHING
         if frame.type != AUTH_CALL:
             raise RemoteProtocolError(f"the type {frame.type} of a frame is unknown")
-        self._answer(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, NO_AUTH))
+        self._write_reply(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, NO_AUTH))
         return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         if message.kind in ANSWERS:
-            self._answered(message)
+            self._send_response(message)
         elif message.kind in ONE_WAY_KINDS or message.kind == kinds.PULL:
             self._send_request(message, key, flags)
         elif message.kind == kinds.CANCEL:
-            self._calls.pop(self._own_seq(message.seq), None)
-        elif message.kind in (kinds.WELCOME, kinds.GOODBYE) and self._login is not None:
-            login, self._login = self._login, None
+            self._seq_by_wire_seq.pop(self._wire_seq(message.seq), None)
+        elif message.kind in (kinds.WELCOME, kinds.GOODBYE) and self._pending_login is not None:
+            login = self._pending_login
+            self._pending_login = None
             if message.kind == kinds.WELCOME:
-                self._answer(login, PLAIN, b"pass")
+                self._write_reply(login, PLAIN, b"pass")
             else:
-                self._answer(login, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, str(self.refused or "")))
+                self._write_reply(
+                    login, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, str(self.refused or ""))
+                )
 
     # --- from the peer ----------------------------------------------------------------------------------------------
 
     def _start_session(self, login: Login) -> list[Message]:
         self._hello_sent = True
-        offer = write(kinds.REGISTER, RegisterOptions(policy="round_robin"))
-        return [hello(login), *(Message(offer.kind, name, offer.body, offer.codec) for name in self._options.provides)]
+        options = RegisterOptions(policy="round_robin")
+        registrations = [write(kinds.REGISTER, options, name=name) for name in self._options.provides]
+        return [hello(login), *registrations]
 
     def _log_in(self, frame: Frame) -> Iterable[Message]:
         if frame.type != AUTH_CALL:
-            self._answer(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, AUTH_FIRST))
+            self._write_reply(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, AUTH_FIRST))
             raise RemoteProtocolError(AUTH_FIRST)
-        self._login = frame
+
+        self._pending_login = frame
         credential = text_of(frame.body, "the body of AUTH_CALL")
         if frame.codec == JSON:
             credential = credential.strip().strip('"')
+
         user, colon, password = credential.partition(":")
         if is_token(credential) or not colon:
             return self._start_session(Login(token=credential, client=self.name, silence_s=0))
         return self._start_session(Login(user=user, password=password, client=self.name, silence_s=0))
 
-    def _oversized(self, error: frames.Oversized) -> Iterable[Message]:
+    def _reject_oversized(self, error: frames.Oversized) -> Iterable[Message]:
         """Fail the one message that was too large to unpack, and keep the connection."""
         frame = error.frame
         if not self._hello_sent or frame.type not in (CALL, PUSH, REPLY):
             raise error
+
         self.setting.warn("teleport oversized", f"teleport: dropped a message: {error}")
         frame.status = Status(BAD_MESSAGE.code, BAD_MESSAGE.message, str(error))
         if frame.type == CALL:
-            self._answer(frame, status=frame.status)
-        elif frame.type == REPLY and (seq := self._calls.pop(frame.seq, 0)):
-            return (mapping.answer_of(frame, seq),)
+            self._write_reply(frame, status=frame.status)
+        elif frame.type == REPLY:
+            seq = self._seq_by_wire_seq.pop(frame.seq, 0)
+            if seq:
+                return (mapping.answer_of(frame, seq),)
         return NOTHING
 
-    def _request(self, frame: Frame) -> Iterable[Message]:
-        route, meta, body = frame.route, frame.meta, frame.body
+    def _handle_request(self, frame: Frame) -> Iterable[Message]:
+        route = frame.route
+        meta = frame.meta
+        body = frame.body
         if "?" in route:
             route, _, query = route.partition("?")
             meta = frames.pairs_of(query.encode()) | (meta or {})
         name = mapping.name_of(route)
         if name in HEARTBEATS:
             if frame.type == CALL:
-                self._answer(frame, JSON, b"null")
+                self._write_reply(frame, JSON, b"null")
             return NOTHING
+
         kind = kinds.PULL if frame.type == CALL else kinds.PUSH
         fields: Fields = {}
         if meta is not None:
             if USER in meta:
                 fields[kinds.USER] = meta.pop(USER)
-            elif name in CHANNELS and CHANNEL in meta:
-                kind, name = CHANNELS[name], meta.pop(CHANNEL)
-                body = body if kind == kinds.PUBLISH else b""
+            elif name in CHANNEL_OPERATIONS and CHANNEL in meta:
+                kind = CHANNEL_OPERATIONS[name]
+                name = meta.pop(CHANNEL)
+                if kind != kinds.PUBLISH:
+                    body = b""
             if meta:
                 fields[kinds.METADATA] = meta
-        frame.body, frame.meta = b"", None
+
+        frame.body = b""
+        frame.meta = None
         seq = self.add_pending(frame) if frame.type == CALL else 0
         codec = CODECS.get(frame.codec, kinds.RAW) if body else kinds.RAW
         return (Message(kind, name, body, codec, 0, seq, fields or None),)
 
     # --- to the peer ------------------------------------------------------------------------------------------------
 
-    def _answered(self, message: Message) -> None:
+    def _send_response(self, message: Message) -> None:
         """Send the response to a call. Only the last part of a streamed reply is sent."""
         request = self.answered(message)
         if request is None:
             if message.kind == kinds.ERROR:
                 self.log_error(message, f"{message.name} is refused")
         elif message.kind == kinds.ERROR:
-            self._answer(request, status=mapping.status_of(message))
+            self._write_reply(request, status=mapping.status_of(message))
         elif message.flags & kinds.MORE:
             return
         elif self._version is frames.V6 and not (message.fields or request.pipe or message.codec == kinds.MSGPACK):
@@ -189,11 +208,12 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             self.line.write(frames.plain_reply(request.seq, codec, len(message.body)), message.body)
         else:
             try:
-                self._answer(request, *mapping.body_of(message, request.codec), message.get(kinds.METADATA))
+                codec, body = mapping.body_of(message, request.codec)
+                self._write_reply(request, codec, body, message.get(kinds.METADATA))
             except RelayError as error:
-                self._answer(request, status=Status(mapping.INTERNAL.code, mapping.INTERNAL.message, str(error)))
+                self._write_reply(request, status=Status(mapping.INTERNAL.code, mapping.INTERNAL.message, str(error)))
 
-    def _answer(
+    def _write_reply(
         self,
         request: Frame,
         codec: int = 0,
@@ -204,31 +224,35 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         version = self._version
         assert version is not None
         type_ = REPLY if self._hello_sent and request.type != AUTH_CALL else AUTH_REPLY
-        if version.cause:
-            reply = Frame(type_, request.seq, request.route, codec or request.codec, body, meta, status, request.pipe)
-        else:
-            reply = Frame(type_, request.seq, "", codec, body, meta, status, request.pipe)
+        route = ""
+        if version.cause:  # Before version 6, a reply repeats the request's route and codec.
+            route = request.route
+            codec = codec or request.codec
+        reply = Frame(type_, request.seq, route, codec, body, meta, status, request.pipe)
         self.line.write(frames.write(version, reply))
 
     def _send_request(self, message: Message, key: str | None, flags: int) -> None:
-        calls = message.kind == kinds.PULL
-        self._sent += 1
-        seq = self._own_seq(message.seq if calls else self._sent)
+        is_call = message.kind == kinds.PULL
+        self._requests_sent += 1
+        seq = self._wire_seq(message.seq if is_call else self._requests_sent)
         route = mapping.route_of(message.name, self._options.naming)
+
         try:
-            frame = Frame(CALL if calls else PUSH, seq, route, *mapping.body_of(message), message.get(kinds.METADATA))
+            codec, body = mapping.body_of(message)
+            frame = Frame(CALL if is_call else PUSH, seq, route, codec, body, message.get(kinds.METADATA))
             data = frames.write(self._version or frames.V6, frame)
         except RelayError as error:
-            if calls:
+            if is_call:
                 self.refuse(message, error)
             else:
                 self.setting.warn("teleport unwritten", f"teleport: {message.name!r} cannot be sent: {error}")
             return
-        if calls:
-            self._calls[seq] = message.seq
+
+        if is_call:
+            self._seq_by_wire_seq[seq] = message.seq
         self.line.write(b"", data, key, flags)
 
-    def _own_seq(self, number: int) -> bytes:
+    def _wire_seq(self, number: int) -> bytes:
         return (self._version or frames.V6).seq_of((number - 1) % SEQ_MAX + 1)
 
 
@@ -250,14 +274,15 @@ class DialledTeleportProtocol(TeleportProtocol):
         if not self._token:
             return super().opened(turns)
         self.scheduler = turns
-        login = Frame(AUTH_CALL, self._own_seq(1), "", PLAIN, self._token.encode())
+        login = Frame(AUTH_CALL, self._wire_seq(1), "", PLAIN, self._token.encode())
         self.line.write(frames.write(self._version or frames.V6, login))
         return NOTHING
 
     def _log_in(self, frame: Frame) -> Iterable[Message]:
         if frame.type != AUTH_REPLY or frame.status is not None:
-            reason = (
-                "it sent no AUTH_REPLY" if frame.status is None else f"{frame.status.code} {frame.status.message!r}"
-            )
+            if frame.status is None:
+                reason = "it sent no AUTH_REPLY"
+            else:
+                reason = f"{frame.status.code} {frame.status.message!r}"
             raise RemoteProtocolError(f"the server did not accept the token: {reason}")
         return self._start_session(Login(client=self.name, silence_s=0))

@@ -57,7 +57,7 @@ _PLAIN_START: Final = Struct(">IxB")
 _PLAIN_REPLY: Final = tuple(b"%c\0%b%c" % (REPLY, PLAIN, codec) for codec in range(256))
 _BODY_START: Final = b',"body":"'
 _BODY_END: Final = b'"}'
-_SPECIAL: Final = re.compile(rb'[\x00-\x1f"\\]')
+_NEEDS_ESCAPE: Final = re.compile(rb'[\x00-\x1f"\\]')
 DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 
 
@@ -79,13 +79,16 @@ class Version(msgspec.Struct, frozen=True):
 
     def seq_of(self, number: int) -> bytes:
         """Encode a positive number as a seq in this version's format."""
+        if not self.seq:
+            return number.to_bytes(8)
         if self.seq != 1:
-            return b"%d" % number if self.seq else number.to_bytes(8)
-        found = bytearray()
+            return b"%d" % number
+
+        digits = bytearray()
         while number:
             number, digit = divmod(number, len(DIGITS))
-            found.insert(0, DIGITS[digit])
-        return bytes(found)
+            digits.insert(0, DIGITS[digit])
+        return bytes(digits)
 
 
 V3: Final = Version(b"f", 0, 4, 4, "detail")
@@ -156,11 +159,15 @@ def version_of(data: bytes, bytes_max: int) -> Version:
     if mark == V4.mark:
         return V4
     if mark == V3.mark:
-        return V3_LATE if any(_unpiped(V3, data, bytes_max)[1][:4]) else V3
-    inner = _unpiped(V6, data, bytes_max)[1]
-    _, at = _sized(inner, 0, 1)
-    _, at = _sized(inner, at + 1, 1)
-    return V6 if _sized(inner, at, 2)[0].startswith(b"code=") else V5
+        _, content, _ = _undo_filters(V3, data, bytes_max)
+        has_seq_length = any(content[:4])  # otherwise these are the high bytes of a small seq
+        return V3_LATE if has_seq_length else V3
+
+    _, content, _ = _undo_filters(V6, data, bytes_max)
+    _, seq_end = _read_length_prefixed(content, 0, 1)
+    _, route_end = _read_length_prefixed(content, seq_end + 1, 1)
+    status_or_meta, _ = _read_length_prefixed(content, route_end, 2)
+    return V6 if status_or_meta.startswith(b"code=") else V5
 
 
 def read(version: Version, data: bytes, bytes_max: int) -> Frame:
@@ -170,12 +177,13 @@ def read(version: Version, data: bytes, bytes_max: int) -> Frame:
         Oversized: If the frame has a valid header but decompresses to more than ``bytes_max``.
         RemoteProtocolError: If it is invalid.
     """
-    pipe, data, whole = _unpiped(version, data, bytes_max)
-    if whole:
-        return _parse_json(data, pipe) if version is JSON else _parse(version, data, pipe)
+    pipe, data, is_complete = _undo_filters(version, data, bytes_max)
+    if is_complete:
+        return _parse_json(data, pipe) if version is JSON else _parse_binary(version, data, pipe)
+
     text = f"a frame unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})"
     try:
-        frame = _parse_json(data + _BODY_END, pipe) if version is JSON else _parse(version, data, pipe)
+        frame = _parse_json(data + _BODY_END, pipe) if version is JSON else _parse_binary(version, data, pipe)
     except RemoteProtocolError:
         raise FrameTooLarge(text) from None
     frame.body = b""
@@ -187,40 +195,51 @@ def _parse_json(data: bytes, pipe: bytes) -> Frame:
 
     erpc escapes only the quotation marks in a body, so the frame as a whole is often not valid JSON.
     """
-    head, found, body = data.partition(_BODY_START)
-    if not found or not body.endswith(_BODY_END):
+    head, separator, body = data.partition(_BODY_START)
+    if not separator or not body.endswith(_BODY_END):
         raise RemoteProtocolError("a frame does not end with its body; does teleport.protocol match the peer?")
     try:
         header = msgspec.json.decode(head + b"}", type=_JsonHeader)
     except (ValueError, msgspec.MsgspecError, RecursionError) as error:
         raise RemoteProtocolError(f"the header of a JSON frame is invalid: {error}") from None
+
     return Frame(
-        header.mtype,
-        b"%d" % header.seq,
-        header.service_method,
-        header.body_codec,
-        body[: -len(_BODY_END)].replace(b'\\"', b'"'),
-        pairs_of(header.meta.encode()) or None,
-        _status_of(pairs_of(header.status.encode())),
-        pipe,
+        type=header.mtype,
+        seq=b"%d" % header.seq,
+        route=header.service_method,
+        codec=header.body_codec,
+        body=body[: -len(_BODY_END)].replace(b'\\"', b'"'),
+        meta=pairs_of(header.meta.encode()) or None,
+        status=_status_of(pairs_of(header.status.encode())),
+        pipe=pipe,
     )
 
 
-def _parse(version: Version, data: bytes, pipe: bytes) -> Frame:
-    seq, start = _sized(data, 0, version.seq) if version.seq else (data[:8], 8)
-    route, at = _sized(data, start + 1, version.route)
+def _parse_binary(version: Version, data: bytes, pipe: bytes) -> Frame:
+    if version.seq:
+        seq, seq_end = _read_length_prefixed(data, 0, version.seq)
+    else:
+        seq_end = 8
+        seq = data[:seq_end]
+    route, offset = _read_length_prefixed(data, seq_end + 1, version.route)
+
     status = None
     if not version.cause:
-        status_field, at = _sized(data, at, 2)
+        status_field, offset = _read_length_prefixed(data, offset, 2)
         if status_field != OK:
             status = _status_of(pairs_of(status_field))
-    query, at = _sized(data, at, version.meta)
-    if at >= len(data):
+
+    query, offset = _read_length_prefixed(data, offset, version.meta)
+    if offset >= len(data):
         raise RemoteProtocolError("a frame ends before its codec")
     meta = pairs_of(query) if query else None
     if meta and version.cause and REPLY_ERROR in meta:
-        status = _status_in(meta.pop(REPLY_ERROR))
-    return Frame(data[start], seq, text_of(route, "a route"), data[at], data[at + 1 :], meta or None, status, pipe)
+        status = _parse_json_status(meta.pop(REPLY_ERROR))
+
+    frame_type = data[seq_end]
+    codec = data[offset]
+    body = data[offset + 1 :]
+    return Frame(frame_type, seq, text_of(route, "a route"), codec, body, meta or None, status, pipe)
 
 
 def read_plain(data: bytes) -> Frame | None:
@@ -229,11 +248,16 @@ def read_plain(data: bytes) -> Frame | None:
     Returns None if the frame has filters, a status or metadata, or cannot be decoded. Use ``read`` for those.
     """
     try:
-        start = 6 + data[5]
-        end = start + 2 + data[start + 1]
-        if data[4] or data[end : end + 10] != PLAIN:
+        filter_count = data[4]
+        seq_end = 6 + data[5]
+        route_end = seq_end + 2 + data[seq_end + 1]
+        codec_offset = route_end + 10  # len(PLAIN)
+        if filter_count or data[route_end:codec_offset] != PLAIN:
             return None
-        return Frame(data[start], data[6:start], data[start + 2 : end].decode(), data[end + 10], data[end + 11 :])
+
+        frame_type = data[seq_end]
+        route = data[seq_end + 2 : route_end].decode()
+        return Frame(frame_type, data[6:seq_end], route, data[codec_offset], data[codec_offset + 1 :])
     except (IndexError, UnicodeDecodeError):
         return None  # ``read`` will report the error.
 
@@ -246,43 +270,62 @@ def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
 
 def write(version: Version, frame: Frame) -> bytes:
     """Encode a frame. Raises ``LimitExceeded`` if a field is too long for its length prefix."""
-    data = _json_content(frame) if version is JSON else _content(version, frame)
-    for each in reversed(frame.pipe):
-        data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS) if each == GZIP else data + _md5(data)
-    size = (0 if version is JSON else SIZE_BYTES) + len(version.mark) + 1 + len(frame.pipe) + len(data)
+    data = _encode_json(frame) if version is JSON else _encode_binary(version, frame)
+    for filter_id in reversed(frame.pipe):
+        if filter_id == GZIP:
+            data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS)
+        else:
+            data = data + _md5(data)
+
+    size = len(version.mark) + 1 + len(frame.pipe) + len(data)
+    if version is not JSON:
+        size += SIZE_BYTES
     return b"%b%b%c%b%b" % (size.to_bytes(SIZE_BYTES), version.mark, len(frame.pipe), frame.pipe, data)
 
 
-def _json_content(frame: Frame) -> bytes:
+def _encode_json(frame: Frame) -> bytes:
     """Encode the content of a JSON frame.
 
     The content is fully escaped. erpc requires full escaping in the frames that it reads, although the frames that it
     writes are only partly escaped.
     """
-    status, meta = _status_query(frame.status).decode(), _query(frame.meta or {}).decode()
+    status = _encode_status(frame.status).decode()
+    meta = _encode_query(frame.meta or {}).decode()
     head = msgspec.json.encode(_JsonHeader(int(frame.seq), frame.type, frame.route, status, meta, frame.codec))
-    body = _SPECIAL.sub(lambda found: b"\\" + found[0] if found[0] >= b" " else b"\\u%04x" % found[0][0], frame.body)
+    body = _NEEDS_ESCAPE.sub(_escape, frame.body)
     return head[:-1] + _BODY_START + body + _BODY_END
 
 
-def _status_query(status: Status | None) -> bytes:
-    return OK if status is None else _query({"code": str(status.code), "msg": status.message, "cause": status.cause})
+def _escape(match: re.Match[bytes]) -> bytes:
+    character = match[0]
+    if character >= b" ":
+        return b"\\" + character
+    return b"\\u%04x" % character[0]
 
 
-def _content(version: Version, frame: Frame) -> bytes:
-    meta, status = frame.meta, frame.status
+def _encode_status(status: Status | None) -> bytes:
+    if status is None:
+        return OK
+    return _encode_query({"code": str(status.code), "msg": status.message, "cause": status.cause})
+
+
+def _encode_binary(version: Version, frame: Frame) -> bytes:
+    meta = frame.meta
+    status = frame.status
     status_field = b""
     if not version.cause:
-        status_field = _length_prefixed(_status_query(status), 2, "status")
+        status_field = _length_prefixed(_encode_status(status), 2, "status")
     elif status is not None:
         error = {"code": status.code, "message": status.message, version.cause: status.cause}
-        meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode({k: v for k, v in error.items() if v}).decode()}
+        error = {key: value for key, value in error.items() if value}
+        meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode(error).decode()}
+
     return b"%b%c%b%b%b%c%b" % (
         _length_prefixed(frame.seq, version.seq, "seq") if version.seq else frame.seq,
         frame.type,
         _length_prefixed(frame.route.encode(), version.route, "route"),
         status_field,
-        _length_prefixed(_query(meta) if meta else b"", version.meta, "metadata"),
+        _length_prefixed(_encode_query(meta) if meta else b"", version.meta, "metadata"),
         frame.codec,
         frame.body,
     )
@@ -296,8 +339,10 @@ def pairs_of(query: bytes) -> dict[str, str]:
         raise RemoteProtocolError(f"metadata must be a UTF-8 query string of at most {PAIRS_MAX} pairs") from None
 
 
-def _query(pairs: dict[str, str]) -> bytes:
-    return "&".join(f"{quote(k, '*')}={quote(v, '*')}" for k, v in pairs.items()).replace("~", "%7E").encode()
+def _encode_query(pairs: dict[str, str]) -> bytes:
+    return (
+        "&".join(f"{quote(key, '*')}={quote(value, '*')}" for key, value in pairs.items()).replace("~", "%7E").encode()
+    )
 
 
 def _status_of(pairs: dict[str, str]) -> Status | None:
@@ -308,7 +353,7 @@ def _status_of(pairs: dict[str, str]) -> Status | None:
     return Status(code, pairs.get("msg", ""), pairs.get("cause", "")) if code else None
 
 
-def _status_in(text: str) -> Status | None:
+def _parse_json_status(text: str) -> Status | None:
     try:
         error = msgspec.json.decode(text, type=_Error)
     except (msgspec.DecodeError, RecursionError):
@@ -316,7 +361,7 @@ def _status_in(text: str) -> Status | None:
     return Status(error.code, error.message, error.detail or error.reason) if error.code else None
 
 
-def _sized(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:
+def _read_length_prefixed(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:
     """Read the length-prefixed field at ``at``, and return it with its end offset."""
     start = at + length_bytes
     end = start + int.from_bytes(data[at:start])
@@ -331,7 +376,7 @@ def _length_prefixed(data: bytes, length_bytes: int, description: str) -> bytes:
     return len(data).to_bytes(length_bytes) + data
 
 
-def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes, bool]:
+def _undo_filters(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes, bool]:
     """Undo a frame's filters.
 
     Returns:
@@ -340,24 +385,27 @@ def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, byte
     """
     if not data.startswith(version.mark, SIZE_BYTES):
         raise RemoteProtocolError("the frame's Teleport version does not match teleport.version")
-    pipe, at = _sized(data, SIZE_BYTES + len(version.mark), 1)
+    pipe, content_start = _read_length_prefixed(data, SIZE_BYTES + len(version.mark), 1)
     if len(pipe) > FILTERS_MAX:
         raise RemoteProtocolError(f"a pipe of {len(pipe)} filters; is teleport.version that of the peer?")
-    data, whole = data[at:], True
-    for each in pipe:
-        if each == GZIP:
-            data = _inflated(data, bytes_max + 1)
-            whole = whole and len(data) <= bytes_max
-        elif each == MD5:
-            data, check = data[:-MD5_BYTES], data[-MD5_BYTES:]
-            if whole and _md5(data) != check:
+
+    data = data[content_start:]
+    is_complete = True
+    for filter_id in pipe:
+        if filter_id == GZIP:
+            data = _inflate(data, bytes_max + 1)
+            is_complete = is_complete and len(data) <= bytes_max
+        elif filter_id == MD5:
+            digest = data[-MD5_BYTES:]
+            data = data[:-MD5_BYTES]
+            if is_complete and _md5(data) != digest:
                 raise RemoteProtocolError("the MD5 of a frame is wrong")
         else:
-            raise RemoteProtocolError(f"the filter {each} is unknown; there are g (gzip) and m (MD5)")
-    return pipe, data, whole
+            raise RemoteProtocolError(f"the filter {filter_id} is unknown; there are g (gzip) and m (MD5)")
+    return pipe, data, is_complete
 
 
-def _inflated(data: bytes, bytes_max: int) -> bytes:
+def _inflate(data: bytes, bytes_max: int) -> bytes:
     try:
         return zlib.decompressobj(GZIP_BITS).decompress(data, bytes_max)
     except zlib.error as error:

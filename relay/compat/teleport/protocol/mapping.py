@@ -16,7 +16,7 @@ JSON: Final = ord("j")
 PLAIN: Final = ord("s")
 CODECS: Final = {JSON: kinds.JSON, PLAIN: kinds.TEXT, ord("p"): kinds.PROTOBUF, ord("f"): kinds.FORM}
 """Maps Teleport's codec IDs to relay's. All others, including XML and Thrift, are treated as raw."""
-LETTERS: Final = {codec: letter for letter, codec in CODECS.items()} | {kinds.WAMP: JSON}
+LETTERS: Final = {codec: codec_id for codec_id, codec in CODECS.items()} | {kinds.WAMP: JSON}
 
 NOT_FOUND: Final = Status(404, "Not Found")
 UNAUTHORIZED: Final = Status(401, "Unauthorized")
@@ -26,14 +26,14 @@ BAD_GATEWAY: Final = Status(502, "Bad Gateway")
 INTERNAL: Final = Status(500, "Internal Server Error")
 STATUSES: Final = {
     error.code: status
-    for status, some in (
+    for status, error_classes in (
         (NOT_FOUND, (errors.NotFound, errors.NoProvider, errors.NoReceiver)),
         (BAD_MESSAGE, (errors.BadBody, errors.BadName, errors.Unsupported)),
         (UNAUTHORIZED, (errors.Denied, errors.Unauthenticated, errors.Expired, errors.Refused)),
         (TIMEOUT, (errors.DeadlineExceeded,)),
         (BAD_GATEWAY, (errors.ProviderLost, errors.Unavailable)),
     )
-    for error in some
+    for error in error_classes
 }
 ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items())}
 """Maps each status code to a relay error. If several errors in ``STATUSES`` share a code, the first is used."""
@@ -47,7 +47,7 @@ def name_of(route: str) -> str:
 
     An overlong route is truncated. The result is still too long to be a valid name, so it is rejected later.
     """
-    return _name_of(route[: ROUTE_CHARACTERS_MAX + 1])
+    return _cached_name_of(route[: ROUTE_CHARACTERS_MAX + 1])
 
 
 def route_of(name: str, naming: Naming) -> str:
@@ -55,20 +55,21 @@ def route_of(name: str, naming: Naming) -> str:
     return f"/{names.to_text(name, '/')}" if naming == "http" else names.to_text(name)
 
 
-def body_of(message: Message, letter: int = PLAIN) -> tuple[int, bytes]:
-    """Return the codec ID and body to send. ``letter`` is the codec ID for raw bodies. Raises ``BadBody``."""
+def body_of(message: Message, codec_id: int = PLAIN) -> tuple[int, bytes]:
+    """Return the codec ID and body to send. ``codec_id`` is the codec ID for raw bodies. Raises ``BadBody``."""
     if message.codec == kinds.MSGPACK:
         return JSON, encode_body(decode_body(message.body, kinds.MSGPACK), kinds.JSON)
-    return LETTERS.get(message.codec, letter), message.body
+    return LETTERS.get(message.codec, codec_id), message.body
 
 
 def status_of(error: Message) -> Status:
     """Convert a relay error to a status. Application errors keep their codes."""
-    code, error_message = error.get(kinds.ERROR_CODE, 1), error_text(error)[:CAUSE_CHARACTERS_MAX]
+    code = error.get(kinds.ERROR_CODE, 1)
+    error_message = error_text(error)[:CAUSE_CHARACTERS_MAX]
     if errors.APPLICATION_CODE_MIN <= code <= APPLICATION_CODE_MAX:
         return Status(code, error_message)
-    known = STATUSES.get(code, INTERNAL)
-    return Status(known.code, known.message, error_message)
+    status = STATUSES.get(code, INTERNAL)
+    return Status(status.code, status.message, error_message)
 
 
 def answer_of(frame: Frame, seq: int) -> Message:
@@ -77,13 +78,19 @@ def answer_of(frame: Frame, seq: int) -> Message:
     status = frame.status
     if status is None:
         return Message(kinds.REPLY, "", frame.body, CODECS.get(frame.codec, kinds.RAW), 0, seq, fields or None)
-    own = errors.APPLICATION_CODE_MIN <= status.code <= APPLICATION_CODE_MAX
-    fields[kinds.ERROR_CODE] = status.code if own else ERRORS.get(status.code, errors.APPLICATION_CODE_MIN)
+
+    is_application_code = errors.APPLICATION_CODE_MIN <= status.code <= APPLICATION_CODE_MAX
+    if is_application_code:
+        fields[kinds.ERROR_CODE] = status.code
+    else:
+        fields[kinds.ERROR_CODE] = ERRORS.get(status.code, errors.APPLICATION_CODE_MIN)
     fields[kinds.OUTCOME] = "unknown"
     error_message = ": ".join(filter(None, (status.message, status.cause)))
     return Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, seq, fields)
 
 
 @names.cached_by_name
-def _name_of(route: str) -> str:
-    return names.to_name(route[1:], "/") if route.startswith("/") else names.to_name(route)
+def _cached_name_of(route: str) -> str:
+    if route.startswith("/"):
+        return names.to_name(route[1:], "/")
+    return names.to_name(route)
