@@ -22,7 +22,7 @@ def private_channel_warnings(config: Config) -> Iterator[str]:
         private_patterns = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
         if private_patterns:
             yield (
-                f"{setting} allows subscribing to {private_patterns[0]}, but a Centrifuge client also needs a subscription token "
-                "for a channel that starts with $. Issue such tokens, or rename the channels. See "
+                f"{setting} allows subscribing to {private_patterns[0]}, but a Centrifuge client also needs a "
+                "subscription token for a channel that starts with $. Issue such tokens, or rename the channels. See "
                 "docs/guides/permissions.md"
             )

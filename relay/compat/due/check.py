@@ -43,15 +43,16 @@ def _check_encryptor(section: Due, path: str) -> Iterator[str]:
 
 def _check_cluster(config: Config, section: DueCluster) -> Iterator[str]:
     """Yield a message for each problem. The caller prefixes it with the section's name."""
-    yield from _addresses(section)
+    yield from _check_addresses(section)
     if config.workers != 1:
         yield ": a gate or node of due is one process; use workers: 1"
     if not section.peers and (config.registry is None or config.registry.kind == "kubernetes"):
         yield ".peers: list the peers, or configure a registry other than Kubernetes"
-    if len({each.id for each in section.peers}) < len(section.peers):
+    if has_duplicates([peer.id for peer in section.peers]):
         yield ".peers: an id is given twice"
+
     if section.role == "gate":
-        if not any("due" in each.protocols for each in config.listeners):
+        if not any("due" in listener.protocols for listener in config.listeners):
             yield ".role: a gate needs a listener with due in its protocols"
         if section.clients != Due():
             yield ".clients: has no effect on a gate; each listener has a section due"
@@ -63,7 +64,7 @@ def _check_cluster(config: Config, section: DueCluster) -> Iterator[str]:
             yield ".role: the clients of gates are anonymous and on other machines; set auth.allow_anonymous: true"
 
 
-def _addresses(section: DueCluster) -> Iterator[str]:
+def _check_addresses(section: DueCluster) -> Iterator[str]:
     try:
         own_address = ip_address(host_and_port(section.address)[0])
         if own_address.is_unspecified:
@@ -72,16 +73,19 @@ def _addresses(section: DueCluster) -> Iterator[str]:
             yield ".allow: any peer that connects can act as any user; list the networks of your gates and nodes"
     except ValueError as error:
         yield f".address: {error}"
-    others = [(f"peers[{index}].address", host_and_port, each.address) for index, each in enumerate(section.peers)]
+
+    addresses = {f"peers[{index}].address": peer.address for index, peer in enumerate(section.peers)}
     if section.locator is not None:
-        others.append(("locator.address", host_and_port, section.locator.address))
-        others += [(f"locator.seeds[{at}]", host_and_port, each) for at, each in enumerate(section.locator.seeds)]
-    for key, read, text in (*others, *(("allow", _network, each) for each in section.allow)):
+        addresses["locator.address"] = section.locator.address
+        addresses |= {f"locator.seeds[{index}]": seed for index, seed in enumerate(section.locator.seeds)}
+    for key, address in addresses.items():
         try:
-            read(text)
+            host_and_port(address)
         except ValueError as error:
             yield f".{key}: {error}"
 
-
-def _network(text: str) -> object:
-    return ip_network(text, strict=False)
+    for network in section.allow:
+        try:
+            ip_network(network, strict=False)
+        except ValueError as error:
+            yield f".allow: {error}"

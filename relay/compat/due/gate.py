@@ -78,23 +78,28 @@ class DueGate:
         self.clients: dict[int, GateClient] = {}
         self.users: dict[int, GateClient] = {}
         self._hub = hub
-        self._access = access
+        self._node_api = access
         self._peers = peers
         self._layouts = layouts
         self._locator = locator
         self._by_session: dict[Session, GateClient] = {}
-        self._nodes = RouteTable()
-        self._provided: dict[str, int] = {}
-        self._cid = 0
+        self._route_table = RouteTable()
+        self._route_by_procedure: dict[str, int] = {}
+        self._last_cid = 0
 
     def peers_changed(self) -> None:
         """Register a procedure for each route that the known nodes serve."""
-        self._nodes, local = RouteTable(self._peers.instances.values()), self._hub.local
-        for name in self._provided:
-            del local[name]
-        route_numbers = {layout.meaning(number)[1]: number for layout in self._layouts for number in self._nodes.routes}
-        self._provided = {name: number for name, number in route_numbers.items() if name not in local}
-        self._hub.provide(dict.fromkeys(self._provided, self))
+        self._route_table = RouteTable(self._peers.instances.values())
+        for name in self._route_by_procedure:
+            del self._hub.local[name]
+
+        self._route_by_procedure = {}
+        for layout in self._layouts:
+            for number in self._route_table.routes:
+                _, name = layout.meaning(number)
+                if name not in self._hub.local:
+                    self._route_by_procedure[name] = number
+        self._hub.provide(dict.fromkeys(self._route_by_procedure, self))
 
     def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
         """Bind a client to user ``uid``, or unbind the client if ``uid`` is 0.
@@ -105,16 +110,16 @@ class DueGate:
         Raises:
             RelayError: If the core rejects the binding.
         """
-        self._access.bind(client.session, str(uid) if uid else "")
+        self._node_api.bind(client.session, str(uid) if uid else "")
 
-        def undo_unless(known: bool) -> bool:
-            if not known and client.uid == uid and not client.session.ended:
+        def undo_on_failure(is_stored: bool) -> bool:
+            if not is_stored and client.uid == uid and not client.session.ended:
                 self.bind(client, 0)
-            return known
+            return is_stored
 
-        return self._follow(client).addCallback(undo_unless)
+        return self._sync_user(client).addCallback(undo_on_failure)
 
-    def _follow(self, client: GateClient) -> Deferred[bool]:
+    def _sync_user(self, client: GateClient) -> Deferred[bool]:
         """Report the session's user to due's nodes.
 
         Any older connection of the same user is closed, because due allows only one connection per user.
@@ -124,18 +129,21 @@ class DueGate:
             self._unbind(client)
         if not uid:
             return succeed(True)
+
         older = self.users.get(uid, client)
-        client.uid, self.users[uid] = uid, client
+        client.uid = uid
+        self.users[uid] = client
         if older is not client:
             older.uid = 0
             older.session.close(kinds.REPLACED, "the user has connected again")
 
-        def located(known: bool) -> bool:
-            if known and client.uid == uid:
-                self._trigger(link.BOUND, client)
-            return known
+        def announce_binding(is_stored: bool) -> bool:
+            if is_stored and client.uid == uid:
+                self._notify_nodes(link.BOUND, client)
+            return is_stored
 
-        return (succeed(True) if self._locator is None else self._locator.bind(uid)).addCallback(located)
+        stored = succeed(True) if self._locator is None else self._locator.bind(uid)
+        return stored.addCallback(announce_binding)
 
     def _unbind(self, client: GateClient) -> None:
         if client.uid:
@@ -144,58 +152,68 @@ class DueGate:
                 self._locator.unbind(client.uid)
             client.uid = 0
 
-    def _trigger(self, event: int, client: GateClient) -> None:
-        for each in self._peers.instances.values():
-            if event in each.events:
-                self._peers.try_send(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
+    def _notify_nodes(self, event: int, client: GateClient) -> None:
+        for instance in self._peers.instances.values():
+            if event in instance.events:
+                self._peers.try_send(instance.id, Request(link.TRIGGER, kind=event, target=client.cid, uid=client.uid))
 
-    def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
+    def _deliver(self, session: Session, message: Message, responder: IResponder | None, may_wait: bool = True) -> None:
         """Forward a client's frame to the due node that serves its route. Raises ``RelayError``.
 
         If the frame is a call, the call is completed with an empty reply as soon as the frame has been forwarded.
         """
-        client, number = self._by_session.get(session), self._provided.get(message.name)
-        if client is None or number is None or client.machine.layout.route_of(message.name) != number:
+        client = self._by_session.get(session)
+        route = self._route_by_procedure.get(message.name)
+        if client is None or route is None or client.machine.layout.route_of(message.name) != route:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
+
         if client.waiting:
             if len(client.waiting) >= WAITING_MAX:
                 raise errors.Full(f"{WAITING_MAX} frames of this client are waiting for due_cluster.locator")
-            client.waiting.append((message, answer))
+            client.waiting.append((message, responder))
             return
+
         if uid_of(session.user) != client.uid:
-            self._follow(client)  # a handler has bound the session to a user
-        bound = None if self._locator is None else self._locator.nodes.get(client.uid, {})
+            self._sync_user(client)  # a handler has bound the session to a user
+        bound_nodes = None if self._locator is None else self._locator.nodes.get(client.uid, {})
         try:
-            node = self._nodes.choose(number, client.uid, bound)
+            node = self._route_table.choose(route, client.uid, bound_nodes)
         except errors.NoProvider:
-            if not (may_wait and self._locator is not None and self._nodes.routes[number].stateful):
+            if not (may_wait and self._locator is not None and self._route_table.routes[route].stateful):
                 raise
             # A login binds the user to a node, but the client's next frame can arrive before the locator's event for
             # that binding. Ask the locator directly.
-            client.waiting.append((message, answer))
+            client.waiting.append((message, responder))
             self._locator.refresh(client.uid).addCallback(lambda _: self._deliver_waiting(client))
             return
-        machine = client.machine
-        seq = 0 if answer is None else machine.pending.get(message.seq, (0, 0))[1]
-        body = message.body if machine.encryptor is None else machine.encryptor.for_node(message.body, os.urandom)
-        frame = machine.layout.head_of(number, seq, len(body)) + body
-        self._peers.send(node.id, Request(link.DELIVER, 0, 0, client.cid, client.uid, frame))
-        if answer is not None:
-            machine.pending.pop(message.seq, None)  # keeps the empty reply from being sent to the client
-            answer.reply(b"", kinds.RAW)
+
+        dialect = client.machine
+        seq = 0
+        if responder is not None:
+            _, seq = dialect.pending.get(message.seq, (0, 0))
+        body = message.body
+        if dialect.encryptor is not None:
+            body = dialect.encryptor.for_node(body, os.urandom)
+        frame = dialect.layout.head_of(route, seq, len(body)) + body
+        self._peers.send(node.id, Request(link.DELIVER, target=client.cid, uid=client.uid, frame=frame))
+
+        if responder is not None:
+            dialect.pending.pop(message.seq, None)  # keeps the empty reply from being sent to the client
+            responder.reply(b"", kinds.RAW)
 
     def _deliver_waiting(self, client: GateClient) -> None:
-        waiting, client.waiting = client.waiting, []
-        for index, (message, answer) in enumerate(waiting):
-            if client.session.ended or (answer is not None and answer.done):
+        waiting = client.waiting
+        client.waiting = []
+        for index, (message, responder) in enumerate(waiting):
+            if client.session.ended or (responder is not None and responder.done):
                 continue
             try:
-                self._deliver(client.session, message, answer, may_wait=index > 0)
+                self._deliver(client.session, message, responder, may_wait=index > 0)
             except errors.RelayError as error:
-                if answer is None:
+                if responder is None:
                     self._peers.links.warn("waiting", f"a frame is lost: {error}")
                 else:
-                    answer.fail(error)
+                    responder.fail(error)
 
     # --- ILocalProvider ---------------------------------------------------------------------------------------------
 
@@ -215,17 +233,17 @@ class DueGate:
     def session_started(self, session: Session) -> None:
         """Assign a connection ID to a new due client and notify the nodes."""
         if session.peer is not None and isinstance(session.peer.machine, DueProtocol):
-            self._cid += 1
-            client = GateClient(self._cid, session, session.peer.machine)
+            self._last_cid += 1
+            client = GateClient(self._last_cid, session, session.peer.machine)
             self.clients[client.cid] = self._by_session[session] = client
-            self._trigger(link.CONNECTED, client)
+            self._notify_nodes(link.CONNECTED, client)
 
     def session_ended(self, session: Session, text: str) -> None:
         """Notify the nodes that a due client has disconnected."""
         client = self._by_session.pop(session, None)
         if client is not None:
             del self.clients[client.cid]
-            self._trigger(link.DISCONNECTED, client)
+            self._notify_nodes(link.DISCONNECTED, client)
             self._unbind(client)
 
 
@@ -241,14 +259,14 @@ class GateRequestHandler:
         self, hub: Hub, access: NodeApi, peers: Peers, layouts: list[FrameLayout], locator: Locator | None
     ) -> None:
         self._hub = hub
-        self._access = access
+        self._node_api = access
         self._links = peers.links
         self._layout = layouts[0]
         self._gate = DueGate(hub, access, peers, layouts, locator)
-        self._table: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
+        self._handlers: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
             link.BIND: self._bind,
             link.UNBIND: self._unbind,
-            link.GET_IP: self._address,
+            link.GET_IP: self._get_address,
             link.STAT: self._count,
             link.IS_ONLINE: self._is_online,
             link.DISCONNECT: self._disconnect,
@@ -272,9 +290,9 @@ class GateRequestHandler:
     def serve(self, source: IncomingLink, request: Request) -> None:
         """Run a node's request and reply with the result or an error code."""
         try:
-            if request.route not in self._table:
+            if request.route not in self._handlers:
                 raise errors.Unsupported("a gate does not support this route")
-            result = self._table[request.route](request)
+            result = self._handlers[request.route](request)
         except errors.NoReceiver:
             source.answer(request, link.NOT_FOUND)
         except errors.RelayError as error:
@@ -297,7 +315,7 @@ class GateRequestHandler:
     def _unbind(self, request: Request) -> Deferred[bool]:
         return self._gate.bind(self._find_client(link.USER, request.uid), 0)
 
-    def _address(self, request: Request) -> bytes:
+    def _get_address(self, request: Request) -> bytes:
         peer = self._find_client(request.kind, request.target).session.peer
         try:
             return IPv4Address(peer.address if peer is not None else "").packed
@@ -311,7 +329,7 @@ class GateRequestHandler:
         return bytes((request.target in self._clients_of_kind(request.kind),))
 
     def _disconnect(self, request: Request) -> bytes:
-        _close((self._find_client(request.kind, request.target).session,))
+        _disconnect_sessions((self._find_client(request.kind, request.target).session,))
         return b""
 
     def _push(self, request: Request) -> bytes:
@@ -319,18 +337,18 @@ class GateRequestHandler:
         return b""
 
     def _push_many(self, request: Request) -> bytes:
-        return self._send(request, kinds.PUSH, "", list(self._sessions(request)))
+        return self._send(request, kinds.PUSH, "", list(self._target_sessions(request)))
 
     def _publish(self, request: Request) -> bytes:
         """Publish to local subscribers only, because the due node sends the request to every gate."""
         name = names.to_name(request.text)
-        found = [realm.channels[name] for realm in self._hub.realms.values() if name in realm.channels]
-        members = [each for channel in found for each in channel.members if _speaks_due(each)]
+        channels = [realm.channels[name] for realm in self._hub.realms.values() if name in realm.channels]
+        members = [session for channel in channels for session in channel.members if _speaks_due(session)]
         return self._send(request, kinds.EVENT, name, members)
 
     def _subscribe(self, request: Request) -> bytes:
-        change = self._access.subscribe if request.route == link.SUBSCRIBE else self._access.unsubscribe
-        for session in list(self._sessions(request)):
+        change = self._node_api.subscribe if request.route == link.SUBSCRIBE else self._node_api.unsubscribe
+        for session in list(self._target_sessions(request)):
             change(session, names.to_name(request.text))
         return b""
 
@@ -338,14 +356,20 @@ class GateRequestHandler:
         layout = self._layout
         if not layout.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
-        route, seq = (*layout.head.unpack_from(request.frame)[2:], 0)[:2]
+
+        header = layout.head.unpack_from(request.frame)
+        route = header[2]
+        seq = header[3] if layout.has_seq else 0
+        if not name:
+            _, name = layout.meaning(route)
         # If the game uses encryption, the node has already applied it.
         fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq), VERBATIM: "true"}}
         body = request.frame[layout.head.size :]
-        message = Message(kind, name or layout.meaning(route)[1], body, layout.codec, 0, 0, fields)
+        message = Message(kind, name, body, layout.codec, fields=fields)
+
         reached = self._hub.deliver(message, sessions)
         if request.last:
-            _close(sessions)
+            _disconnect_sessions(sessions)
         return link.total(reached)
 
     def _clients_of_kind(self, kind: int) -> dict[int, GateClient]:
@@ -359,16 +383,16 @@ class GateRequestHandler:
             raise errors.NoReceiver(NO_SUCH_CLIENT)
         return client
 
-    def _sessions(self, request: Request) -> Iterator[Session]:
-        known = self._clients_of_kind(request.kind)
-        targets = known if request.route == link.BROADCAST else request.targets
-        return (known[each].session for each in targets if each in known)
+    def _target_sessions(self, request: Request) -> Iterator[Session]:
+        clients = self._clients_of_kind(request.kind)
+        targets = clients if request.route == link.BROADCAST else request.targets
+        return (clients[target].session for target in targets if target in clients)
 
 
 def _speaks_due(session: Session) -> bool:
     return session.peer is not None and isinstance(session.peer.machine, DueProtocol)
 
 
-def _close(sessions: Iterable[Session]) -> None:
-    for each in sessions:
-        each.close(kinds.KICKED, "a node of due has disconnected it")
+def _disconnect_sessions(sessions: Iterable[Session]) -> None:
+    for session in sessions:
+        session.close(kinds.KICKED, "a node of due has disconnected it")

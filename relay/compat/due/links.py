@@ -106,21 +106,21 @@ class _Link(protocol.Protocol):
     def __init__(self, links: DueLinkFactory, name: str, frame_bytes_max: int) -> None:
         self._links = links
         self._name = name
-        self._frames = LinkFrameDecoder(frame_bytes_max, self.too_large)
-        self._waiting_bytes: int | None = None
+        self._decoder = LinkFrameDecoder(frame_bytes_max, self.too_large)
+        self._bytes_since_pause: int | None = None
         self._closed = False
 
     def write(self, frame: bytes) -> None:
         """Write a frame. Raise ``Full`` if too much data is already buffered."""
-        if self._waiting_bytes is not None:
-            _check_capacity(self._links, self._name, self._waiting_bytes + len(frame))
-            self._waiting_bytes += len(frame)
+        if self._bytes_since_pause is not None:
+            _check_capacity(self._links, self._name, self._bytes_since_pause + len(frame))
+            self._bytes_since_pause += len(frame)
         self.transport.write(frame)
 
-    def abort(self, why: str) -> None:
+    def abort(self, reason: str) -> None:
         """Log the reason and close the link immediately."""
         self._closed = True
-        self._links.warn(f"closed {self._name}", f"the link with {self._name} is closed: {why}")
+        self._links.warn(f"closed {self._name}", f"the link with {self._name} is closed: {reason}")
         self.transport.abortConnection()
 
     def frame_received(self, frame: bytes) -> None:
@@ -141,17 +141,20 @@ class _Link(protocol.Protocol):
         self.transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
+        if self._closed:
+            return
         try:
-            for frame in () if self._closed else self._frames.receive(data):
+            for frame in self._decoder.receive(data):
                 self.frame_received(frame)
         except RemoteProtocolError as error:
             self.abort(str(error))
 
     def pauseProducing(self) -> None:
-        self._waiting_bytes = self._waiting_bytes or 0
+        if self._bytes_since_pause is None:
+            self._bytes_since_pause = 0
 
     def resumeProducing(self) -> None:
-        self._waiting_bytes = None
+        self._bytes_since_pause = None
 
     def stopProducing(self) -> None:
         """Do nothing, because ``connectionLost`` follows."""
@@ -164,7 +167,7 @@ class IncomingLink(_Link):
         super().__init__(links, host, links.frame_bytes_max)
         self.kind = 0
         self.id = ""
-        self._received_s = 0.0
+        self._last_received_s = 0.0
         self._deadline: IDelayedCall | None = None
 
     def answer(self, request: Request, code: int, result: bytes = b"") -> None:
@@ -181,7 +184,8 @@ class IncomingLink(_Link):
         if self.id and request.route != link.HANDSHAKE:
             self._links.get_handler().serve(self, request)
         elif not self.id and request.route == link.HANDSHAKE and 0 < len(request.text) <= ID_CHARACTERS_MAX:
-            self.kind, self.id = request.kind, request.text
+            self.kind = request.kind
+            self.id = request.text
             self.answer(request, link.OK)
         else:
             raise RemoteProtocolError(f"a link begins with one handshake; an id has 1-{ID_CHARACTERS_MAX} characters")
@@ -198,13 +202,13 @@ class IncomingLink(_Link):
 
     def _check_alive(self) -> None:
         links = self._links
-        left_s = self._received_s + links.section.heartbeat_s * SILENT_INTERVALS_MAX - links.clock.seconds()
+        remaining_s = self._last_received_s + links.section.heartbeat_s * SILENT_INTERVALS_MAX - links.clock.seconds()
         if not self.id:
             self.abort("no handshake in time (due_cluster.connect_s)")
-        elif left_s <= 0:
+        elif remaining_s <= 0:
             self.abort("it is silent (due_cluster.heartbeat_s)")
         else:
-            self._deadline = links.clock.callLater(left_s, self._check_alive)
+            self._deadline = links.clock.callLater(remaining_s, self._check_alive)
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
@@ -216,7 +220,7 @@ class IncomingLink(_Link):
 
     def dataReceived(self, data: bytes) -> None:
         """Treat any data as a heartbeat."""
-        self._received_s = self._links.clock.seconds()
+        self._last_received_s = self._links.clock.seconds()
         super().dataReceived(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
@@ -226,7 +230,8 @@ class IncomingLink(_Link):
         links.incoming.discard(self)
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
-        if self.id and not any((each.kind, each.id) == (self.kind, self.id) for each in links.incoming):
+
+        if self.id and not any((other.kind, other.id) == (self.kind, self.id) for other in links.incoming):
             links.get_handler().unlinked(self)
 
 
@@ -240,52 +245,60 @@ class OutgoingLink(protocol.Factory):
         self._name = name
         self._endpoint = endpoint
         self._connecting: Deferred[Any] | None = None
-        self._open: _OutgoingProtocol | None = None
-        self._waiting = bytearray()
-        self._retry_s = 0.0
+        self._connection: _OutgoingProtocol | None = None
+        self._unsent = bytearray()
+        self._retry_at_s = 0.0
 
     def send(self, request: Request) -> None:
         """Send a request, connecting if needed. Raise ``Full`` or ``Unavailable`` if it cannot be queued."""
-        frame, links = link.write(request), self._links
-        if self._open is not None:
-            self._open.write(frame)
+        frame = link.write(request)
+        links = self._links
+        if self._connection is not None:
+            self._connection.write(frame)
             return
-        if links.clock.seconds() < self._retry_s:
+
+        if links.clock.seconds() < self._retry_at_s:
             raise Unavailable(f"{self._name} cannot be reached")
-        _check_capacity(links, self._name, len(self._waiting) + len(frame))
-        self._waiting += frame
+        _check_capacity(links, self._name, len(self._unsent) + len(frame))
+        self._unsent += frame
+
         if self._connecting is None:
             connecting: Deferred[Any] = self._endpoint.connect(self)
             self._connecting = connecting
             connecting.addCallback(lambda connection: connection.handshake_done)
-            connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._handshake_done, self._failed)
+            connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(
+                self._handshake_done, self._connect_failed
+            )
 
     def close(self) -> None:
         """Close the link after flushing it, waiting at most ``connect_s``."""
         if self._connecting is not None:
             self._connecting.cancel()
-        if self._open is not None:
-            self._open.close()
+        if self._connection is not None:
+            self._connection.close()
 
     def _handshake_done(self, connection: _OutgoingProtocol) -> None:
-        self._connecting, self._open = None, connection
-        waiting, self._waiting = self._waiting, bytearray()
+        self._connecting = None
+        self._connection = connection
+        waiting = self._unsent
+        self._unsent = bytearray()
         connection.transport.write(bytes(waiting))
 
-    def _failed(self, failure: Failure) -> None:
-        why = failure.getErrorMessage() or "no handshake in time (due_cluster.connect_s)"
-        self._links.warn(f"lost {self._name}", f"{len(self._waiting)} bytes for {self._name} are lost: {why}")
-        self._connecting, self._waiting = None, bytearray()
-        self._retry_s = self._links.clock.seconds() + RETRY_S
+    def _connect_failed(self, failure: Failure) -> None:
+        reason = failure.getErrorMessage() or "no handshake in time (due_cluster.connect_s)"
+        self._links.warn(f"lost {self._name}", f"{len(self._unsent)} bytes for {self._name} are lost: {reason}")
+        self._connecting = None
+        self._unsent = bytearray()
+        self._retry_at_s = self._links.clock.seconds() + RETRY_S
 
-    def _lost(self, connection: _OutgoingProtocol) -> None:
-        if self._open is connection:
-            self._open = None
+    def _connection_lost(self, connection: _OutgoingProtocol) -> None:
+        if self._connection is connection:
+            self._connection = None
 
     # --- IProtocolFactory -------------------------------------------------------------------------------------------
 
     def buildProtocol(self, addr: IAddress | None) -> _OutgoingProtocol:
-        return _OutgoingProtocol(self._links, self._name, self._lost)
+        return _OutgoingProtocol(self._links, self._name, self._connection_lost)
 
 
 class _OutgoingProtocol(_Link):
@@ -314,7 +327,7 @@ class _OutgoingProtocol(_Link):
         self.handshake_done.callback(self)
 
     def _send_heartbeat(self) -> None:
-        if self._waiting_bytes is None:
+        if self._bytes_since_pause is None:
             self.transport.write(link.HEARTBEAT)
 
     def connectionMade(self) -> None:

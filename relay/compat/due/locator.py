@@ -25,8 +25,8 @@ from relay.config.addresses import host_and_port
 from relay.config.due import DueLocator
 
 BIND_GATE, BIND_NODE, UNBIND_GATE, UNBIND_NODE = range(1, 5)
-BIND: Final = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('PUBLISH', ARGV[2], ARGV[3])"
-UNBIND: Final = (
+BIND_SCRIPT: Final = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('PUBLISH', ARGV[2], ARGV[3])"
+UNBIND_SCRIPT: Final = (
     "if redis.call('GET', KEYS[1]) == ARGV[1] then "
     "redis.call('DEL', KEYS[1]) redis.call('PUBLISH', ARGV[2], ARGV[3]) end"
 )
@@ -62,6 +62,7 @@ class Locator:
         self._prefix = section.prefix
         self._id = id_
         self._warn = warn
+
         login = RedisCredentials(
             username=section.username,
             password=str(section.password),
@@ -69,8 +70,8 @@ class Locator:
             timeout_s=section.timeout_s,
             primary=True,
         )
-        entries = [endpoint(*host_and_port(each)) for each in (section.address, *section.seeds)]
-        self._commands = RedisClient(entries, endpoint, login, section.address, clock, self._read_all)
+        seed_endpoints = [endpoint(*host_and_port(address)) for address in (section.address, *section.seeds)]
+        self._commands = RedisClient(seed_endpoints, endpoint, login, section.address, clock, self._refresh_all)
         # A Redis Cluster sends these events to all its servers, so any key will do to choose one.
         self._events = self._commands.connect(section.prefix, self._subscribe, _noop, self._event_received)
 
@@ -94,46 +95,49 @@ class Locator:
         Return a Deferred that fires with True if both steps succeed.
         """
         self.nodes.setdefault(uid, {})
-        changed = self._change(BIND, uid, BIND_GATE)
+        changed = self._change_binding(BIND_SCRIPT, uid, BIND_GATE)
         return gatherResults([changed, self.refresh(uid)]).addCallback(all)
 
     def unbind(self, uid: int) -> None:
         """Remove the user's binding to this gate."""
         self.nodes.pop(uid, None)
-        self._change(UNBIND, uid, UNBIND_GATE)
+        self._change_binding(UNBIND_SCRIPT, uid, UNBIND_GATE)
 
-    def _change(self, script: str, uid: int, kind: int) -> Deferred[bool]:
-        key, channel = f"{self._prefix}:user:{uid}:gate", f"{self._prefix}:cluster:gate:event"
+    def _change_binding(self, script: str, uid: int, kind: int) -> Deferred[bool]:
+        key = f"{self._prefix}:user:{uid}:gate"
+        channel = f"{self._prefix}:cluster:gate:event"
         event = msgspec.json.encode(Event(uid, kind, self._id, "gate"))
-        return self._done(self._commands.execute(key, "EVAL", script, 1, key, self._id, channel, event))
+        return self._as_success_flag(self._commands.execute(key, "EVAL", script, 1, key, self._id, channel, event))
 
     def refresh(self, uid: int) -> Deferred[bool]:
         """Reload a user's node bindings into ``nodes``. Return a Deferred that fires with True on success."""
         before = dict(self.nodes[uid])
 
-        def read(found: list[bytes]) -> None:
+        def store_bindings(reply: list[bytes]) -> None:
             if uid in self.nodes:
-                texts = [each.decode(errors="replace") for each in found]
-                newer = {alias: id_ for alias, id_ in self.nodes[uid].items() if before.get(alias) != id_}
-                self.nodes[uid] = dict(zip(texts[::2], texts[1::2], strict=True)) | newer
+                texts = [item.decode(errors="replace") for item in reply]
+                stored = dict(zip(texts[::2], texts[1::2], strict=True))
+                changed_meanwhile = {alias: id_ for alias, id_ in self.nodes[uid].items() if before.get(alias) != id_}
+                self.nodes[uid] = stored | changed_meanwhile
 
         key = f"{self._prefix}:user:{uid}:node"
-        return self._done(self._commands.execute(key, "HGETALL", key).addCallback(read))
+        return self._as_success_flag(self._commands.execute(key, "HGETALL", key).addCallback(store_bindings))
 
-    def _done(self, pending: Deferred[Any]) -> Deferred[bool]:
+    def _as_success_flag(self, pending: Deferred[Any]) -> Deferred[bool]:
         def failed(failure: Any) -> bool:
             self._warn("locator", f"the locator failed: {failure.getErrorMessage()}")
             return False
 
         return pending.addCallbacks(lambda _: True, failed)
 
-    def _read_all(self, _: object = None) -> None:
+    def _refresh_all(self, _: object = None) -> None:
         """Reload all node bindings after a reconnect, because events may have been missed."""
-        for uid in self.nodes if self._commands.has_connected else ():
-            self.refresh(uid)
+        if self._commands.has_connected:
+            for uid in self.nodes:
+                self.refresh(uid)
 
     def _subscribe(self, protocol: Any) -> None:
-        self._done(protocol.subscribe(f"{self._prefix}:cluster:node:event").addCallback(self._read_all))
+        self._as_success_flag(protocol.subscribe(f"{self._prefix}:cluster:node:event").addCallback(self._refresh_all))
 
     def _event_received(self, channel: bytes, content: bytes) -> None:
         try:
@@ -141,10 +145,13 @@ class Locator:
         except (ValueError, msgspec.MsgspecError, RecursionError) as error:
             self._warn("locator event", f"an event of the locator cannot be read: {error}")
             return
+
         nodes = self.nodes.get(event.uid)
-        if nodes is not None and event.type == BIND_NODE:
+        if nodes is None:
+            return
+        if event.type == BIND_NODE:
             nodes[event.alias] = event.id
-        elif nodes is not None and event.type == UNBIND_NODE and nodes.get(event.alias) == event.id:
+        elif event.type == UNBIND_NODE and nodes.get(event.alias) == event.id:
             del nodes[event.alias]
 
 

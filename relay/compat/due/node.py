@@ -56,7 +56,7 @@ class RemoteClients:
 
     def __init__(self, hub: Hub, access: NodeApi, peers: Peers, listener_context: ListenerContext) -> None:
         self._hub = hub
-        self._access = access
+        self._node_api = access
         self._peers = peers
         self._listener_context = listener_context
         self._layout = layout_of(listener_context.listener.due)
@@ -65,10 +65,10 @@ class RemoteClients:
     def routes(self) -> list[Route]:
         """Return the routes to register with due: the configured routes, plus every route that has a handler."""
         layout = self._layout
-        numbers = {each.route for each in self._listener_context.listener.due.routes}
+        numbers = {rule.route for rule in self._listener_context.listener.due.routes}
         handled = (layout.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
-        numbers.update(each for each in handled if each is not None)
-        return [Route(each, authorized=each in layout.stateful) for each in sorted(numbers)]
+        numbers.update(number for number in handled if number is not None)
+        return [Route(number, authorized=number in layout.stateful) for number in sorted(numbers)]
 
     def peers_changed(self) -> None:
         """Do nothing. Gates are looked up when there is something to send."""
@@ -85,12 +85,16 @@ class RemoteClients:
 
     def unlinked(self, source: IncomingLink) -> None:
         """Drop the clients of a gate whose link was lost, because the gate can no longer report their disconnects."""
-        for key in [each for each in self._clients if each[0] == source.id and source.kind == link.GATE]:
-            self._clients.pop(key).disconnect()
+        if source.kind != link.GATE:
+            return
+        for gate_id, cid in list(self._clients):
+            if gate_id == source.id:
+                self._clients.pop((gate_id, cid)).disconnect()
 
     def _serve(self, source: IncomingLink, request: Request) -> None:
         if source.kind != link.GATE or request.route not in (link.TRIGGER, link.DELIVER):
             raise errors.Unsupported("as a node, relay accepts only events and frames from gates")
+
         key = (source.id, request.target)
         if request.route == link.TRIGGER and request.kind in (link.CONNECTED, link.DISCONNECTED):
             # A restarted gate reuses connection IDs, possibly before its old links are detected as dead.
@@ -98,14 +102,15 @@ class RemoteClients:
                 self._clients.pop(key).disconnect()
             if request.kind == link.DISCONNECTED:
                 return
+
         if request.route == link.DELIVER and not self._layout.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due_cluster.clients")
         remote = self._clients.get(key)
         if remote is None or remote.may_return:
-            remote = self._begin(key)
+            remote = self._start_client(key)
         remote.handle(request)
 
-    def _begin(self, key: tuple[str, int]) -> RemoteClient:
+    def _start_client(self, key: tuple[str, int]) -> RemoteClient:
         listener_context = self._listener_context
         if key not in self._clients and len(self._clients) >= listener_context.limits.connections_max:
             reason = kinds.LIMIT
@@ -113,7 +118,8 @@ class RemoteClients:
             reason = listener_context.gate.admit("", listener_context.name)
         if reason:
             raise errors.Unavailable(REFUSED.get(reason, "the node is stopping"))
-        remote = self._clients[key] = RemoteClient(listener_context, self._access, self._peers, *key)
+
+        remote = self._clients[key] = RemoteClient(listener_context, self._node_api, self._peers, *key)
         remote.begin()
         return remote
 
@@ -129,22 +135,23 @@ class RemoteClient:
     def __init__(self, listener_context: ListenerContext, access: NodeApi, peers: Peers, gate: str, cid: int) -> None:
         self.may_return = False
         self._listener_context = listener_context
-        self._access = access
+        self._node_api = access
         self._peers = peers
-        self._gate = gate
+        self._gate_id = gate
         self._cid = cid
-        self._uid = 0
+        self._expected_uid = 0
         """The user ID that the gate will have once it has processed everything sent to it."""
-        self._reported = 0
+        self._reported_uid = 0
         """The user ID that the gate last reported.
 
         After a handler binds the session to a user, frames that are already in flight still carry the previous ID.
         """
-        self._applied = 0
-        arrival = PendingConnection(listener_context, None, "")
-        arrival.local = False
-        machine = _Machine(listener_context, self)
-        self._stream = DialectStreamProtocol(listener_context, _Peer(arrival, self, machine), machine)
+        self._applied_uid = 0
+
+        pending = PendingConnection(listener_context, None, "")
+        pending.local = False
+        dialect = _RemoteProtocol(listener_context, self)
+        self._stream = DialectStreamProtocol(listener_context, _RemotePeer(pending, self, dialect), dialect)
 
     def begin(self) -> None:
         """Start the client's session."""
@@ -156,13 +163,15 @@ class RemoteClient:
 
         Raise ``RelayError`` if the session cannot be bound to the user that ``request`` names.
         """
-        if request.uid != self._reported:
-            self._reported = self._uid = request.uid
+        if request.uid != self._reported_uid:
+            self._reported_uid = self._expected_uid = request.uid
+
         session = getattr(self._stream.connection, "session", None)
-        if session is not None and self._applied != self._reported:
-            if uid_of(session.user) != self._reported:
-                self._access.bind(session, str(self._reported or ""))
-            self._applied = self._reported
+        if session is not None and self._applied_uid != self._reported_uid:
+            if uid_of(session.user) != self._reported_uid:
+                self._node_api.bind(session, str(self._reported_uid or ""))
+            self._applied_uid = self._reported_uid
+
         if request.frame and self._stream.transport is not None:
             self._stream.dataReceived(request.frame)
 
@@ -173,15 +182,21 @@ class RemoteClient:
 
     def push(self, frame: bytes) -> bool:
         """Send a frame to the client through its gate. Return False if it could not be sent."""
-        return self._peers.try_send(self._gate, Request(link.PUSH, 0, link.CONNECTION, self._cid, 0, frame))
+        return self._peers.try_send(
+            self._gate_id, Request(link.PUSH, kind=link.CONNECTION, target=self._cid, frame=frame)
+        )
 
     def sync_user(self, user: str) -> None:
         """Send the gate a bind or unbind request if the session's user has changed."""
-        before, uid = self._uid, uid_of(user)
-        if uid != before and (uid or self._applied == self._reported):
-            self._uid = uid
-            request = Request(link.BIND, target=self._cid, uid=uid) if uid else Request(link.UNBIND, uid=before)
-            self._peers.try_send(self._gate, request)
+        old_uid = self._expected_uid
+        uid = uid_of(user)
+        if uid != old_uid and (uid or self._applied_uid == self._reported_uid):
+            self._expected_uid = uid
+            if uid:
+                request = Request(link.BIND, target=self._cid, uid=uid)
+            else:
+                request = Request(link.UNBIND, uid=old_uid)
+            self._peers.try_send(self._gate_id, request)
 
     def closed(self, reason: int) -> None:
         """Ask the gate to disconnect the client, because the core has ended its session.
@@ -191,8 +206,8 @@ class RemoteClient:
         """
         self.may_return = reason in (kinds.DRAIN, kinds.UNAVAILABLE)
         if not self.may_return:
-            request = Request(link.DISCONNECT, 0, link.CONNECTION, self._cid)
-            self.may_return = not self._peers.try_send(self._gate, request)
+            request = Request(link.DISCONNECT, kind=link.CONNECTION, target=self._cid)
+            self.may_return = not self._peers.try_send(self._gate_id, request)
 
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
@@ -226,7 +241,7 @@ class RemoteClient:
         """Do nothing, because reading is never paused."""
 
 
-class _Machine(DueProtocol):
+class _RemoteProtocol(DueProtocol):
     """A due protocol that has no heartbeats. It notifies its ``RemoteClient`` when the session's user changes."""
 
     def __init__(self, listener_context: ListenerContext, remote: RemoteClient) -> None:
@@ -248,24 +263,24 @@ class _Machine(DueProtocol):
         return (hello(Login(client=self.name, silence_s=0)),)
 
 
-class _Line(StreamOutput):
+class _GateOutput(StreamOutput):
     __slots__ = ()
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        assert isinstance(self.machine, _Machine)
+        assert isinstance(self.machine, _RemoteProtocol)
         if not self.machine.remote.push(head + body):
             self.overflow()
 
 
-class _Peer(Peer):
+class _RemotePeer(Peer):
     __slots__ = ("_client",)
 
-    def __init__(self, arrival: PendingConnection, remote: RemoteClient, machine: _Machine) -> None:
+    def __init__(self, arrival: PendingConnection, remote: RemoteClient, machine: _RemoteProtocol) -> None:
         super().__init__(arrival, remote, TRANSPORT, machine)
         self._client = remote
 
     def build_output(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        return _Line(machine, self.outbox)
+        return _GateOutput(machine, self.outbox)
 
     def freshen(self) -> None:
         """Do nothing, because no frames are buffered here."""

@@ -30,11 +30,12 @@ class Peers:
 
     def update(self, instances: Iterable[Instance]) -> bool:
         """Replace the known instances, closing obsolete links. Return whether anything changed."""
-        before, self.instances = self.instances, {each.id: each for each in instances}
+        previous = self.instances
+        self.instances = {instance.id: instance for instance in instances}
         for id_ in list(self._outgoing):
-            if id_ not in self.instances or self.instances[id_].endpoint != before[id_].endpoint:
+            if id_ not in self.instances or self.instances[id_].endpoint != previous[id_].endpoint:
                 self._outgoing.pop(id_).close()
-        return before != self.instances
+        return previous != self.instances
 
     def send(self, id_: str, request: Request) -> None:
         """Send a request to an instance. Raise ``RelayError`` if it is unknown, unreachable or congested."""
@@ -42,7 +43,8 @@ class Peers:
         if outgoing is None:
             if id_ not in self.instances:
                 raise NoReceiver(f"{id_!r} is neither in due_cluster.peers nor in the registry")
-            outgoing = self._outgoing[id_] = OutgoingLink(self.links, id_, self._endpoint(*self.instances[id_].address))
+            host, port = self.instances[id_].address
+            outgoing = self._outgoing[id_] = OutgoingLink(self.links, id_, self._endpoint(host, port))
         outgoing.send(request)
 
     def try_send(self, id_: str, request: Request) -> bool:

@@ -41,29 +41,33 @@ class DueRegistry:
 
         ``name`` is ``gate``, ``node`` or ``mesh``.
         """
-        return [each for record in await self._catalog.records(name) if (each := _decode(record))]
+        instances = [_decode(record) for record in await self._catalog.records(name)]
+        return [instance for instance in instances if instance is not None]
 
     async def instances(self, service: str, port_name: str) -> list[base.Instance]:
         """List the rpcx or gRPC instances that offer ``service``. Raises ``Unavailable``.
 
         This method implements ``ServiceDirectory``.
         """
-        found = (
-            base.instance_at(*each.address, weight=max(1, each.weight), draining=each.state not in ("work", "busy"))
-            for each in await self.members(MESH)
-            if service in each.services
-        )
-        return [each for each in found if each]
+        instances = []
+        for member in await self.members(MESH):
+            if service in member.services:
+                is_draining = member.state not in ("work", "busy")
+                instance = base.instance_at(*member.address, weight=max(1, member.weight), draining=is_draining)
+                if instance:
+                    instances.append(instance)
+        return instances
 
     async def register(self, instance: Instance) -> None:
         """Register this node as ``instance``, or renew its registration. Raises ``Unavailable``."""
         fields = msgspec.to_builtins(instance)
         metadata = {
-            key: msgspec.json.encode(each).decode() if key in JSON_FIELDS else each for key, each in fields.items()
+            key: msgspec.json.encode(value).decode() if key in JSON_FIELDS else value for key, value in fields.items()
         }
         if self._kind == "consul":
             metadata.pop("routes", None)
-            metadata |= {f"routes-{index}": each for index, each in enumerate(_route_lists(instance.routes))}
+            metadata |= {f"routes-{index}": value for index, value in enumerate(_format_consul_routes(instance.routes))}
+
         record = Record(instance.id, written(*instance.address), value=msgspec.json.encode(instance), metadata=metadata)
         await self._catalog.register_record(instance.name, record)
 
@@ -71,31 +75,39 @@ class DueRegistry:
 def _decode(record: Record) -> Instance | None:
     if record.value:
         return instance_in(record.value)
+
     try:
         fields = {
-            key: msgspec.json.decode(each) if key in JSON_FIELDS else each
-            for key, each in record.metadata.items()
-            if each
+            key: msgspec.json.decode(value) if key in JSON_FIELDS else value
+            for key, value in record.metadata.items()
+            if value
         }
-        fields.setdefault("routes", list(_routes_in(record.metadata)))
+        fields.setdefault("routes", list(_parse_consul_routes(record.metadata)))
         return instance_in(msgspec.json.encode(fields))
     except (msgspec.MsgspecError, RecursionError):
         return None
 
 
-def _routes_in(metadata: Mapping[str, str]) -> Iterator[Route]:
+def _parse_consul_routes(metadata: Mapping[str, str]) -> Iterator[Route]:
     lists = (value for key, value in sorted(metadata.items()) if key.startswith("routes-"))
     for item in ",".join(lists).split(","):
-        if found := _ROUTE.fullmatch(item):
-            flags = int(found[2])
-            yield Route(int(found[1]), bool(flags & INTERNAL), bool(flags & STATEFUL), bool(flags & AUTHORIZED))
+        match = _ROUTE.fullmatch(item)
+        if match:
+            flags = int(match[2])
+            yield Route(
+                number=int(match[1]),
+                internal=bool(flags & INTERNAL),
+                stateful=bool(flags & STATEFUL),
+                authorized=bool(flags & AUTHORIZED),
+            )
 
 
-def _route_lists(routes: Iterable[Route]) -> list[str]:
+def _format_consul_routes(routes: Iterable[Route]) -> list[str]:
     """Join the routes into as few of Consul's metadata values as possible."""
     lists: list[str] = []
-    for each in routes:
-        item = f"{each.number}-{each.internal * INTERNAL + each.stateful * STATEFUL + each.authorized * AUTHORIZED}"
+    for route in routes:
+        flags = route.internal * INTERNAL + route.stateful * STATEFUL + route.authorized * AUTHORIZED
+        item = f"{route.number}-{flags}"
         if lists and len(lists[-1]) + 1 + len(item) <= CONSUL_VALUE_MAX:
             lists[-1] += f",{item}"
         else:

@@ -54,26 +54,29 @@ class DueService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        config, core, section = node.config, node[CoreService], node.config.due_cluster
+        config = node.config
+        core = node[CoreService]
+        section = node.config.due_cluster
         assert section is not None
         self.port: Any = None
         self._section = section
         self._reactor = reactor = node.reactor
         self._id = section.id or core.node_id
         self._state = "work"
-        handshake = Request(
-            link.HANDSHAKE, HANDSHAKE_SEQ, link.GATE if section.role == "gate" else link.NODE, text=self._id
-        )
+
+        own_kind = link.GATE if section.role == "gate" else link.NODE
+        handshake = Request(link.HANDSHAKE, HANDSHAKE_SEQ, own_kind, text=self._id)
         self._links = DueLinkFactory(section, handshake, config.limits.frame_bytes_max, reactor, lambda: self)
         self._peers = Peers(self._links, self._endpoint)
         self._locator: Locator | None = None
         if section.locator is not None:
             self._locator = Locator(section.locator, self._id, self._endpoint, reactor, self._links.warn)
+
         self._listener_context: ListenerContext | None = None
-        self._role: GateRequestHandler | RemoteClients
+        self._handler: GateRequestHandler | RemoteClients
         if section.role == "gate":
-            layouts = [layout_of(each.due) for each in config.listeners if "due" in each.protocols]
-            self._role = GateRequestHandler(core.hub, core.access, self._peers, layouts, self._locator)
+            layouts = [layout_of(listener.due) for listener in config.listeners if "due" in listener.protocols]
+            self._handler = GateRequestHandler(core.hub, core.access, self._peers, layouts, self._locator)
         else:
             gate = node[AdmissionService].gate
             listener = Listener(name=LISTENER, address=section.address, protocols=("due",), due=section.clients)
@@ -88,13 +91,16 @@ class DueService(NodeService):
                 config.slow,
                 gate.addresses,
             )
-            self._role = RemoteClients(core.hub, core.access, self._peers, self._listener_context)
+            self._handler = RemoteClients(core.hub, core.access, self._peers, self._listener_context)
+
         self._catalog: RecordCatalog | None = None
         self._pollers: list[Poller] = []
-        if (settings := config.registry) is not None and settings.kind != "kubernetes":
+        settings = config.registry
+        if settings is not None and settings.kind != "kubernetes":
             catalog = catalog_for(settings, reactor)
             assert isinstance(catalog, RecordCatalog)
-            self._catalog, registry = catalog, DueRegistry(catalog, settings.kind)
+            self._catalog = catalog
+            registry = DueRegistry(catalog, settings.kind)
             renew_s = min(settings.look_s, settings.ttl_s / RENEWALS)
             self._pollers = [
                 Poller(
@@ -111,21 +117,24 @@ class DueService(NodeService):
             self.port = self._reactor.listenTCP(port, self._links, BACKLOG, host)
         except CannotListenError as error:
             raise ConfigError(f"due_cluster.address: cannot listen there: {error.socketError}") from None
+
         self._update_peers([])
         if self._locator is not None:
             self._locator.start()
-        for each in self._pollers:
-            each.start()
+        for poller in self._pollers:
+            poller.start()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits and timing."""
         self._links.frame_bytes_max = config.limits.frame_bytes_max
         if self._listener_context is not None:
-            self._listener_context.limits, self._listener_context.timing = config.limits, config.timing
+            self._listener_context.limits = config.limits
+            self._listener_context.timing = config.timing
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem if the Redis server in which due records each user's gate and nodes is unusable."""
-        if self._locator is not None and (error := self._locator.error):
+        if self._locator is not None and self._locator.error:
+            error = self._locator.error
             yield Problem("redis", f"cannot use due's Redis: {error}; check the server and due_cluster.locator")
 
     def drain(self) -> None:
@@ -142,7 +151,7 @@ class DueService(NodeService):
         if request.route == link.GET_STATE:
             source.answer(request, link.OK, bytes((link.STATES.index(self._state),)))
         elif request.route != link.SET_STATE:
-            self._role.serve(source, request)
+            self._handler.serve(source, request)
         elif request.kind < len(link.STATES):
             self._state = link.STATES[request.kind]
             source.answer(request, link.OK)
@@ -151,31 +160,33 @@ class DueService(NodeService):
 
     def unlinked(self, source: IncomingLink) -> None:
         """Notify the gate or node handler that the last link from a due instance has closed."""
-        self._role.unlinked(source)
+        self._handler.unlinked(source)
 
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
         return HostnameEndpoint(self._reactor, host, port, self._section.connect_s)
 
     def _update_peers(self, registered: list[Instance]) -> None:
         if self._peers.update([*registered, *map(instance_of, self._section.peers)]):
-            self._role.peers_changed()
+            self._handler.peers_changed()
 
     async def _poll_registry(self, registry: DueRegistry) -> None:
         """Reload the list of peers from the registry. If the registry cannot be read, keep the current list."""
-        self._update_peers(await registry.members("node" if self._section.role == "gate" else "gate"))
+        peer_role = "node" if self._section.role == "gate" else "gate"
+        self._update_peers(await registry.members(peer_role))
 
     async def _register(self, registry: DueRegistry) -> None:
-        role, at = self._section.role, self.port.getHost()
+        role = self._section.role
+        address = self.port.getHost()
         instance = Instance(
-            self._id,
-            endpoint_of(at.host, at.port),
-            role,
-            role,
-            ALIAS,
-            self._state,
-            list(self._role.events),
-            self._role.routes(),
-            1,
+            id=self._id,
+            endpoint=endpoint_of(address.host, address.port),
+            name=role,
+            kind=role,
+            alias=ALIAS,
+            state=self._state,
+            events=list(self._handler.events),
+            routes=self._handler.routes(),
+            weight=1,
         )
         await registry.register(instance)
 
@@ -188,9 +199,10 @@ class DueService(NodeService):
             except Unavailable as error:
                 log.warn("this node stays in due's registry for registry.ttl_s: {error}", error=str(error))
             await self._catalog.close()
+
         if self.port is not None:
-            for each in list(self._links.incoming):
-                each.transport.abortConnection()
+            for incoming in list(self._links.incoming):
+                incoming.transport.abortConnection()
             self._peers.update(())
             if self._locator is not None:
                 await self._locator.stop()

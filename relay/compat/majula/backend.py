@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import ConnectError
-from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IProtocol
+from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IProtocol, IReactorTime
 from twisted.internet.protocol import Factory, Protocol
 from twisted.protocols.tls import TLSMemoryBIOFactory
 
@@ -26,7 +26,7 @@ class LinkedNodeConnector:
     def __init__(
         self,
         streams: Streams,
-        reactor: Any,
+        reactor: IReactorTime,
         node: str,
         address: str,
         tls: IOpenSSLClientConnectionCreator | None = None,
@@ -39,12 +39,14 @@ class LinkedNodeConnector:
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         """Connect ``protocol`` once the node has reached the server."""
-        outer = protocol
+        wire_protocol = protocol
         if self._tls is not None:
             factory = Factory.forProtocol(lambda: cast(Protocol, protocol))
-            outer = TLSMemoryBIOFactory(self._tls, True, factory, self._reactor).buildProtocol(None)
+            wire_protocol = TLSMemoryBIOFactory(self._tls, True, factory, self._reactor).buildProtocol(None)
         try:
-            return _ConnectingTransport(self._streams, self._node, self._address, outer, self._reactor).connected
+            return _ConnectingTransport(
+                self._streams, self._node, self._address, wire_protocol, self._reactor
+            ).connected
         except errors.Full as error:
             return fail(ConnectError(string=str(error)))
 
@@ -55,7 +57,7 @@ class _ConnectingTransport(StreamTransport):
     If the stream cannot be opened, the proxy sees a failed connection attempt, which it can retry.
     """
 
-    def __init__(self, streams: Streams, node: str, address: str, protocol: IProtocol, reactor: Any) -> None:
+    def __init__(self, streams: Streams, node: str, address: str, protocol: IProtocol, reactor: IReactorTime) -> None:
         self.connected: Deferred[IProtocol] = Deferred(lambda _: self.abortConnection())
 
         def opened(stub: Stub) -> None:

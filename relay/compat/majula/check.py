@@ -32,20 +32,25 @@ def check_majula(config: Config) -> Iterator[str]:
     if options.tls.key and not options.tls.certificate:
         yield "majula.tls.key: needs majula.tls.certificate"
     if options.signaling is not None:
-        yield from _signaling(options.signaling, options.node)
+        yield from _check_signaling_client(options.signaling, options.node)
     for index, topic in enumerate(options.topics):
         if "|" in topic:
             yield f"majula.topics[{index}]: a topic cannot contain |"
-    yield from _streams(options)
-    if options.token:
-        if config.workers != 1:
-            yield "majula.token: a node of Majula is one process; use workers: 1"
-        return
+    yield from _check_streams(options)
+
+    if not options.token:
+        yield from _check_without_token(config)
+    elif config.workers != 1:
+        yield "majula.token: a node of Majula is one process; use workers: 1"
+
+
+def _check_without_token(config: Config) -> Iterator[str]:
+    """Report the settings that need links to other nodes."""
     for name in ("peers", "targets", "forwards", "files", "signaling"):
-        if getattr(options, name):
+        if getattr(config.majula, name):
             yield f"majula.{name}: links need majula.token"
     for index, pool in enumerate(config.proxy.pools):
-        if any(each.address.startswith(f"{MAJULA}://") for each in pool.backends):
+        if any(backend.address.startswith(f"{MAJULA}://") for backend in pool.backends):
             yield f"proxy.pools[{index}].backends: links need majula.token"
     for index, listener in enumerate(config.listeners):
         if MAJULA in listener.protocols and "http" not in listener.protocols:
@@ -62,16 +67,17 @@ def check_signaling_server(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.websocket.path: /ws is used by {SIGNALING}; choose another path, or remove websocket"
 
 
-def _signaling(options: MajulaSignalingClient, node: str) -> Iterator[str]:
+def _check_signaling_client(options: MajulaSignalingClient, node: str) -> Iterator[str]:
     from relay.compat.majula.protocol.signaling_client import is_address  # lazily, because every node runs these checks
 
     try:
         url = urlsplit(options.url)
-        valid = url.scheme in ("ws", "wss") and url.hostname and url.port != 0 and not url.fragment
+        is_valid = url.scheme in ("ws", "wss") and url.hostname and url.port != 0 and not url.fragment
     except ValueError:
-        valid = False
-    if not valid:
+        is_valid = False
+    if not is_valid:
         yield "majula.signaling.url: expected a URL such as ws://signal.example:8080/ws"
+
     host, _, port = options.listen.rpartition(":")
     if not is_address(f"{host}:1" if port == "0" else options.listen):
         yield f"majula.signaling.listen: expected an IP address and a port, such as 0.0.0.0:0; got {options.listen!r}"
@@ -79,7 +85,7 @@ def _signaling(options: MajulaSignalingClient, node: str) -> Iterator[str]:
         yield f"majula.signaling.peers: {node!r} is this node (majula.node)"
 
 
-def _streams(options: Majula) -> Iterator[str]:
+def _check_streams(options: Majula) -> Iterator[str]:
     for index, target in enumerate(options.targets):
         if not target.address.startswith(TUNNEL) and not host_and_port(target.address):
             yield f"majula.targets[{index}].address: expected HOST:PORT or {TUNNEL}NAME, got {target.address!r}"

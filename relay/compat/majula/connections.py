@@ -6,7 +6,7 @@ There are two kinds: virtual connections that represent remote Majula nodes, and
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 from OpenSSL import SSL, crypto
@@ -45,20 +45,19 @@ def client_tls(options: MajulaTls, host: str) -> Any:
 class NullTransport:
     """A transport that discards everything written to it.
 
-    It connects the protocol adapter ``machine`` to the core without using a socket. ``stream`` is the Twisted
+    It connects the protocol adapter ``dialect`` to the core without using a socket. ``stream`` is the Twisted
     protocol of that connection.
     """
 
     def __init__(
-        self, listener_context: ListenerContext, machine: DialectProtocol, host: str = "", label: str = "majula"
+        self, listener_context: ListenerContext, dialect: DialectProtocol, host: str = "", label: str = "majula"
     ) -> None:
         self._listener_context = listener_context
         self._host = host
         self._closed = False
         self._producer: Any = None
-        self.stream = DialectStreamProtocol(
-            listener_context, Peer(PendingConnection(listener_context, None, host), self, label, machine), machine
-        )
+        peer = Peer(PendingConnection(listener_context, None, host), self, label, dialect)
+        self.stream = DialectStreamProtocol(listener_context, peer, dialect)
 
     def start(self) -> None:
         """Open the connection to the core."""
@@ -71,10 +70,14 @@ class NullTransport:
             self._closed = True
             self.stream.connectionLost(Failure(ConnectionDone(reason)))
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Resume or pause the producer as the underlying transport drains or fills."""
-        if self._producer is not None:
-            (self._producer.resumeProducing if yes else self._producer.pauseProducing)()
+        if self._producer is None:
+            return
+        if is_writable:
+            self._producer.resumeProducing()
+        else:
+            self._producer.pauseProducing()
 
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
@@ -120,6 +123,11 @@ class _DialledTransport(NullTransport):
         self._underlying.abort()
 
 
+class _OpenLink(NamedTuple):
+    protocol: MajulaLinkProtocol
+    transport: _DialledTransport
+
+
 class PeerDialer:
     """Keeps a link to one Majula peer open, reconnecting with backoff.
 
@@ -139,7 +147,7 @@ class PeerDialer:
         self._backoff = Backoff(REDIAL_S_MIN, timeout_s)
         self._timer: Task | None = None
         self._attempt: Task | None = None
-        self._open: tuple[MajulaLinkProtocol, _DialledTransport] | None = None
+        self._connection: _OpenLink | None = None
         self.stopped = False
 
     def dial(self) -> None:
@@ -151,28 +159,28 @@ class PeerDialer:
     def stop(self) -> None:
         """Stop dialling. An open link is left for the core to close."""
         self.stopped = True
-        self._cancel()
-        if self._open is None and self._attempt is not None:
+        self._cancel_timer()
+        if self._connection is None and self._attempt is not None:
             self._attempt.cancel()
 
-    # --- Line -------------------------------------------------------------------------------------------------------
+    # --- callbacks for Runtime --------------------------------------------------------------------------------------
 
     def opened(self, transport: Transport, reached: bool = True) -> None:
         """Hand the new connection to the core, which enforces timeouts from here on."""
-        self._cancel()
+        self._cancel_timer()
         link = MajulaLinkProtocol(self._listener_context, dialled=True)
-        self._open = link, _DialledTransport(self._listener_context, link, self._address, transport)
-        self._open[1].start()
+        self._connection = _OpenLink(link, _DialledTransport(self._listener_context, link, self._address, transport))
+        self._connection.transport.start()
 
     def received(self, data: bytes) -> None:
         """Pass received bytes to the link."""
-        if self._open is not None:
-            self._open[1].stream.dataReceived(data)
+        if self._connection is not None:
+            self._connection.transport.stream.dataReceived(data)
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Apply the transport's backpressure to the link."""
-        if self._open is not None:
-            self._open[1].writable(yes)
+        if self._connection is not None:
+            self._connection.transport.writable(is_writable)
 
     def reached(self) -> None:
         """Do nothing, because a link counts as established only when Majula's register message arrives."""
@@ -182,18 +190,21 @@ class PeerDialer:
 
     def lost(self, reason: str) -> None:
         """Schedule a reconnect after a failed attempt or a lost link."""
-        was_open, self._open = self._open, None
-        if was_open is not None:
-            link, transport = was_open
+        if self._connection is not None:
+            link, transport = self._connection
+            self._connection = None
             transport.end(reason)
             reason = str(link.failed or reason)
             if link.registered:
                 self._backoff.reset()
-        if not self.stopped and not self._redials:
+
+        if self.stopped:
+            return
+        if not self._redials:
             self._listener_context.warn(str(self._address), f"no link to {self._address}: {reason}")
             self.stopped = True
-            self._cancel()
-        elif not self.stopped:
+            self._cancel_timer()
+        else:
             self._listener_context.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
             self._schedule(self._backoff.next_s(), self.dial)
 
@@ -203,10 +214,11 @@ class PeerDialer:
         self._attempt.cancel()
 
     def _schedule(self, delay_s: float, function: Callable[[], None]) -> None:
-        self._cancel()
+        self._cancel_timer()
         self._timer = self._runtime.call_at(self._runtime.now() + delay_s, function)
 
-    def _cancel(self) -> None:
-        timer, self._timer = self._timer, None
+    def _cancel_timer(self) -> None:
+        timer = self._timer
+        self._timer = None
         if timer is not None:
             timer.cancel()

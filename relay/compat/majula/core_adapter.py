@@ -59,11 +59,12 @@ class CoreAdapter:
         self._options = options
         self._hub = hub
         self._permissions = permissions_for(options.permissions, "")
-        self.network = Network(options, self, Identity("", options.realm, permissions_for(Permit(), ""), MAJULA))
+
+        link_identity = Identity("", options.realm, permissions_for(Permit(), ""), MAJULA)
+        self.network = Network(options, self, link_identity)
         self.folder = None if options.files is None else SharedFolder(options.files, self.network.streams, in_thread)
-        self.openings = InboundStreams(
-            self.network, TargetConnector(self.network, listener_context.clock, hub.wheel, tunnel), self.folder
-        )
+        targets = TargetConnector(self.network, listener_context.clock, hub.wheel, tunnel)
+        self.openings = InboundStreams(self.network, targets, self.folder)
         listener_context.common[MAJULA] = self.network
 
     def now(self) -> float:
@@ -91,46 +92,48 @@ class CoreAdapter:
         - The channels that relay clients subscribe to.
         - The topics of other nodes that match a relay client's pattern subscription.
         """
-        return self._first(chain(self._options.topics, self._wanted()), "topics")
+        return self._limit_announced(chain(self._options.topics, self._subscribed_topics()), "topics")
 
     def services(self) -> Collection[tuple[str, str]]:
         """Return the functions to announce: the node's handlers and the procedures of relay's clients."""
-        realm = self._hub.realms.get(self._options.realm)
-        provided = (
-            each.name
-            for each in self._limit_scan(realm.procedures.values() if realm else ())
-            if not each.pattern and _any_native(provider.session for provider in each.providers)
-        )
-        known = chain(self._hub.local, provided)
-        allowed = (each for each in known if is_allowed(self._permissions, "call", "procedure", each))
-        return self._first(filter(None, map(names.service_of, allowed)), "functions")
+        procedures = chain(self._hub.local, self._client_procedures())
+        allowed = (name for name in procedures if is_allowed(self._permissions, "call", "procedure", name))
+        return self._limit_announced(filter(None, map(names.service_of, allowed)), "functions")
 
-    def _wanted(self) -> Iterator[str]:
+    def _client_procedures(self) -> Iterator[str]:
+        realm = self._hub.realms.get(self._options.realm)
+        if realm is None:
+            return
+        for procedure in self._limit_scan(realm.procedures.values()):
+            if not procedure.pattern and _has_relay_client(provider.session for provider in procedure.providers):
+                yield procedure.name
+
+    def _subscribed_topics(self) -> Iterator[str]:
         realm = self._hub.realms.get(self._options.realm)
         if realm is None:
             return
         for channel in self._limit_scan(realm.channels.values()):
             if channel.pattern or not is_allowed(self._permissions, "publish", "channel", channel.name):
                 continue
-            if _any_native(channel.members) or realm.patterns.match(channel.name):
+            if _has_relay_client(channel.members) or realm.patterns.match(channel.name):
                 topic = names.topic_of(channel.name)
                 if topic is not None:
                     yield topic
 
-    def _limit_scan(self, found: Iterable[T]) -> Iterator[T]:
-        return islice(found, SCAN_FACTOR * self._options.topics_max)
+    def _limit_scan(self, items: Iterable[T]) -> Iterator[T]:
+        return islice(items, SCAN_FACTOR * self._options.topics_max)
 
-    def _first(self, found: Iterable[T], what: str) -> Collection[T]:
+    def _limit_announced(self, items: Iterable[T], kind: str) -> Collection[T]:
         limit = self._options.topics_max
-        first: dict[T, None] = {}
-        for each in found:
-            if len(first) >= limit and each not in first:
-                self.setting.warn(what, f"majula: relay's {what} beyond {limit} are not announced (majula.topics_max)")
+        announced: dict[T, None] = {}
+        for item in items:
+            if len(announced) >= limit and item not in announced:
+                self.setting.warn(kind, f"majula: relay's {kind} beyond {limit} are not announced (majula.topics_max)")
                 break
-            first[each] = None
-        return first
+            announced[item] = None
+        return announced
 
 
-def _any_native(sessions: Iterable[Session]) -> bool:
+def _has_relay_client(sessions: Iterable[Session]) -> bool:
     """Return whether any session belongs to a relay client rather than a Majula node."""
-    return any(names.node_of(each.user) is None for each in sessions)
+    return any(names.node_of(session.user) is None for session in sessions)

@@ -23,37 +23,38 @@ from relay.wire.files import check_file_name
 READ_BYTES: Final = 131_072
 BLOCK_BYTES: Final = 4096
 """A fixed overhead in bytes, which is added to each file's size when the quota is checked."""
-PARTS: Final = ".relay-*.part"
+PARTIAL_FILE_PATTERN: Final = ".relay-*.part"
 
 InThread = Callable[..., Awaitable[Any]]
 
 
-class _File:
-    """A ``StreamEndpoint`` for use from a coroutine. The queue ``arrived`` receives the data, then the close reason."""
+class _FileEndpoint:
+    """A ``StreamEndpoint`` for use from a coroutine. The queue ``inbox`` receives the data, then the close reason."""
 
     def __init__(self, writing: bool) -> None:
-        self.arrived: DeferredQueue[bytes | str] = DeferredQueue()
+        self.inbox: DeferredQueue[bytes | str] = DeferredQueue()
         self.write_waiter: Deferred[None] | None = None
         self.finished = False
         self.stub: Stub
-        self._writing = writing
+        self._is_receiving = writing
 
     def data(self, data: bytes) -> None:
         """Queue the data and pause the stream until it has been written to disk."""
-        if self._writing:
+        if self._is_receiving:
             self.stub.pause()
-            self.arrived.put(data)
+            self.inbox.put(data)
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Set ``write_waiter`` to a Deferred while the stream is full, and fire it when the stream drains."""
-        waiter, self.write_waiter = self.write_waiter, None if yes else Deferred()
+        waiter = self.write_waiter
+        self.write_waiter = None if is_writable else Deferred()
         if waiter is not None:
             waiter.callback(None)
 
-    def closed(self, why: str) -> None:
+    def closed(self, reason: str) -> None:
         """Wake the coroutine, whether it is waiting to read or to write."""
         self.finished = True
-        self.arrived.put(why)
+        self.inbox.put(reason)
         self.writable(True)
 
 
@@ -66,14 +67,14 @@ class SharedFolder:
         self._streams = streams
         self._in_thread = in_thread
         self._used_bytes = 0
-        self._writing = 0
+        self._active_writes = 0
 
     def prepare(self) -> None:
         """Create the directory and delete partial files left by a crash. May raise ``OSError``."""
         if self._options.write:
             self._path.mkdir(parents=True, exist_ok=True)
-            for each in self._path.glob(PARTS):
-                each.unlink()
+            for partial_file in self._path.glob(PARTIAL_FILE_PATTERN):
+                partial_file.unlink()
 
     async def serve(self, node: str, peer: str, filename: str, mode: str, on_open: Callable[[Stub], None]) -> None:
         """Serve a file transfer that ``node`` requested.
@@ -93,14 +94,16 @@ class SharedFolder:
             raise errors.BadBody("mode must be r or w")
         if mode == "w" and not self._options.write:
             raise errors.Denied("this node does not accept files (majula.files.write)")
-        end = _File(mode == "w")
-        stub = end.stub = self._streams.accept(node, peer, end)
+
+        endpoint = _FileEndpoint(writing=mode == "w")
+        stub = endpoint.stub = self._streams.accept(node, peer, endpoint)
+        transfer = self._receive if mode == "w" else self._send
         try:
-            await (self._receive if mode == "w" else self._send)(self._path / name, end, on_open)
+            await transfer(self._path / name, endpoint, on_open)
         except OSError as error:
             raise errors.Unavailable(f"{name}: {error.strerror}") from None
         finally:
-            if not end.finished:
+            if not endpoint.finished:
                 stub.reset("the transfer has failed")
 
     async def start(
@@ -115,52 +118,68 @@ class SharedFolder:
         check_file_name(name)
         if writing and not self._options.write:
             raise errors.Denied("this node does not accept files (majula.files.write)")
-        path, end = self._path / name, _File(writing)
+
+        path = self._path / name
+        endpoint = _FileEndpoint(writing)
+        check_path = self._check_destination if writing else _check_readable
+        transfer = self._receive if writing else self._send
         try:
-            await self._in_thread(self._check_destination if writing else _readable, path)
-            stub = end.stub = connect(end)
+            await self._in_thread(check_path, path)
+            stub = endpoint.stub = connect(endpoint)
             try:
-                await (self._receive if writing else self._send)(path, end, on_open)
+                await transfer(path, endpoint, on_open)
             finally:
-                if not end.finished:
+                if not endpoint.finished:
                     stub.reset("the transfer has failed")
         except OSError as error:
             raise errors.Unavailable(f"{name}: {error.strerror}") from None
-        if end.arrived.pending and not writing:
-            raise errors.Unavailable(str(end.arrived.pending[0]) or "the other node has closed the stream early")
 
-    async def _send(self, path: Path, end: _File, on_open: Callable[[Stub], None]) -> None:
+        if endpoint.inbox.pending and not writing:
+            raise errors.Unavailable(str(endpoint.inbox.pending[0]) or "the other node has closed the stream early")
+
+    async def _send(self, path: Path, endpoint: _FileEndpoint, on_open: Callable[[Stub], None]) -> None:
         with await self._in_thread(_open_regular_file, path) as file:
-            on_open(end.stub)
-            while not end.finished and (data := await self._in_thread(file.read, READ_BYTES)):
-                end.stub.write(data)
-                if end.write_waiter is not None:
-                    await end.write_waiter
-        end.finished = True
-        end.stub.close()
+            on_open(endpoint.stub)
+            while not endpoint.finished:
+                data = await self._in_thread(file.read, READ_BYTES)
+                if not data:
+                    break
+                endpoint.stub.write(data)
+                if endpoint.write_waiter is not None:
+                    await endpoint.write_waiter
+        endpoint.finished = True
+        endpoint.stub.close()
 
-    async def _receive(self, path: Path, end: _File, on_open: Callable[[Stub], None]) -> None:
-        part = self._path / PARTS.replace("*", end.stub.id.removeprefix("relay-"))
-        found = await self._in_thread(self._check_destination, path)
+    async def _receive(self, path: Path, endpoint: _FileEndpoint, on_open: Callable[[Stub], None]) -> None:
+        partial_path = self._path / PARTIAL_FILE_PATTERN.replace("*", endpoint.stub.id.removeprefix("relay-"))
+        bytes_on_disk = await self._in_thread(self._check_destination, path)
         # While other transfers are running, the disk does not yet hold everything that has been counted.
-        self._used_bytes = max(self._used_bytes, found) if self._writing else found
-        self._count(BLOCK_BYTES)
-        self._writing += 1
-        try:
-            with await self._in_thread(part.open, "xb") as file:
-                on_open(end.stub)
-                while isinstance(piece := await end.arrived.get(), bytes):
-                    self._count(len(piece))
-                    await self._in_thread(file.write, piece)
-                    end.stub.resume()
-                if piece:
-                    raise errors.Unavailable(f"{path.name} is not complete: {piece}")
-                await self._in_thread(_commit_file, file, part, path)
-        finally:
-            self._writing -= 1
-            await self._in_thread(part.unlink, True)
+        if self._active_writes:
+            self._used_bytes = max(self._used_bytes, bytes_on_disk)
+        else:
+            self._used_bytes = bytes_on_disk
+        self._charge_quota(BLOCK_BYTES)
 
-    def _count(self, size: int) -> None:
+        self._active_writes += 1
+        try:
+            with await self._in_thread(partial_path.open, "xb") as file:
+                on_open(endpoint.stub)
+                while True:
+                    data_or_reason = await endpoint.inbox.get()
+                    if isinstance(data_or_reason, str):
+                        break
+                    self._charge_quota(len(data_or_reason))
+                    await self._in_thread(file.write, data_or_reason)
+                    endpoint.stub.resume()
+
+                if data_or_reason:
+                    raise errors.Unavailable(f"{path.name} is not complete: {data_or_reason}")
+                await self._in_thread(_commit_file, file, partial_path, path)
+        finally:
+            self._active_writes -= 1
+            await self._in_thread(partial_path.unlink, True)
+
+    def _charge_quota(self, size: int) -> None:
         limit = self._options.bytes_max
         if self._used_bytes + size > limit:
             raise errors.Full(f"the folder's limit of {limit} bytes is reached (majula.files.bytes_max)")
@@ -171,7 +190,9 @@ class SharedFolder:
         if os.path.lexists(path):
             raise errors.Conflict(f"{path.name} already exists and will not be replaced")
         # Partial files may disappear during the scan. They are counted as they are written instead.
-        return sum(BLOCK_BYTES + each.lstat().st_size for each in self._path.iterdir() if not each.match(PARTS))
+        return sum(
+            BLOCK_BYTES + file.lstat().st_size for file in self._path.iterdir() if not file.match(PARTIAL_FILE_PATTERN)
+        )
 
 
 def _open_regular_file(path: Path) -> BinaryIO:
@@ -183,7 +204,7 @@ def _open_regular_file(path: Path) -> BinaryIO:
     return os.fdopen(descriptor, "rb")
 
 
-def _readable(path: Path) -> None:
+def _check_readable(path: Path) -> None:
     """Check that ``path`` is a readable regular file."""
     _open_regular_file(path).close()
 

@@ -58,10 +58,10 @@ class InboundStreams:
 
     def track(self, work: Coroutine[Any, Any, None], function: str) -> None:
         """Start ``work`` and track it in ``running`` until it finishes. ``function`` names it in the log."""
-        running = Deferred.fromCoroutine(work)
-        self.running.add(running)
-        running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
-        running.addCallback(lambda _: self.running.discard(running))
+        task = Deferred.fromCoroutine(work)
+        self.running.add(task)
+        task.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
+        task.addCallback(lambda _: self.running.discard(task))
 
     async def _respond(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         opened: list[Stub] = []
@@ -82,9 +82,11 @@ class InboundStreams:
     async def _open(self, node: str, function: str, params: bytes, on_open: Callable[[Stub], None]) -> None:
         if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
             raise errors.NotFound(NOT_FOUND)
-        request, limit = parameters(params, _StreamParams), self._network.options.streams_max
+        request = parameters(params, _StreamParams)
+        limit = self._network.options.streams_max
         if not request.stub_id:
             raise errors.BadBody("Params: stub_id is empty")
+
         if function == CLOSE_FILE:
             stub = self._network.streams.find(node, request.stub_id)
             if stub is None:
@@ -95,9 +97,9 @@ class InboundStreams:
             # Count tasks, not stubs: a stream closed while it dials or waits for the disk has no stub.
             raise errors.Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
         elif function == CONNECT:
-            await self._targets.open(node, request.stub_id, "", request.code, on_open)
+            await self._targets.open(node, request.stub_id, address="", code=request.code, on_open=on_open)
         elif function == CONNECT_TO:
-            await self._targets.open(node, request.stub_id, request.tcp_target, "", on_open)
+            await self._targets.open(node, request.stub_id, address=request.tcp_target, code="", on_open=on_open)
         elif self._folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
         else:

@@ -1,14 +1,13 @@
 """Joins the Raft groups of linked Majula nodes as a learner.
 
 A learner is a non-voting member that keeps a copy of the group's data. Reads use that local copy
-(``relay.compat.majula.protocol.learner``), and writes go to the group's leader. A Majula leader forgets its learners when it
-restarts. relay therefore joins again whenever its copy has been out of date for ``majula.idle_timeout_s`` seconds.
+(``protocol.learner``), and writes go to the group's leader. A Majula leader forgets its learners when it restarts.
+relay therefore joins again whenever its copy has been out of date for ``majula.idle_timeout_s`` seconds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -27,7 +26,7 @@ from relay.wire.bodies import shallow
 from relay.wire.message import Message
 
 PROVIDER: Final = "raft"
-LEADER_S: Final = 3
+LEADER_TIMEOUT_S: Final = 3
 """Majula's longest election timeout. A leader that has been silent for longer may no longer be the leader."""
 
 
@@ -69,7 +68,7 @@ class Learners:
         self._network = network
         self._options = network.options
         self._clock = clock
-        self._pull = pull
+        self._call_procedure = pull
         self._spawn = spawn
         self._joining: set[str] = set()
 
@@ -103,7 +102,8 @@ class Learners:
                 return {"value": shallow(msgspec.json.decode(replica.values[key]))}
             except frames.UNREADABLE as error:
                 raise errors.Refused(f"the value cannot be read: {error}") from None
-        if replica.lag_s > LEADER_S:
+
+        if replica.lag_s > LEADER_TIMEOUT_S:
             # A Majula follower would confirm the write and then lose it.
             raise errors.Unavailable(f"the group {group} has no known leader; try again later")
         result = await self._call(replica.leader, action, {"group": group, "key": key, "value": value})
@@ -113,14 +113,16 @@ class Learners:
 
     def tick(self) -> None:
         """Leave any group that has grown too large, and rejoin any group whose local copy is out of date."""
+        rejoin_interval_s = int(self._options.idle_timeout_s) + 1
         for group, replica in list(self.joined.items()):
             replica.tick()
             if replica.full:
-                self._warn(group, self._too_large(group))
+                self._warn(group, self._too_large_error(group))
                 del self.joined[group]
                 self._abandon(group, replica.leader)
-            elif replica.lag_s % (int(self._options.idle_timeout_s) + 1) == 0 and group not in self._joining:
+            elif replica.lag_s % rejoin_interval_s == 0 and group not in self._joining:
                 self._spawn(self._rejoin(group, replica), "joining a Raft group")
+
         for group in self._joining:
             if group in self._network.replicas and self._network.replicas[group] is not self.joined.get(group):
                 self._network.replicas[group].tick()
@@ -133,7 +135,7 @@ class Learners:
 
     async def _rejoin(self, group: str, stale: Replica) -> None:
         try:
-            replica = await self._synchronize(group, True)
+            replica = await self._synchronize(group, fast=True)
         except errors.RelayError as error:
             self._warn(group, error)
             if self.joined.get(group) is stale:
@@ -147,7 +149,11 @@ class Learners:
     async def _synchronize(self, group: str, fast: bool) -> Replica:
         self._joining.add(group)
         try:
-            snapshot = (await self._call_leader(group, "getStateSnapshot"))[1].snapshot if fast else None
+            snapshot = None
+            if fast:
+                _, result = await self._call_leader(group, "getStateSnapshot")
+                snapshot = result.snapshot
+
             if snapshot is None:
                 leader, _ = await self._call_leader(group, "addLearner")
             else:
@@ -158,26 +164,24 @@ class Learners:
             self._joining.discard(group)
 
     async def _catch_up(self, group: str, leader: str, snapshot: _Snapshot) -> Replica:
-        current: defer.Deferred[None] = defer.Deferred()
+        caught_up: defer.Deferred[None] = defer.Deferred()
 
         def on_current() -> None:
-            if not current.called:
-                current.callback(None)
+            if not caught_up.called:
+                caught_up.callback(None)
 
         state = {key: bytes(value) for key, value in (snapshot.state or {}).items()}
         replica = Replica(leader, snapshot.last_applied, state, self._options.learner_bytes_max, on_current)
         self._network.replicas[group] = replica
         try:
-            await current.addTimeout(self._options.call_timeout_s, self._clock)
+            await caught_up.addTimeout(self._options.call_timeout_s, self._clock)
         except defer.TimeoutError:
             self._abandon(group, replica.leader)
-            raise (
-                self._too_large(group)
-                if replica.full
-                else errors.Unavailable(
-                    f"the log of the group {group} did not arrive in time (majula.call_timeout_s); if it is larger than "
-                    "limits.frame_bytes_max, join with fast sync"
-                )
+            if replica.full:
+                raise self._too_large_error(group) from None
+            raise errors.Unavailable(
+                f"the log of the group {group} did not arrive in time (majula.call_timeout_s); if it is larger than "
+                "limits.frame_bytes_max, join with fast sync"
             ) from None
         return replica
 
@@ -186,22 +190,25 @@ class Learners:
         nodes = [node for node, member in self._network.members.items() if group in member.groups]
         if not nodes:
             raise errors.Refused(f"raft group {group} does not exist: no linked node announces it")
+
         params |= {"group": group, "learner_id": self._options.node}
-        why = ""
+        last_error = ""
         while nodes:
             node = nodes.pop(0)
             try:
                 result = await self._call(node, function, params)
             except errors.RelayError as error:
-                why = f"{node}: {error}"
+                last_error = f"{node}: {error}"
                 continue
             if result.success:
                 return node, result
-            nodes.sort(key=partial(str.__ne__, result.redirect_to))
-        raise errors.Unavailable(f"{function} has failed in the group {group}: {why or 'it has no leader'}")
+            if result.redirect_to in nodes:  # try the leader next
+                nodes.remove(result.redirect_to)
+                nodes.insert(0, result.redirect_to)
+        raise errors.Unavailable(f"{function} has failed in the group {group}: {last_error or 'it has no leader'}")
 
     async def _call(self, node: str, function: str, params: Args) -> _Result:
-        reply = await self._pull(packages.build_call(self._options, node, PROVIDER, function, params, SEQ))
+        reply = await self._call_procedure(packages.build_call(self._options, node, PROVIDER, function, params, SEQ))
         try:
             return parameters(reply.body, _Result)
         except errors.BadBody as error:
@@ -214,7 +221,7 @@ class Learners:
         request = Request("removeLearner", msgspec.Raw(params))
         self._network.send(leader, frames.json_frame(frames.REQUEST, request, PROVIDER, next(self._network.invoke_ids)))
 
-    def _too_large(self, group: str) -> errors.Full:
+    def _too_large_error(self, group: str) -> errors.Full:
         limit = self._options.learner_bytes_max
         return errors.Full(f"the group {group} exceeds {limit} bytes (majula.learner_bytes_max)")
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 import msgspec
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import Deferred
 from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IListeningPort
+from twisted.internet.interfaces import IListeningPort, IReactorTCP
 from twisted.logger import Logger
 
 from relay import errors
@@ -23,7 +24,7 @@ from relay.util.timer_wheel import TimerWheel
 
 log = Logger(namespace="relay.majula")
 
-ALL: Final = "0.0.0.0"
+ALL_INTERFACES: Final = "0.0.0.0"
 """The address of all interfaces. As in Go, it is used if a listen address has no host."""
 
 
@@ -33,7 +34,7 @@ class OutboundStreams:
     A port stays open until shutdown. Methods raise ``RelayError``.
     """
 
-    def __init__(self, adapter: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
+    def __init__(self, adapter: CoreAdapter, reactor: IReactorTCP, wheel: TimerWheel) -> None:
         self._adapter = adapter
         self._reactor = reactor
         self._wheel = wheel
@@ -50,10 +51,13 @@ class OutboundStreams:
         if forward in self._ports:
             return
         self._check_capacity(len(self._ports) - len(self._adapter.network.options.forwards))
-        address, factory = host_and_port(forward.listen), PortForwarder(self._adapter.network, self._wheel, forward)
+
+        address = host_and_port(forward.listen)
+        factory = PortForwarder(self._adapter.network, self._wheel, forward)
         assert address is not None
+        host, port = address
         try:
-            self._ports[forward] = self._reactor.listenTCP(address[1], factory, interface=address[0])
+            self._ports[forward] = self._reactor.listenTCP(port, factory, interface=host)
         except CannotListenError as error:
             raise errors.Unavailable(f"{forward.listen}: {error.socketError}") from None
 
@@ -61,31 +65,37 @@ class OutboundStreams:
         """Close all ports and reject further requests."""
         self._stopped = True
         while self._ports:
-            self._ports.popitem()[1].stopListening()
+            _, port = self._ports.popitem()
+            port.stopListening()
 
     async def execute(self, path: str, args: Args) -> Args:
         """Run ``frp``, ``upload``, ``download``, or the WebSocket-only ``frp/register`` and ``frp/start``."""
         if self._stopped:
             raise errors.Unavailable("the node is stopping")
+
         if path in ("upload", "download"):
             node, local, remote = texts(args, "remote_node", "local_path", "remote_path")
             await self._transfer(node, local, remote, "w" if path == "upload" else "r")
             return {"status": f"{path} dispatched", "remote_node": node, "local_path": local, "remote_path": remote}
+
         if path == "frp/register":
-            forward = _forward(args)
+            forward = _parse_forward(args)
             key = str(args.get("code") or forward.listen)
-            self._check_capacity(len(self._registered) - (key in self._registered))
+            self._check_capacity(len(self._registered.keys() - {key}))
             self._registered[key] = forward
         elif path == "frp/start":
             self.listen(self._find_forward(args))
         else:
-            self.listen(_forward(args))
+            self.listen(_parse_forward(args))
         result = {key: args.get(key) for key in ("local_addr", "remote_node", "remote_addr")}
         return {"status": "ok", "message": "Dynamic FRP listener started", **result}
 
     def _find_forward(self, args: Args) -> MajulaForward:
         for key, forward in self._registered.items():
-            if key == args.get("code") or args.get("local_addr") in (forward.listen, forward.listen.removeprefix(ALL)):
+            if key == args.get("code") or args.get("local_addr") in (
+                forward.listen,
+                forward.listen.removeprefix(ALL_INTERFACES),
+            ):
                 return forward
         raise errors.NotFound("no tunnel is registered with this code or local_addr; send REGISTER_FRP first")
 
@@ -96,11 +106,13 @@ class OutboundStreams:
 
     async def _transfer(self, node: str, local: str, remote: str, mode: str) -> None:
         """Start a transfer and return once the local file is open. Later failures are logged."""
-        shared_folder, network = self._adapter.folder, self._adapter.network
+        shared_folder = self._adapter.folder
+        network = self._adapter.network
         if shared_folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
         if node not in network.members:
             raise errors.Unavailable(f"there is no route to the node {node}")
+
         started: Deferred[None] = Deferred()
 
         def on_open(stub: Stub) -> None:
@@ -111,9 +123,9 @@ class OutboundStreams:
             try:
                 await shared_folder.start(
                     local,
-                    mode == "r",
-                    lambda end: network.streams.connect(node, OPEN_FILE, {"filename": remote, "mode": mode}, end),
-                    on_open,
+                    writing=mode == "r",
+                    connect=partial(network.streams.connect, node, OPEN_FILE, {"filename": remote, "mode": mode}),
+                    on_open=on_open,
                 )
             except errors.RelayError as error:
                 if not started.called:
@@ -125,13 +137,15 @@ class OutboundStreams:
         await started
 
 
-def _forward(args: Args) -> MajulaForward:
+def _parse_forward(args: Args) -> MajulaForward:
     listen, node, address = texts(args, "local_addr", "remote_node", "remote_addr")
-    listen = ALL + listen if listen.startswith(":") else listen
+    if listen.startswith(":"):
+        listen = ALL_INTERFACES + listen
     listen = listen.replace("localhost:", "127.0.0.1:")
     host, _ = host_and_port(listen) or ("", 0)
     if not isIPAddress(host) and not isIPv6Address(host):
         raise errors.BadBody("local_addr: expected HOST:PORT, with an IP address or localhost")
+
     try:
         return msgspec.convert({"listen": listen, "node": node, "address": address}, MajulaForward)
     except msgspec.ValidationError as error:

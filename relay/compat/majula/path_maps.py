@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 import attrs
@@ -38,15 +38,21 @@ from relay.nat.proxy.request import RequestForwarder
 from relay.nat.proxy.routes import plain_path
 
 if TYPE_CHECKING:
+    from twisted.internet.interfaces import IReactorTime
+
     from relay.nat.proxy.proxy import Proxy
     from relay.protocols.listener_context import ListenerContext
 
-PORTS: Final = {"http": 80, "https": 443}
+DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 API: Final = "/majula/"
 """The API's own path. It is never forwarded, so the API can still be used to stop a map of ``/``."""
 
-Key = tuple[str, tuple[tuple[str, str], ...]]
-"""A map's path without a trailing slash, and its conditions."""
+
+class MapKey(NamedTuple):
+    """A map's path without a trailing slash, and its conditions."""
+
+    prefix: str
+    conditions: tuple[tuple[str, str], ...]
 
 
 @attrs.frozen
@@ -62,40 +68,51 @@ class _Map:
 class PathMaps:
     """The maps that the API has started. ``proxy`` returns the node's reverse proxy, creating it if necessary."""
 
-    def __init__(self, network: Network, reactor: Any, proxy: Callable[[], Proxy]) -> None:
+    def __init__(self, network: Network, reactor: IReactorTime, proxy: Callable[[], Proxy]) -> None:
         self._network = network
         self._reactor = reactor
         self._proxy = proxy
-        self._maps: dict[Key, _Map] = {}
+        self._maps: dict[MapKey, _Map] = {}
         """The maps, in the order in which they are tried."""
-        self._numbers = count(1)
+        self._pool_numbers = count(1)
 
     def execute(self, action: str, args: Args) -> object:
         """Run ``start``, ``stop`` or ``list``, and return Majula's response. Raises ``RelayError``."""
         if action == "list":
-            return [_describe(key, each) for key, each in self._maps.items()] or None
+            return [_describe(key, path_map) for key, path_map in self._maps.items()] or None
         if action not in ("start", "stop"):
             raise errors.BadBody("invalid action; use /majula/map/start, /majula/map/stop or /majula/map/list")
+
         node, url = texts(args, "remote_node", "url")
-        scheme, host, port, path = _split(url)
-        conditions = {name: _text(value) for name, value in args.items() if name not in ("remote_node", "url")}
-        key = path.rstrip("/"), tuple(sorted(conditions.items()))
+        scheme, host, port, path = _split_url(url)
+        conditions = {
+            name: _condition_text(value) for name, value in args.items() if name not in ("remote_node", "url")
+        }
+        key = MapKey(path.rstrip("/"), tuple(sorted(conditions.items())))
         if action == "stop":
             if key not in self._maps:
                 raise errors.BadBody("proxy not found")
             self._proxy().withdraw(self._maps.pop(key).name)
             return {"ok": True}
+
         if not is_node(node):
             raise errors.BadBody("remote_node is not a valid node id")
-        options, address = self._network.options, written(host, port)
+        options = self._network.options
+        address = written(host, port)
         if key not in self._maps and len(self._maps) >= options.started_max:
             raise errors.LimitExceeded(f"the API can map at most {options.started_max} paths (majula.started_max)")
-        name = self._maps[key].name if key in self._maps else f"majula/{next(self._numbers)}"
+
+        if key in self._maps:
+            name = self._maps[key].name
+        else:
+            name = f"majula/{next(self._pool_numbers)}"
         tls = client_tls(options.tls, host) if scheme == "https" else None
         connector = LinkedNodeConnector(self._network.streams, self._reactor, node, address, tls)
         self._proxy().offer(name, [DynamicBackend(f"{MAJULA_NODE}{node}/{address}", connector)])
+
         self._maps[key] = _Map(name, scheme, address, path)
-        self._maps = dict(sorted(self._maps.items(), key=lambda each: (-len(each[0][0]), -len(each[0][1]))))
+        most_specific_first = sorted(self._maps, key=lambda other: (-len(other.prefix), -len(other.conditions)))
+        self._maps = {other: self._maps[other] for other in most_specific_first}
         return {"ok": True, "local": ""}
 
     def forwarder(
@@ -105,29 +122,31 @@ class PathMaps:
         if not self._maps:
             return None
         try:
-            found = self._find(head)
-            if found is None or _has_api_key(head):
+            path_map = self._find_map(head)
+            if path_map is None or _has_api_key(head):
                 return None
             address, requested = client_of(
                 connection, head, context.locality, lambda address: not context.gate.admit(address, context.name)
             )
         except HttpError:
             return None  # The path is ambiguous or the client is not admitted, so the listener rejects the request.
-        proxy, requested = self._proxy(), headers.with_host(requested, found.address.encode())
+
+        proxy = self._proxy()
+        requested = headers.with_host(requested, path_map.address.encode())
         return RequestForwarder(
-            connection, head, proxy, proxy.pools[TUNNEL + found.name], requested, head.target, address
+            connection, head, proxy, proxy.pools[TUNNEL + path_map.name], requested, head.target, address
         )
 
-    def _find(self, head: ParsedHead) -> _Map | None:
+    def _find_map(self, head: ParsedHead) -> _Map | None:
         path = plain_path(head.path) + "/"
         if path.startswith(API):
             return None
         query = dict(reversed(parse_qsl(head.query, keep_blank_values=True)))
-        for (prefix, conditions), each in self._maps.items():
-            if path.startswith(prefix + "/") and all(
-                _value_matches(value, query.get(name, "")) for name, value in conditions
-            ):
-                return each
+        for (prefix, conditions), path_map in self._maps.items():
+            if not path.startswith(prefix + "/"):
+                continue
+            if all(_value_matches(value, query.get(name, "")) for name, value in conditions):
+                return path_map
         return None
 
 
@@ -138,19 +157,21 @@ def _has_api_key(head: ParsedHead) -> bool:
     """
     credentials = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
     credentials += [value for name, value in parse_qsl(head.query) if name == "api_key"]
-    return any(looks_like_key(word) for each in credentials for word in each.split())
+    return any(looks_like_key(word) for credential in credentials for word in credential.split())
 
 
-def _split(url: str) -> tuple[str, str, int, str]:
+def _split_url(url: str) -> tuple[str, str, int, str]:
     """Return the scheme, host, port and path of a map's URL. Raises ``BadBody``."""
     try:
         parts = urlsplit(url)
-        host, port = parts.hostname or "", parts.port
+        host = parts.hostname or ""
+        port = parts.port
     except ValueError as error:
         raise errors.BadBody(f"invalid url: {error}") from None
-    if parts.scheme not in PORTS:
+    if parts.scheme not in DEFAULT_PORTS:
         raise errors.BadBody("unsupported scheme; the url must begin with http:// or https://")
-    port = port or PORTS[parts.scheme]
+
+    port = port or DEFAULT_PORTS[parts.scheme]
     if not validation.is_server(written(host, port)):
         raise errors.BadBody(f"invalid url: {host[:80]!r} is not a host name or an IP address")
     for problem in validation.of_route(Route(path=parts.path or "/", pool="")):
@@ -160,14 +181,21 @@ def _split(url: str) -> tuple[str, str, int, str]:
     return parts.scheme, host, port, parts.path
 
 
-def _text(value: object) -> str:
+def _condition_text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _value_matches(expected: str, actual: str) -> bool:
-    return actual != expected[1:] if expected.startswith("~") else expected in ("", actual)
+    if expected.startswith("~"):
+        return actual != expected[1:]
+    return expected in ("", actual)
 
 
-def _describe(key: Key, found: _Map) -> Args:
-    fields = {"schema": found.scheme, "host_addr": found.address, "mapped_addr": found.path, "args": dict(key[1])}
+def _describe(key: MapKey, path_map: _Map) -> Args:
+    fields = {
+        "schema": path_map.scheme,
+        "host_addr": path_map.address,
+        "mapped_addr": path_map.path,
+        "args": dict(key.conditions),
+    }
     return {name: value for name, value in fields.items() if value}

@@ -57,28 +57,33 @@ class MajulaService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        core, options = node[CoreService], node.config.majula
+        core = node[CoreService]
+        options = node.config.majula
         self._node = node
         self._contexts: list[ListenerContext] = []
         listener = Listener(name=MAJULA, address=MAJULA, protocols=(MAJULA,), realm=options.realm)
-        self._listener_context = self._context(listener)
+        self._listener_context = self._create_context(listener)
+
         self._threads = ThreadPool(0, THREADS_MAX, "relay-majula")
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
-        self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._tunnel, in_thread)
+        self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._find_tunnel, in_thread)
         self.network = self._adapter.network
         self.starts = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
+
         self._requester = RouterRequester(core.hub)
         self._caller = Caller(name="the Majula node", realm=options.realm)
-        self.learners = Learners(self.network, node.reactor, self._pull, _spawn)
+        self.learners = Learners(self.network, node.reactor, self._call_procedure, _spawn)
         self.maps: PathMaps | None = None
+
         tls = options.tls
-        if any(each.startswith("tls:") for each in options.peers):
+        if any(peer.startswith("tls:") for peer in options.peers):
             client_tls(tls, tls.server_name or "localhost")  # Reports unusable files now rather than at each attempt.
         files = TlsFiles(ca=tls.ca, certificate=tls.certificate, key=tls.key, server_name=tls.server_name)
         runtime = TwistedRuntime(node.reactor, ClientOptions(tls=files))
-        self._diallers = [
-            PeerDialer(self._listener_context, runtime, each, options.idle_timeout_s) for each in options.peers
+        self._dialers = [
+            PeerDialer(self._listener_context, runtime, peer, options.idle_timeout_s) for peer in options.peers
         ]
+
         self.signaling: SignaledLinks | None = None
         if options.signaling is not None:
             from relay.compat.majula import signaled_links
@@ -92,7 +97,7 @@ class MajulaService(NodeService):
                 kcp=msgspec.convert(dict(KCP), Kcp),
             )
             self.signaling = signaled_links.SignaledLinks(
-                options.signaling, self.network, self._context(listener), runtime, _spawn
+                options.signaling, self.network, self._create_context(listener), runtime, _spawn
             )
 
     def make_maps(self) -> PathMaps:
@@ -104,7 +109,7 @@ class MajulaService(NodeService):
         return self.maps
 
     def connector(self, node: str, address: str) -> Connector:
-        """Return a connector through which the reverse proxy reaches ``address`` by way of the Majula node ``node``."""
+        """Return a connector through which the reverse proxy reaches ``address`` via the Majula node ``node``."""
         from relay.compat.majula.backend import LinkedNodeConnector
 
         return LinkedNodeConnector(self.network.streams, self._node.reactor, node, address)
@@ -118,20 +123,24 @@ class MajulaService(NodeService):
                 self._adapter.folder.prepare()
         except OSError as error:
             raise ConfigError(f"majula.files.folder: {error.filename}: {error.strerror}") from None
+
         for index, forward in enumerate(self.network.options.forwards):
             try:
                 self.starts.listen(forward)
             except RelayError as error:
                 raise ConfigError(f"majula.forwards[{index}].listen: {error}") from None
-        for each in self._diallers:
-            each.dial()
+
+        for dialer in self._dialers:
+            dialer.dial()
         if self.signaling is not None:
             self.signaling.start()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the node's new limits to future connections."""
         for context in self._contexts:
-            context.limits, context.timing, context.slow = config.limits, config.timing, config.slow
+            context.limits = config.limits
+            context.timing = config.timing
+            context.slow = config.slow
 
     def tick(self, now_s: float) -> None:
         """Run the Majula network's periodic work, such as sending heartbeats and updating routes."""
@@ -145,12 +154,13 @@ class MajulaService(NodeService):
 
         The links to other Majula nodes are closed later, together with the node's other connections.
         """
-        for each in self._diallers:
-            each.stop()
+        for dialer in self._dialers:
+            dialer.stop()
         self.starts.stop()
         self.learners.stop()
         if self.signaling is not None:
             self.signaling.stop()
+
         for stub in list(self.network.streams.stubs.values()):
             # Do not send a close, which the other node would treat as the end of a complete file.
             stub.reset("the node is stopping", notify_peer=False)
@@ -161,29 +171,31 @@ class MajulaService(NodeService):
         self.drain()
         return DeferredList(list(self._adapter.openings.running)).addCallback(lambda _: self._threads.stop())
 
-    def _context(self, listener: Listener) -> ListenerContext:
+    def _create_context(self, listener: Listener) -> ListenerContext:
         node = self._node
-        core, clients, config = node[CoreService], node[AdmissionService], node.config
+        core = node[CoreService]
+        admission = node[AdmissionService]
+        config = node.config
         context = ListenerContext(
             listener,
-            clients.gate,
+            admission.gate,
             core.flusher,
             core.hub.wheel,
             node.reactor,
             config.limits,
             config.timing,
             config.slow,
-            clients.gate.addresses,
-            common=clients.common,
+            admission.gate.addresses,
+            common=admission.common,
         )
         self._contexts.append(context)
         return context
 
-    async def _pull(self, message: Message) -> Message:
-        found = self._requester.request(self._caller, self._node[CoreService].router.procedures.pull, message)
-        return found if isinstance(found, Message) else await found
+    async def _call_procedure(self, message: Message) -> Message:
+        reply = self._requester.request(self._caller, self._node[CoreService].router.procedures.pull, message)
+        return reply if isinstance(reply, Message) else await reply
 
-    def _tunnel(self, name: str) -> TunnelEndpoint | None:
+    def _find_tunnel(self, name: str) -> TunnelEndpoint | None:
         runtime = self._node[TunnelService].runtime
         return None if runtime is None else runtime.registry.names.get(name)
 

@@ -37,12 +37,13 @@ from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.endpoint import cipher_for, options_of
 from relay.protocols.kcp.port import KcpPort
 from relay.protocols.listener_context import ListenerContext
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.majula")
 
-PROBE_S: Final = 10
+PROBE_INTERVAL_S: Final = 10
 """The interval between address requests. Many NATs drop an idle UDP mapping after 30 s."""
-ADDRESS_S: Final = 3 * PROBE_S
+ADDRESS_TTL_S: Final = 3 * PROBE_INTERVAL_S
 """How long an address that the server has reported remains valid."""
 MESSAGE_BYTES_MAX: Final = 16_384
 NO_ADDRESS: Final = "the node does not know its public address; check majula.signaling.udp_port"
@@ -56,7 +57,7 @@ class _LinkPort(KcpPort):
         age_s: Seconds since the server last reported ``public_address``.
     """
 
-    def __init__(self, context: ListenerContext, reactor: Any) -> None:
+    def __init__(self, context: ListenerContext, reactor: IReactor) -> None:
         settings: Kcp | None = context.listener.kcp
         assert settings is not None
         factory = ProtocolDetectorFactory(context)
@@ -65,7 +66,7 @@ class _LinkPort(KcpPort):
         )
         self.server: Address | None = None
         self.public_address = ""
-        self.age_s = ADDRESS_S
+        self.age_s = ADDRESS_TTL_S
 
     def probe(self, node: str) -> None:
         """Ask the server for this port's public address."""
@@ -73,13 +74,16 @@ class _LinkPort(KcpPort):
             self.send([messages.address_request(node, self.local_address[1])], self.server)
 
     def receive(self, batch: Batch) -> None:
-        links = []
+        link_datagrams = []
         for datagram, source in batch:
             if source[:2] != self.server:
-                links.append((datagram, source))
-            elif address := messages.address_in(datagram):
-                self.public_address, self.age_s = address, 0
-        super().receive(links)
+                link_datagrams.append((datagram, source))
+                continue
+            address = messages.address_in(datagram)
+            if address:
+                self.public_address = address
+                self.age_s = 0
+        super().receive(link_datagrams)
 
 
 class _Connection(WebSocketClientProtocol):  # type: ignore[misc]  # Autobahn has no types
@@ -137,24 +141,28 @@ class SignaledLinks:
         self._runtime = runtime
         self._spawn = spawn
         self._port = _LinkPort(context, self._reactor)
+
         headers = {"X-API-Key": str(options.api_key)} if options.api_key else {}
         factory = self._factory = WebSocketClientFactory(options.url, headers=headers, reactor=self._reactor)
-        factory.protocol, factory.noisy = lambda: _Connection(self), False
+        factory.protocol = lambda: _Connection(self)
+        factory.noisy = False
         factory.setProtocolOptions(maxMessagePayloadSize=MESSAGE_BYTES_MAX, maxFramePayloadSize=MESSAGE_BYTES_MAX)
         self._endpoint: Any = endpoints.HostnameEndpoint(self._reactor, factory.host, factory.port)
         if factory.isSecure:
             self._endpoint = endpoints.wrapClientTLS(client_tls(network.options.tls, factory.host), self._endpoint)
+
         self._attempt: defer.Deferred[None] | None = None
-        self._attempt_s = inf
+        self._reconnect_at_s = inf
         """The time of the next attempt to connect, or infinity if none is due."""
         self._stopped = False
         self._connection: _Connection | None = None
         self._registered = False
         self._last_received_s = self._last_heartbeat_s = 0.0
+
         self._pending: dict[str | int, defer.Deferred[SignalingData]] = {}
         self._dialers: dict[str, tuple[PeerDialer, str]] = {}
         """The most recent link to each node, and the address that it leads to."""
-        self._next_attempt_s = dict.fromkeys(options.peers, 0.0)
+        self._link_due_s = dict.fromkeys(options.peers, 0.0)
         """The nodes to which relay keeps a link. Each value is the earliest time for the next link request."""
 
     def start(self) -> None:
@@ -167,10 +175,12 @@ class SignaledLinks:
 
     def stop(self) -> None:
         """Disconnect from the server and stop accepting links. Open links are left for the core to close."""
-        self._stopped, self._attempt_s = True, inf
-        self._next_attempt_s.clear()
+        self._stopped = True
+        self._reconnect_at_s = inf
+        self._link_due_s.clear()
         for dialer, _ in self._dialers.values():
             dialer.stop()
+
         self._port.stopListening()
         if self._connection is not None:
             self._connection.transport.abortConnection()
@@ -184,21 +194,24 @@ class SignaledLinks:
         """
         if not is_node(node) or node == self._node:
             raise errors.BadBody("target_node_id must be the id of another node")
+
         limit = self._network.options.started_max
-        requested = len(self._next_attempt_s) - len(self._options.peers) + len(self._pending)
-        if len(self._pending) >= limit + len(self._options.peers) or (
-            node not in self._next_attempt_s and requested >= limit
-        ):
+        requested = len(self._link_due_s) - len(self._options.peers) + len(self._pending)
+        has_too_many_pending = len(self._pending) >= limit + len(self._options.peers)
+        has_too_many_links = node not in self._link_due_s and requested >= limit
+        if has_too_many_pending or has_too_many_links:
             raise errors.LimitExceeded(f"the API can request at most {limit} links (majula.started_max)")
+
         if not self._is_dialled(node):
-            address = await self._request(node)
+            address = await self._request_address(node)
             if not self._is_dialled(node):
                 timeout_s = self._network.options.idle_timeout_s
                 dialer = PeerDialer(self._context, self._runtime, f"kcp://{address}", timeout_s, redials=False)
                 self._dialers[node] = dialer, address
-                self._next_attempt_s[node] = self._runtime.now() + self._options.reconnect_s
+                self._link_due_s[node] = self._runtime.now() + self._options.reconnect_s
                 dialer.dial()
-        return self._dialers[node][1]
+        _, address = self._dialers[node]
+        return address
 
     def connect_soon(self, node: str) -> None:
         """Run ``connect`` in the background, and log a failure."""
@@ -214,12 +227,14 @@ class SignaledLinks:
     def tick(self) -> None:
         """Send heartbeats and address requests, and request the links that are missing. Called every second."""
         self._port.age_s += 1
-        now_s, options = self._runtime.now(), self._options
-        if now_s >= self._attempt_s:
+        now_s = self._runtime.now()
+        options = self._options
+        if now_s >= self._reconnect_at_s:
             self._connect_to_server()
         if self._connection is None:
             return
-        if self._port.age_s >= PROBE_S:
+
+        if self._port.age_s >= PROBE_INTERVAL_S:
             self._port.probe(self._node)
         if now_s - self._last_received_s > 2 * options.heartbeat_s:
             self._connection.transport.abortConnection()
@@ -227,9 +242,10 @@ class SignaledLinks:
         if now_s - self._last_heartbeat_s >= options.heartbeat_s:
             self._last_heartbeat_s = now_s
             self._send(messages.heartbeat(self._node, self._context.wall()))
-        for node, due_s in list(self._next_attempt_s.items()):
+
+        for node, due_s in list(self._link_due_s.items()):
             if self._registered and now_s >= due_s and node not in self._network.neighbours.newest:
-                self._next_attempt_s[node] = now_s + options.reconnect_s
+                self._link_due_s[node] = now_s + options.reconnect_s
                 self.connect_soon(node)
 
     # --- for the connection -----------------------------------------------------------------------------------------
@@ -246,6 +262,7 @@ class SignaledLinks:
         except errors.RemoteProtocolError as error:
             self._context.warn("majula signaling message", str(error))
             return
+
         if type_ == "register_response":
             self._registered = not data.error
             if data.error:
@@ -253,19 +270,23 @@ class SignaledLinks:
             else:
                 log.info("majula: registered with the signaling server")
         elif type_ == REQUEST:
-            address, why = (self._port.public_address, "") if self._port.age_s < ADDRESS_S else ("", NO_ADDRESS)
-            self._send(messages.response(self._node, data, address, why, self._context.wall()))
+            is_fresh = self._port.age_s < ADDRESS_TTL_S
+            address = self._port.public_address if is_fresh else ""
+            failure = "" if is_fresh else NO_ADDRESS
+            self._send(messages.response(self._node, data, address, failure, self._context.wall()))
         elif type_ == RESPONSE and data.invoke_id in self._pending:
             self._pending.pop(data.invoke_id).callback(data)
 
     def lost(self, reason: str) -> None:
         """Handle a lost connection or a failed attempt: fail the pending requests, and schedule the next attempt."""
-        self._connection, self._registered = None, False
+        self._connection = None
+        self._registered = False
         if not self._stopped:
-            self._attempt_s = self._runtime.now() + self._options.reconnect_s
+            self._reconnect_at_s = self._runtime.now() + self._options.reconnect_s
             self._context.warn("majula signaling lost", f"no connection to the signaling server: {reason}")
         while self._pending:
-            self._pending.popitem()[1].errback(errors.Unavailable("the connection to the signaling server was lost"))
+            _, pending = self._pending.popitem()
+            pending.errback(errors.Unavailable("the connection to the signaling server was lost"))
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
@@ -277,22 +298,23 @@ class SignaledLinks:
         def failed(failure: Failure) -> None:
             self.lost(failure.getErrorMessage())
 
-        self._attempt_s = inf
+        self._reconnect_at_s = inf
         self._attempt = self._endpoint.connect(self._factory).addCallbacks(connected, failed)
 
     async def _register(self, connection: _Connection) -> None:
         # If the name no longer resolves, the previous address stays in use.
         with suppress(errors.Unavailable):
-            ipv6 = ":" in self._port.local_address[0]
-            hosts = [each for each in await self._runtime.resolve(self._factory.host) if (":" in each) == ipv6]
+            is_ipv6 = ":" in self._port.local_address[0]
+            hosts = [host for host in await self._runtime.resolve(self._factory.host) if (":" in host) == is_ipv6]
             self._port.server = (hosts[0], self._options.udp_port) if hosts else None
         if connection is self._connection:
             self._port.probe(self._node)
             self._send(messages.register(self._node, self._context.wall()))
 
-    async def _request(self, node: str) -> str:
+    async def _request_address(self, node: str) -> str:
         if not self._registered:
             raise errors.Unavailable("not connected to signaling server")
+
         invoke_id = f"{self._node}-{next(self._network.invoke_ids)}"
         pending = self._pending[invoke_id] = defer.Deferred()
         self._send(messages.request(self._node, node, invoke_id, self._context.wall()))
@@ -302,6 +324,7 @@ class SignaledLinks:
             raise errors.Unavailable("the node has not responded in time (majula.signaling.request_s)") from None
         finally:
             self._pending.pop(invoke_id, None)
+
         if not data.success:
             raise errors.Refused(data.error_msg or data.error or "the node has rejected the request")
         if not messages.is_address(data.public_addr):
@@ -309,7 +332,10 @@ class SignaledLinks:
         return data.public_addr
 
     def _is_dialled(self, node: str) -> bool:
-        return node in self._dialers and not self._dialers[node][0].stopped
+        if node not in self._dialers:
+            return False
+        dialer, _ = self._dialers[node]
+        return not dialer.stopped
 
     def _send(self, payload: bytes) -> None:
         if self._connection is not None and self._connection.state == _Connection.STATE_OPEN:

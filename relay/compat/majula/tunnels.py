@@ -13,7 +13,7 @@ from twisted.internet import protocol
 from twisted.internet.defer import CancelledError
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
-from twisted.internet.interfaces import IAddress, IPushProducer
+from twisted.internet.interfaces import IAddress, IPushProducer, IReactorTime
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -44,34 +44,42 @@ class StreamSocket(protocol.Protocol):
     transport: Any
 
     def __init__(
-        self, network: Network, wheel: TimerWheel, make: Callable[[StreamSocket], Stub], on_open: Callable[[Stub], None]
+        self,
+        network: Network,
+        wheel: TimerWheel,
+        create_stub: Callable[[StreamSocket], Stub],
+        on_open: Callable[[Stub], None],
     ) -> None:
         self._network = network
         self._wheel = wheel
         self._on_open = on_open
         self._close_reason: str | None = None
         self._deadline: TimerCall | None = None
-        self.stub = make(self)
+        self.stub = create_stub(self)
         self.stub.pause()
 
-    # --- End --------------------------------------------------------------------------------------------------------
+    # --- StreamEndpoint ---------------------------------------------------------------------------------------------
 
     def data(self, data: bytes) -> None:
         """Write data from the other node to the connection."""
         self.transport.write(data)
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Resume or pause reading as the stream drains or fills."""
-        (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
+        if is_writable:
+            self.transport.resumeProducing()
+        else:
+            self.transport.pauseProducing()
 
-    def closed(self, why: str) -> None:
+    def closed(self, reason: str) -> None:
         """Close the connection, or reset it if the stream failed."""
-        if why and self._close_reason is None:
-            self._network.host.setting.warn("majula stream", f"majula: a tunnel connection has ended: {why}")
-        self._close_reason = why
+        if reason and self._close_reason is None:
+            self._network.host.setting.warn("majula stream", f"majula: a tunnel connection has ended: {reason}")
+        self._close_reason = reason
         if self.transport is None:
             return
-        if why:
+
+        if reason:
             self.transport.abortConnection()
         else:
             self.transport.unregisterProducer()
@@ -112,12 +120,12 @@ class TargetConnector:
     """Connects other nodes to the targets in ``majula.targets``. ``tunnel`` looks up a relay tunnel by name."""
 
     def __init__(
-        self, network: Network, reactor: Any, wheel: TimerWheel, tunnel: Callable[[str], TunnelEndpoint | None]
+        self, network: Network, reactor: IReactorTime, wheel: TimerWheel, tunnel: Callable[[str], TunnelEndpoint | None]
     ) -> None:
         self._network = network
         self._reactor = reactor
         self._wheel = wheel
-        self._tunnel = tunnel
+        self._find_tunnel = tunnel
 
     async def open(self, node: str, peer: str, address: str, code: str, on_open: Callable[[Stub], None]) -> None:
         """Connect a stream from ``node`` to a target, or raise ``RelayError``.
@@ -131,6 +139,7 @@ class TargetConnector:
                 break
         else:
             raise errors.Denied(f"{address or code!r} is not in majula.targets")
+
         socket = StreamSocket(network, self._wheel, lambda end: network.streams.accept(node, peer, end), on_open)
         try:
             if target.address.startswith(TUNNEL):
@@ -142,7 +151,8 @@ class TargetConnector:
             raise
 
     async def _dial(self, address: str, socket: StreamSocket) -> None:
-        host_port, timeout_s = host_and_port(address), self._network.options.call_timeout_s
+        host_port = host_and_port(address)
+        timeout_s = self._network.options.call_timeout_s
         assert host_port is not None
         endpoint = HostnameEndpoint(self._reactor, *host_port, timeout=timeout_s)
         factory = protocol.Factory.forProtocol(lambda: socket)
@@ -152,14 +162,15 @@ class TargetConnector:
         except (ConnectError, ConnectingCancelledError, CancelledError, DNSLookupError) as error:
             raise errors.Unavailable(f"{address}: {error}") from None
 
-    def _connect_via_tunnel(self, address: str, socket: StreamSocket) -> None:
+    def _connect_via_tunnel(self, name: str, socket: StreamSocket) -> None:
         from relay.nat.tunnels.http_ingress import tunnel_transport
 
-        name = self._tunnel(address)
-        if name is None or name.owner[0] != self._network.options.realm or name.request.kind == "udp":
-            raise errors.NotFound(f"there is no tunnel {address!r} for TCP or HTTP")
+        tunnel = self._find_tunnel(name)
+        if tunnel is None or tunnel.owner[0] != self._network.options.realm or tunnel.request.kind == "udp":
+            raise errors.NotFound(f"there is no tunnel {name!r} for TCP or HTTP")
+
         client = HttpPeer(None, UNKNOWN_HOST)
-        transport = tunnel_transport(name.choose(UNKNOWN_HOST), socket, client, self._call_soon)
+        transport = tunnel_transport(tunnel.choose(UNKNOWN_HOST), socket, client, self._call_soon)
         socket.makeConnection(transport)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def _call_soon(self, function: Callable[[], object]) -> None:
@@ -185,5 +196,6 @@ class PortForwarder(protocol.ServerFactory):
 
     def _connect(self, end: StreamSocket) -> Stub:
         forward = self._forward
-        call = (CONNECT, {"code": forward.code}) if forward.code else (CONNECT_TO, {"tcp_target": forward.address})
-        return self._network.streams.connect(forward.node, *call, end)
+        if forward.code:
+            return self._network.streams.connect(forward.node, CONNECT, {"code": forward.code}, end)
+        return self._network.streams.connect(forward.node, CONNECT_TO, {"tcp_target": forward.address}, end)

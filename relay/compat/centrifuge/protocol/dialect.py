@@ -269,7 +269,7 @@ class CentrifugeProtocol(DialectProtocol):
         self._unanswered_subscriptions -= 1
         if result is not None:
             if self.state == OPEN:
-                push_fields = {key: result[key] for key in PUSH_FIELDS if key in result}
+                push_fields: Json = {key: result[key] for key in PUSH_FIELDS if key in result}
                 self._write_reply(push(channel, "subscribe", push_fields))
             else:
                 self._server_subscriptions[channel] = result

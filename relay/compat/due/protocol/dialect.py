@@ -64,47 +64,56 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
             if len(frame) > SIZE_BYTES:
                 self.setting.warn("due short", "due: a frame is too short for due.route_bytes and due.seq_bytes")
             return NOTHING
+
         head = layout.head.unpack_from(frame)
-        kind, name = layout.meaning(head[2])
+        route = head[2]
+        kind, name = layout.meaning(route)
         fields = None
-        if head[2] in layout.stateful:
+        if route in layout.stateful:
             if self.identity is None or not self.identity.user:
                 self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
                 return NOTHING
             fields = {kinds.ORDERING_KEY: self.identity.user}
+
         body = frame[layout.head.size :]
         if self.encryptor is not None:
             body = self.encryptor.decrypt(body)
-        seq = self.add_pending((head[2], head[3] if layout.has_seq else 0)) if kind == kinds.PULL else 0
+
+        seq = 0
+        if kind == kinds.PULL:
+            client_seq = head[3] if layout.has_seq else 0
+            seq = self.add_pending((route, client_seq))
         return (Message(kind, name, body, layout.codec, 0, seq, fields),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        message, layout = shared.message, self.layout
+        message = shared.message
+        layout = self.layout
         if message.kind == kinds.REPLY:
             route_and_seq = self.answered(message)
             if route_and_seq is not None and message.fields is not None:
                 route_and_seq = layout.route_and_seq_of(message, *route_and_seq)
             if route_and_seq is not None:
-                body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
-                self.line.write(layout.head_of(route_and_seq[0], route_and_seq[1], len(body)), body)
+                body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
+                route, seq = route_and_seq
+                self.line.write(layout.head_of(route, seq, len(body)), body)
         elif message.kind in ONE_WAY_KINDS:
             route_and_seq = layout.route_and_seq_of(message)
             if route_and_seq is None:
                 text = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
                 self.setting.warn("due route", text)
             else:
-                body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
+                body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
                 self.line.write(layout.head_of(*route_and_seq, len(body)), body, key, flags)
         elif message.kind == kinds.ERROR:
             route_and_seq = self.answered(message)
-            self.log_error(
-                message,
-                f"{message.name if route_and_seq is None else layout.meaning(route_and_seq[0])[1]} is not answered",
-            )
+            name = message.name
+            if route_and_seq is not None:
+                _, name = layout.meaning(route_and_seq[0])
+            self.log_error(message, f"{name} is not answered")
         elif message.kind == kinds.PULL:
             self.refuse(message, Unsupported("due clients cannot answer calls"))
 
-    def _encrypted(self, encryptor: Encryptor, message: Message) -> bytes:
+    def _encrypt_body(self, encryptor: Encryptor, message: Message) -> bytes:
         if VERBATIM in (message.get(kinds.METADATA) or ()):
             return message.body
         return encryptor.for_client(message, self.setting.random_bytes)
@@ -114,4 +123,5 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         self.scheduler.after(self._options.heartbeat_s, self._tick)
 
     def _send_heartbeat(self) -> None:
-        self.line.write(self.layout.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))
+        now_s = self.setting.wall() if self._options.heartbeat_time else None
+        self.line.write(self.layout.heartbeat(now_s))

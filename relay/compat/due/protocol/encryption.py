@@ -30,7 +30,7 @@ from relay.config.due import DueEncryptor
 from relay.errors import ConfigError, RemoteProtocolError
 from relay.wire.message import Message
 
-ENCRYPTORS_KNOWN_MAX: Final = 64
+CACHED_ENCRYPTORS_MAX: Final = 64
 HASHES: Final[dict[str, Callable[[], hashes.HashAlgorithm]]] = {
     "sha1": hashes.SHA1,
     "sha224": hashes.SHA224,
@@ -56,13 +56,15 @@ class Encryptor:
     def __init__(self, options: DueEncryptor) -> None:
         self._bytes_max = options.payload_bytes_max
         self._scheme = _Rsa(options) if options.kind == "rsa" else _Ecies(options)
-        self._private = _load("private_key", options, lambda der: serialization.load_der_private_key(der, None))
-        self._own = self._public = self._private.public_key()
+        self._private_key = _load_key("private_key", options, lambda der: serialization.load_der_private_key(der, None))
+        self._own_public_key = self._client_public_key = self._private_key.public_key()
         if options.public_key:
-            self._public = _load("public_key", options, serialization.load_der_public_key)
-        self._scheme.check("private_key", self._own)
-        self._scheme.check("public_key", self._public)
-        self._latest: tuple[Message | None, bytes] = (None, b"")
+            self._client_public_key = _load_key("public_key", options, serialization.load_der_public_key)
+        self._scheme.check("private_key", self._own_public_key)
+        self._scheme.check("public_key", self._client_public_key)
+
+        self._last_message: Message | None = None
+        self._last_ciphertext = b""
 
     def decrypt(self, payload: bytes) -> bytes:
         """Decrypt a client's payload. Raises ``RemoteProtocolError`` if it is too large or invalid."""
@@ -72,23 +74,24 @@ class Encryptor:
                 "(due.encryptor.payload_bytes_max)"
             )
         try:
-            return self._scheme.decrypt(self._private, payload) if payload else b""
+            return self._scheme.decrypt(self._private_key, payload) if payload else b""
         except ValueError:
             raise RemoteProtocolError("a payload cannot be decrypted; the client must match due.encryptor") from None
 
     def for_client(self, message: Message, random_bytes: RandomBytes) -> bytes:
         """Encrypt a message's body for a client. A broadcast is encrypted once, because all clients share a key."""
-        if message is not self._latest[0]:
+        if message is not self._last_message:
             body = bytes(message.body)
-            self._latest = (message, self._scheme.encrypt(self._public, body, random_bytes) if body else b"")
-        return self._latest[1]
+            self._last_ciphertext = self._scheme.encrypt(self._client_public_key, body, random_bytes) if body else b""
+            self._last_message = message
+        return self._last_ciphertext
 
     def for_node(self, body: bytes, random_bytes: RandomBytes) -> bytes:
         """Encrypt a body as a client would, so that a due node with the same private key can read it."""
-        return self._scheme.encrypt(self._own, body, random_bytes) if body else b""
+        return self._scheme.encrypt(self._own_public_key, body, random_bytes) if body else b""
 
 
-@lru_cache(ENCRYPTORS_KNOWN_MAX)
+@lru_cache(CACHED_ENCRYPTORS_MAX)
 def encryptor_of(options: DueEncryptor) -> Encryptor:
     """Return the encryptor, cached so that a listener's connections share it. Raises ``ConfigError``."""
     return Encryptor(options)
@@ -106,16 +109,18 @@ class _Rsa:
     def check(self, setting: str, key: Any) -> None:
         if not isinstance(key, rsa.RSAPublicKey):
             raise ConfigError(f"{setting}: expected an RSA key")
-        if _size(key) <= self._overhead:
+        if _key_bytes(key) <= self._overhead:
             raise ConfigError(f"{setting}: a key of {key.key_size} bits is too small for this padding and hash")
 
     def encrypt(self, key: Any, data: bytes, random_bytes: RandomBytes) -> bytes:
-        return b"".join(key.encrypt(each, self._padding) for each in _blocks(data, _size(key) - self._overhead))
+        return b"".join(
+            key.encrypt(block, self._padding) for block in _split_blocks(data, _key_bytes(key) - self._overhead)
+        )
 
     def decrypt(self, key: Any, data: bytes) -> bytes:
-        if len(data) % _size(key):
+        if len(data) % _key_bytes(key):
             raise ValueError("incomplete block")
-        return b"".join(key.decrypt(each, self._padding) for each in _blocks(data, _size(key)))
+        return b"".join(key.decrypt(block, self._padding) for block in _split_blocks(data, _key_bytes(key)))
 
 
 class _Ecies:
@@ -129,10 +134,12 @@ class _Ecies:
 
     def encrypt(self, key: Any, data: bytes, random_bytes: RandomBytes) -> bytes:
         # The extra bytes make the bias of the modulo negligible (FIPS 186-5, A.2.1).
-        scalar = 1 + int.from_bytes(random_bytes(_size(key) + 8)) % (key.curve.group_order - 1)
-        ephemeral, iv = ec.derive_private_key(scalar, key.curve), random_bytes(IV_BYTES)
-        cipher_key, mac = self._derive(ephemeral, key)
-        body = iv + _ctr(cipher_key, iv, data)
+        scalar = 1 + int.from_bytes(random_bytes(_key_bytes(key) + 8)) % (key.curve.group_order - 1)
+        ephemeral = ec.derive_private_key(scalar, key.curve)
+        iv = random_bytes(IV_BYTES)
+        cipher_key, mac = self._derive_keys(ephemeral, key)
+
+        body = iv + _aes_ctr(cipher_key, iv, data)
         mac.update(body + self._s2)
         point = ephemeral.public_key().public_bytes(
             serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint
@@ -140,41 +147,45 @@ class _Ecies:
         return point + body + mac.digest()
 
     def decrypt(self, key: Any, data: bytes) -> bytes:
-        start = 1 + 2 * _size(key)
-        cipher_key, mac = self._derive(key, ec.EllipticCurvePublicKey.from_encoded_point(key.curve, data[:start]))
-        body = data[start : -mac.digest_size]
+        point_bytes = 1 + 2 * _key_bytes(key)
+        cipher_key, mac = self._derive_keys(
+            key, ec.EllipticCurvePublicKey.from_encoded_point(key.curve, data[:point_bytes])
+        )
+
+        body = data[point_bytes : -mac.digest_size]
         mac.update(body + self._s2)
         if not hmac.compare_digest(mac.digest(), data[-mac.digest_size :]):
             raise ValueError("wrong tag")
-        return _ctr(cipher_key, body[:IV_BYTES], body[IV_BYTES:])
+        return _aes_ctr(cipher_key, body[:IV_BYTES], body[IV_BYTES:])
 
-    def _derive(self, private: Any, public: Any) -> tuple[bytes, hmac.HMAC]:
+    def _derive_keys(self, private: Any, public: Any) -> tuple[bytes, hmac.HMAC]:
         """Return the AES key and a keyed HMAC for one payload."""
-        name, key_bytes = CURVES[public.curve.name]
-        keys = ConcatKDFHash(HASHES[name](), 2 * key_bytes, self._s1).derive(private.exchange(ec.ECDH(), public))
-        mac_key = hashes.Hash(HASHES[name]())
+        hash_name, key_bytes = CURVES[public.curve.name]
+        shared_secret = private.exchange(ec.ECDH(), public)
+        keys = ConcatKDFHash(HASHES[hash_name](), 2 * key_bytes, self._s1).derive(shared_secret)
+        mac_key = hashes.Hash(HASHES[hash_name]())
         mac_key.update(keys[key_bytes:])
-        return keys[:key_bytes], hmac.new(mac_key.finalize(), digestmod=name)
+        return keys[:key_bytes], hmac.new(mac_key.finalize(), digestmod=hash_name)
 
 
-def _load(setting: str, options: DueEncryptor, load_der: Callable[[bytes], Any]) -> Any:
+def _load_key(setting: str, options: DueEncryptor, load_der: Callable[[bytes], Any]) -> Any:
     """Load a PEM key regardless of its label, because due writes labels that OpenSSL rejects."""
-    found = _PEM.search(str(getattr(options, setting)))
+    match = _PEM.search(str(getattr(options, setting)))
     try:
-        return load_der(base64.b64decode(found[1] if found else ""))
+        return load_der(base64.b64decode(match[1] if match else ""))
     except (ValueError, TypeError, UnsupportedAlgorithm):
         label = setting.replace("_", " ")
         raise ConfigError(f"{setting}: expected a {label} in PEM without a password, or {{file: PATH}}") from None
 
 
-def _size(key: Any) -> int:
+def _key_bytes(key: Any) -> int:
     """Return the size in bytes of an RSA block, or of a coordinate on a curve."""
     return int(key.key_size + 7) // 8
 
 
-def _blocks(data: bytes, size: int) -> list[bytes]:
-    return [data[at : at + size] for at in range(0, len(data), size)]
+def _split_blocks(data: bytes, size: int) -> list[bytes]:
+    return [data[offset : offset + size] for offset in range(0, len(data), size)]
 
 
-def _ctr(key: bytes, iv: bytes, data: bytes) -> bytes:
+def _aes_ctr(key: bytes, iv: bytes, data: bytes) -> bytes:
     return Cipher(algorithms.AES(key), modes.CTR(iv)).encryptor().update(data)

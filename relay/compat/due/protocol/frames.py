@@ -26,7 +26,7 @@ VERBATIM: Final = "due.verbatim"
 """A metadata key whose presence means that the body is sent without being encrypted."""
 HEARTBEAT: Final = 0x80
 SIZE_BYTES: Final = 4
-LETTERS: Final = {0: "", 1: "b", 2: "h", 4: "i"}
+STRUCT_CODES: Final = {0: "", 1: "b", 2: "h", 4: "i"}
 CACHED_LAYOUTS_MAX: Final = 64
 
 
@@ -36,20 +36,22 @@ class FrameLayout:
     def __init__(self, options: Due) -> None:
         order = ">" if options.byte_order == "big" else "<"
         self.size = Struct(f"{order}I")
-        self.head = Struct(f"{order}IB{LETTERS[options.route_bytes]}{LETTERS[options.seq_bytes]}")
+        self.head = Struct(f"{order}IB{STRUCT_CODES[options.route_bytes]}{STRUCT_CODES[options.seq_bytes]}")
         self.codec = kinds.CODEC_NUMBERS[options.codec]
         self.has_seq = bool(options.seq_bytes)
-        self.stateful = frozenset(each.route for each in options.routes if each.stateful)
-        self._timed = Struct(f"{order}IBq")
-        self._routes = _signed(options.route_bytes)
-        self._seqs = _signed(options.seq_bytes)
-        self._named = {each.route: (KINDS[each.kind], each.name) for each in options.routes}
-        self._numbered = {each.name: each.route for each in options.routes}
+        self.stateful = frozenset(rule.route for rule in options.routes if rule.stateful)
+        self._timed_heartbeat = Struct(f"{order}IBq")
+        self._route_range = _signed_range(options.route_bytes)
+        self._seq_range = _signed_range(options.seq_bytes)
+        self._kind_and_name_by_route = {rule.route: (KINDS[rule.kind], rule.name) for rule in options.routes}
+        self._route_by_name = {rule.name: rule.route for rule in options.routes}
 
     def head_of(self, route: int, seq: int, payload_bytes: int) -> bytes:
         """Encode the header that precedes a payload."""
         size = self.head.size - SIZE_BYTES + payload_bytes
-        return self.head.pack(size, 0, route, seq) if self.has_seq else self.head.pack(size, 0, route)
+        if self.has_seq:
+            return self.head.pack(size, 0, route, seq)
+        return self.head.pack(size, 0, route)
 
     def is_data(self, frame: bytes) -> bool:
         """Return whether ``frame`` is exactly one complete frame and not a heartbeat."""
@@ -61,20 +63,22 @@ class FrameLayout:
         """Encode a heartbeat, including the Unix time ``now_s`` unless it is None."""
         if now_s is None:
             return self.size.pack(1) + bytes((HEARTBEAT,))
-        return self._timed.pack(self._timed.size - SIZE_BYTES, HEARTBEAT, int(now_s * 1e9))
+        return self._timed_heartbeat.pack(self._timed_heartbeat.size - SIZE_BYTES, HEARTBEAT, int(now_s * 1e9))
 
     def meaning(self, route: int) -> tuple[int, str]:
         """Return the relay message kind and name for a route."""
-        return self._named.get(route) or (kinds.PULL, f"{PREFIX}{route}")
+        return self._kind_and_name_by_route.get(route) or (kinds.PULL, f"{PREFIX}{route}")
 
     def route_of(self, name: str) -> int | None:
         """Return the route that maps to ``name``, or None if there is none."""
-        route = self._numbered.get(name)
+        route = self._route_by_name.get(name)
         if route is None and name.startswith(PREFIX):
             route = parse_integer(name.removeprefix(PREFIX))
-            if route in self._named:
+            if route in self._kind_and_name_by_route:
                 return None
-        return route if route is not None and route in self._routes else None
+        if route is not None and route in self._route_range:
+            return route
+        return None
 
     def route_and_seq_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
         """Choose the route and seq with which to send ``message``.
@@ -83,12 +87,14 @@ class FrameLayout:
         derived from the message's name.
         """
         metadata = message.get(kinds.METADATA) or {}
-        requested_route, requested_seq = parse_integer(metadata.get(ROUTE, "")), parse_integer(metadata.get(SEQ, ""))
-        if requested_route is not None and requested_route in self._routes:
+        requested_route = parse_integer(metadata.get(ROUTE, ""))
+        requested_seq = parse_integer(metadata.get(SEQ, ""))
+
+        if requested_route is not None and requested_route in self._route_range:
             route = requested_route
         elif route is None:
             route = self.route_of(message.name)
-        if requested_seq is not None and requested_seq in self._seqs:
+        if requested_seq is not None and requested_seq in self._seq_range:
             seq = requested_seq
         return None if route is None else (route, seq)
 
@@ -99,5 +105,8 @@ def layout_of(options: Due) -> FrameLayout:
     return FrameLayout(options)
 
 
-def _signed(size: int) -> range:
-    return range(-(1 << 8 * size) // 2, (1 << 8 * size) // 2) if size else range(1)
+def _signed_range(size: int) -> range:
+    if not size:
+        return range(1)
+    limit = 1 << (8 * size - 1)
+    return range(-limit, limit)

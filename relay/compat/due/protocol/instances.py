@@ -75,12 +75,12 @@ class RouteTable:
 
     def __init__(self, instances: Iterable[Instance] = ()) -> None:
         self.routes: dict[int, Route] = {}
-        self._serving: dict[int, list[Instance]] = {}
+        self._nodes_by_route: dict[int, list[Instance]] = {}
         self._credit: dict[tuple[int, str], int] = {}
         for instance in instances:
             for route in instance.routes:
                 self.routes.setdefault(route.number, route)
-                self._serving.setdefault(route.number, []).append(instance)
+                self._nodes_by_route.setdefault(route.number, []).append(instance)
 
     def choose(self, number: int, uid: int, bound: Mapping[str, str] | None) -> Instance:
         """Select the node for a client's frame. Raises ``Denied`` or ``NoProvider`` if it cannot be routed.
@@ -90,35 +90,40 @@ class RouteTable:
             uid: The user, or 0 for an anonymous client.
             bound: The IDs of the user's nodes by alias, or None if they are unknown.
         """
-        route, serving = self.routes[number], self._serving[number]
+        route = self.routes[number]
+        nodes = self._nodes_by_route[number]
         if route.internal:
             raise Denied(f"route {number} is internal")
         if not uid and (route.stateful or route.authorized):
             raise Denied(f"route {number} is for clients that are bound to a user")
+
         if not route.stateful:
-            return self._next(number, serving)
+            return self._pick_round_robin(number, nodes)
         if bound is None:
-            if len(serving) > 1:
+            if len(nodes) > 1:
                 raise NoProvider(f"several nodes have the stateful route {number}; that needs due_cluster.locator")
-            return serving[0]
-        for each in serving:
-            if bound.get(each.alias) == each.id:
-                return each
+            return nodes[0]
+        for node in nodes:
+            if bound.get(node.alias) == node.id:
+                return node
         raise NoProvider(f"user {uid} is not bound to a node that serves stateful route {number}")
 
-    def _next(self, number: int, serving: list[Instance]) -> Instance:
+    def _pick_round_robin(self, number: int, nodes: list[Instance]) -> Instance:
         """Pick a node by weighted round robin.
 
         Nodes in the "work" state are preferred. If there are none, a node in the "busy" state is picked.
         """
-        able = [each for each in serving if each.state == "work"] or [each for each in serving if each.state == "busy"]
-        if not able:
+        available = [node for node in nodes if node.state == "work"]
+        if not available:
+            available = [node for node in nodes if node.state == "busy"]
+        if not available:
             raise NoProvider(f"no node that serves route {number} is available")
+
         credit = self._credit
-        for each in able:
-            credit[number, each.id] = credit.get((number, each.id), 0) + max(each.weight, 1)
-        chosen = max(able, key=lambda each: credit[number, each.id])
-        credit[number, chosen.id] -= sum(max(each.weight, 1) for each in able)
+        for node in available:
+            credit[number, node.id] = credit.get((number, node.id), 0) + max(node.weight, 1)
+        chosen = max(available, key=lambda node: credit[number, node.id])
+        credit[number, chosen.id] -= sum(max(node.weight, 1) for node in available)
         return chosen
 
 
@@ -130,15 +135,15 @@ def endpoint_of(host: str, port: int) -> str:
 def instance_in(value: bytes) -> Instance | None:
     """Parse a registry value. Return None if it is malformed."""
     try:
-        found = msgspec.json.decode(value, type=Instance)
-        return found if found.address else None
+        instance = msgspec.json.decode(value, type=Instance)
+        return instance if instance.address else None
     except (ValueError, msgspec.MsgspecError, RecursionError):
         return None
 
 
 def instance_of(peer: DuePeer) -> Instance:
     """Build the record of a statically configured node."""
-    routes = [Route(each, stateful=each in peer.stateful) for each in dict.fromkeys(peer.routes + peer.stateful)]
+    routes = [Route(number, stateful=number in peer.stateful) for number in dict.fromkeys(peer.routes + peer.stateful)]
     return Instance(peer.id, f"drpc://{peer.address}", alias=peer.alias, state="work", events=EVENTS, routes=routes)
 
 

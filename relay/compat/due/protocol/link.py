@@ -66,7 +66,7 @@ LAYOUTS: Final = {
 A ``text`` or ``frame`` field occupies the rest of the body. A ``short text`` field starts with a u8 length, and a
 ``targets`` field starts with a u16 count.
 """
-NUMBERS: Final = {"kind": BYTE, "force": BYTE, "target": ID, "uid": ID}
+NUMERIC_FIELDS: Final = {"kind": BYTE, "force": BYTE, "target": ID, "uid": ID}
 
 
 class Request(msgspec.Struct, gc=False):
@@ -98,22 +98,23 @@ class LinkFrameDecoder:
 
     def __init__(self, frame_bytes_max: int, too_large: Callable[[FrameTooLarge], None] | None = None) -> None:
         self._frame_bytes_max = frame_bytes_max
-        self._waiting = bytearray()
+        self._buffer = bytearray()
         self._skipping_bytes = 0
         self._too_large = too_large
 
     def receive(self, data: bytes) -> Iterator[bytes]:
         """Yield the frames that ``data`` completes, each with a full header. Raises ``RemoteProtocolError``."""
-        waiting = self._waiting
-        waiting += data
+        buffer = self._buffer
+        buffer += data
         while True:
             if self._skipping_bytes:
-                passed = min(self._skipping_bytes, len(waiting))
-                self._skipping_bytes -= passed
-                del waiting[:passed]
-            if len(waiting) < SIZE.size:
+                skipped = min(self._skipping_bytes, len(buffer))
+                self._skipping_bytes -= skipped
+                del buffer[:skipped]
+
+            if len(buffer) < SIZE.size:
                 return
-            size = SIZE.size + SIZE.unpack_from(waiting)[0]
+            size = SIZE.size + SIZE.unpack_from(buffer)[0]
             if size > self._frame_bytes_max:
                 limit = self._frame_bytes_max
                 error = FrameTooLarge(f"a frame of {size} bytes; at most {limit} are allowed (limits.frame_bytes_max)")
@@ -122,10 +123,11 @@ class LinkFrameDecoder:
                 self._too_large(error)
                 self._skipping_bytes = size
                 continue
-            if len(waiting) < size:
+
+            if len(buffer) < size:
                 return
-            frame = bytes(waiting[:size])
-            del waiting[:size]
+            frame = bytes(buffer[:size])
+            del buffer[:size]
             if size > SIZE.size and not frame[SIZE.size] & HEARTBEAT_BIT:
                 if size < HEAD.size:
                     raise RemoteProtocolError(f"a frame of {size} bytes has no room for route and seq")
@@ -135,26 +137,27 @@ class LinkFrameDecoder:
 def read(frame: bytes) -> Request:
     """Decode a request, or only its header if the route is unknown. Raises ``RemoteProtocolError``."""
     _, header, route, seq = HEAD.unpack_from(frame)
-    request, at = Request(route, seq, last=bool(header & DISCONNECT_BIT)), HEAD.size
+    request = Request(route, seq, last=bool(header & DISCONNECT_BIT))
+    offset = HEAD.size
     try:
-        for part in LAYOUTS.get(route, ()):
-            at = _read_part(request, part, frame, at)
+        for field in LAYOUTS.get(route, ()):
+            offset = _read_field(request, field, frame, offset)
     except TooShort:
-        at = -1
-    if at != len(frame) and route in LAYOUTS:
+        offset = -1
+    if offset != len(frame) and route in LAYOUTS:
         raise RemoteProtocolError(f"a request on route {route} cannot have {len(frame)} bytes")
     return request
 
 
 def write(request: Request) -> bytes:
     """Encode a request."""
-    body = b"".join([_written_part(request, part) for part in LAYOUTS[request.route]])
-    return _framed(DISCONNECT_BIT if request.last else 0, request, body)
+    body = b"".join([_encode_field(request, field) for field in LAYOUTS[request.route]])
+    return _encode_frame(DISCONNECT_BIT if request.last else 0, request, body)
 
 
 def reply(request: Request, code: int, result: bytes = b"") -> bytes:
     """Encode the reply to ``request``."""
-    return _framed(0, request, CODE.pack(code) + result)
+    return _encode_frame(0, request, CODE.pack(code) + result)
 
 
 def total(count: int) -> bytes:
@@ -162,40 +165,46 @@ def total(count: int) -> bytes:
     return ID.pack(count) if count else b""
 
 
-def _framed(header: int, request: Request, body: bytes) -> bytes:
+def _encode_frame(header: int, request: Request, body: bytes) -> bytes:
     return HEAD.pack(HEAD.size - SIZE.size + len(body), header, request.route, request.seq) + body
 
 
-def _read_part(request: Request, part: str, frame: bytes, at: int) -> int:
+def _read_field(request: Request, field: str, frame: bytes, offset: int) -> int:
     """Read one field into ``request`` and return the offset of the next."""
-    if part == "uid unless 0":
-        return at if at == len(frame) else _read_part(request, "uid", frame, at)
-    if part in NUMBERS:
-        setattr(request, part, NUMBERS[part].unpack_from(frame, at)[0])
-        return at + NUMBERS[part].size
-    if part == "targets":
-        targets = Struct(f">{CODE.unpack_from(frame, at)[0]}q")
-        request.targets = targets.unpack_from(frame, at + CODE.size)
-        return at + CODE.size + targets.size
-    if part == "short text":
-        text = Struct(f"x{BYTE.unpack_from(frame, at)[0]}s")
-        request.text = text_of(text.unpack_from(frame, at)[0], "a channel")
-        return at + text.size
-    if part == "text":
-        request.text = text_of(frame[at:], "an id or a channel")
+    if field == "uid unless 0":
+        if offset == len(frame):
+            return offset
+        return _read_field(request, "uid", frame, offset)
+    if field in NUMERIC_FIELDS:
+        setattr(request, field, NUMERIC_FIELDS[field].unpack_from(frame, offset)[0])
+        return offset + NUMERIC_FIELDS[field].size
+    if field == "targets":
+        (count,) = CODE.unpack_from(frame, offset)
+        targets = Struct(f">{count}q")
+        request.targets = targets.unpack_from(frame, offset + CODE.size)
+        return offset + CODE.size + targets.size
+    if field == "short text":
+        (length,) = BYTE.unpack_from(frame, offset)
+        text = Struct(f"x{length}s")
+        request.text = text_of(text.unpack_from(frame, offset)[0], "a channel")
+        return offset + text.size
+    if field == "text":
+        request.text = text_of(frame[offset:], "an id or a channel")
     else:
-        request.frame = frame[at:]
+        request.frame = frame[offset:]
     return len(frame)
 
 
-def _written_part(request: Request, part: str) -> bytes:
-    if part in NUMBERS:
-        return NUMBERS[part].pack(getattr(request, part))
-    if part == "frame":
+def _encode_field(request: Request, field: str) -> bytes:
+    if field in NUMERIC_FIELDS:
+        return NUMERIC_FIELDS[field].pack(getattr(request, field))
+    if field == "frame":
         return request.frame
-    if part == "uid unless 0":
+    if field == "uid unless 0":
         return ID.pack(request.uid) if request.uid else b""
-    if part == "targets":
+    if field == "targets":
         return CODE.pack(len(request.targets)) + b"".join(map(ID.pack, request.targets))
     text = request.text.encode()
-    return text if part == "text" else BYTE.pack(len(text)) + text
+    if field == "text":
+        return text
+    return BYTE.pack(len(text)) + text

@@ -32,8 +32,8 @@ from relay.protocols.http.streaming import arrival_of, head, preflight, streamin
 
 PARAMETERS_MAX: Final = 100
 FORM: Final = b"application/x-www-form-urlencoded"
-WITH_ID: Final = ("ws", "h", "sub", "pub", "rpc", "send", "list_rpc")
-CALL: Final = ("fun", "target_node", "provider")
+PATHS_WITH_CLIENT_ID: Final = ("ws", "h", "sub", "pub", "rpc", "send", "list_rpc")
+CALL_PARAMETERS: Final = ("fun", "target_node", "provider")
 ID_BITS: Final = 48
 """The number of random bits in a generated client ID. A counter would produce the same IDs on every worker."""
 
@@ -43,52 +43,55 @@ class MajulaApi:
 
     def __init__(self, operations: MajulaOperations, admission: ApiAccess) -> None:
         self._operations = operations
-        self._admission = admission
+        self._access = admission
 
     def routes(self, request_bytes_max: int) -> list[Route]:
         """Return the API's HTTP routes."""
-        limits, serve = RouteLimits(request_bytes_max, 60.0, None), guarded(self._serve)
-        handlers = {"GET": serve, "POST": serve, "OPTIONS": _options}
+        limits = RouteLimits(request_bytes_max, 60.0, None)
+        serve = guarded(self._serve)
+        handlers = {"GET": serve, "POST": serve, "OPTIONS": _handle_preflight}
         return [Route(method, "/majula/*", handler, limits, refusal) for method, handler in handlers.items()]
 
     async def _serve(self, request: Request, headers: Headers) -> Response:
         path, _, client = request.rest.removesuffix("/").partition("/")
-        if path not in WITH_ID:
-            path, client = request.rest.removesuffix("/"), ""
-        if (path not in WITH_ID and path not in BY_PATH) or "/" in client:
+        if path not in PATHS_WITH_CLIENT_ID:
+            path = request.rest.removesuffix("/")
+            client = ""
+        if (path not in PATHS_WITH_CLIENT_ID and path not in BY_PATH) or "/" in client:
             return Response(b"404 page not found", HTTPStatus.NOT_FOUND, [(b"Content-Type", b"text/plain"), *headers])
         if request.method == "HEAD":
             raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, "GET or POST expected", [(b"Allow", b"GET, OPTIONS, POST")])
-        caller = await self._admission.caller(request)
+
+        caller = await self._access.caller(request)
         args = parameters(request, await request.read())
         client = client or f"client-{secrets.randbits(ID_BITS)}"
         check_id(client, "the client id")
         if client == names.INIT:
             raise errors.BadName(f"the client id: {names.INIT} is the provider of the node's own functions")
+
         if path == "ws":
-            node = WebSocketBackend(self._operations, caller)
-            return upgraded(
-                request,
-                MajulaClientProtocol(arrival_of(request).listener_context, node, client, partial(admit, caller)),
-            )
+            backend = WebSocketBackend(self._operations, caller)
+            context = arrival_of(request).listener_context
+            return upgraded(request, MajulaClientProtocol(context, backend, client, partial(admit, caller)))
         if path in ("h", "sub"):
             topic = texts(args, "topic")[0] if path == "sub" else ""
-            machine = MajulaSseProtocol(
+            protocol = MajulaSseProtocol(
                 arrival_of(request).listener_context,
-                self._operations.config.node,
-                client,
-                topic,
-                partial(admit, caller),
-                head(b"text/event-stream", headers),
-                partial(_raw_error_response, headers),
+                node_id=self._operations.config.node,
+                client=client,
+                topic=topic,
+                admit=partial(admit, caller),
+                start=head(b"text/event-stream", headers),
+                refusal=partial(_raw_error_response, headers),
             )
-            return streaming_response(request, machine)
+            return streaming_response(request, protocol)
+
         if path in BY_PATH:
-            return json_response(
-                await _with_majula_errors(self._operations.execute(path, caller, args)), headers=headers
-            )
-        one_shot = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}
-        return json_response(await one_shot[path](caller, client, args), headers=headers)
+            result = await _with_majula_errors(self._operations.execute(path, caller, args))
+        else:
+            handlers = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list_functions}
+            result = await handlers[path](caller, client, args)
+        return json_response(result, headers=headers)
 
     async def _publish(self, caller: Caller, client: str, args: Args) -> Args:
         topic, text = texts(args, "topic", "msg", missing="missing topic or msg")
@@ -108,31 +111,38 @@ class MajulaApi:
         }
 
     async def _call(self, caller: Caller, client: str, args: Args) -> Args:
-        function, node, provider = texts(args, *CALL, missing="missing required fields: fun, targetNode, provider")
-        raw_args = args.get("args")
-        call_args = (
-            packages.object_in(raw_args) if isinstance(raw_args, str) else {k: args[k] for k in args if k not in CALL}
+        function, node, provider = texts(
+            args, *CALL_PARAMETERS, missing="missing required fields: fun, targetNode, provider"
         )
+        raw_args = args.get("args")
+        if isinstance(raw_args, str):
+            call_args = packages.object_in(raw_args)
+        else:
+            call_args = {key: args[key] for key in args if key not in CALL_PARAMETERS}
         if call_args is None:
             raise errors.BadBody("invalid args JSON")
+
         call_fields = {"fun": function, "args": call_args, "client": client, "provider": provider, "target_node": node}
         try:
             result = await self._operations.call(caller, node, provider, function, call_args)
         except errors.RelayError as error:
-            why = {"error": packages.failure(node, provider), "detail": str(error)}
-            return call_fields | {"result": None, "success": False} | why
+            error_fields = {"error": packages.failure(node, provider), "detail": str(error)}
+            return call_fields | {"result": None, "success": False} | error_fields
         return call_fields | {"result": result, "success": True}
 
-    async def _list(self, caller: Caller, client: str, args: Args) -> Args:
+    async def _list_functions(self, caller: Caller, client: str, args: Args) -> Args:
         node, provider = texts(args, "target_node", "provider", missing="missing to_node or provider")
         try:
-            found = await self._operations.call(caller, node, names.INIT, "allrpcs", {"rpc_provider": provider})
+            result = await self._operations.call(caller, node, names.INIT, "allrpcs", {"rpc_provider": provider})
         except errors.Denied:
             raise
         except errors.RelayError:
             raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "RPC call failed or timed out") from None
-        listed = [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
-        rpcs = [{"name": each.get("name", ""), "note": each.get("note", "")} for each in listed]
+
+        if not isinstance(result, list):
+            result = []
+        listed = [entry for entry in result if isinstance(entry, dict)]
+        rpcs = [{"name": entry.get("name", ""), "note": entry.get("note", "")} for entry in listed]
         return {"target_node": node, "provider": provider, "rpcs": rpcs}
 
 
@@ -141,16 +151,19 @@ def parameters(request: Request, body: bytes) -> Args:
 
     JSON is accepted whatever the content type, because ``curl -d`` labels it as a form.
     """
-    found = packages.object_in(body or b"{}")
-    if found is None and request.media_type != FORM:
+    json_args = packages.object_in(body or b"{}")
+    if json_args is None and request.media_type != FORM:
         raise errors.BadBody("the body must be a JSON object or a form")
+
+    args = json_args or {}
     try:
-        for text in (body.decode() if found is None else "", request.query):
+        form = body.decode() if json_args is None else ""
+        for text in (form, request.query):
             fields = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=PARAMETERS_MAX)
-            found = (found or {}) | {key: " ".join(values) for key, values in fields.items() if key not in SECRETS}
+            args |= {key: " ".join(values) for key, values in fields.items() if key not in SECRETS}
     except ValueError as error:
         raise errors.BadBody(f"at most {PARAMETERS_MAX} parameters in UTF-8 are expected: {error}") from None
-    return found or {}
+    return args
 
 
 async def _with_majula_errors(outcome: Awaitable[object]) -> object:
@@ -168,7 +181,7 @@ async def _with_majula_errors(outcome: Awaitable[object]) -> object:
         raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, str(error)) from None
 
 
-async def _options(request: Request) -> Response:
+async def _handle_preflight(request: Request) -> Response:
     return json_response("Options Request!", headers=(await preflight(request)).headers)
 
 

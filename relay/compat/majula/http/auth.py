@@ -60,15 +60,17 @@ class ApiAccess:
 
     async def caller(self, request: Request) -> Caller:
         """Return the request's authenticated caller, or raise ``HttpError``."""
-        found: Caller | Awaitable[Caller]
+        caller: Caller | Awaitable[Caller]
         authorization = request.get(b"authorization") or b""
         if authorization.lower().startswith(b"bearer "):
-            found = self._keys.caller(request, client=True)
+            caller = self._keys.caller(request, client=True)
         elif authorization or request.get(b"x-api-key") or request.client.certificate or _SECRET.search(request.query):
-            found = self._keys.backend_caller(request)
+            caller = self._keys.backend_caller(request)
         else:
-            found = self._identify_without_key(request)
-        caller = found if isinstance(found, Caller) else await found
+            caller = self._identify_without_key(request)
+        if not isinstance(caller, Caller):
+            caller = await caller
+
         if not caller.token and not _has_key(caller) and not has_fetch_metadata(request):
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
         return with_trace_context(caller, request)
@@ -77,10 +79,12 @@ class ApiAccess:
         config = self._config()
         if not request.caller.local:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
+
         listener = arrival_of(request).listener_context.listener
         anonymous = anonymous_on(config, listener)
         if config.api.this_machine != "auto" or not anonymous.enabled:
             return self._keys.caller(request)
+
         # Requests without a session would bypass an external authorizer, so they get no permissions if there is one.
         permit = Permit() if authorizer_for(config.auth, "anonymous") else anonymous.permissions
         return Caller(
@@ -99,7 +103,9 @@ def _has_key(caller: Caller) -> bool:
 
 def reader(caller: Caller) -> Caller:
     """Grant read access to an anonymous caller. Use this only for the lists that Majula shows to everyone."""
-    return attrs.evolve(caller, permissions=PERMISSIONS["read"]) if caller.source == ANONYMOUS else caller
+    if caller.source == ANONYMOUS:
+        return attrs.evolve(caller, permissions=PERMISSIONS["read"])
+    return caller
 
 
 def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
@@ -109,17 +115,17 @@ def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
     """
     if caller.token or caller.source == ANONYMOUS:
         return None, caller.token
-    needed = "operate" if user else "read"
-    if needed not in caller.permissions:
+
+    role = "operate" if user else "read"
+    if role not in caller.permissions:
         if caller.source == THIS_MACHINE:
             return None, ""
-        raise errors.Denied(f"this needs a key with the role {needed}; `relay key api NAME --role {needed}` makes one")
+        raise errors.Denied(f"this needs a key with the role {role}; `relay key api NAME --role {role}` makes one")
     if user and not is_allowed(caller.name_permissions, "push", "user", user):
         raise errors.Denied(f"the id {user} is not among the names of {caller.name} (api.keys)")
-    calls, pushes = (
-        explicit_patterns(caller.name_permissions, "call"),
-        explicit_patterns(caller.name_permissions, "push"),
-    )
+
+    calls = explicit_patterns(caller.name_permissions, "call")
+    pushes = explicit_patterns(caller.name_permissions, "push")
     permit = msgspec.structs.replace(caller.name_permissions.permit, register=calls, direct=pushes)
     return session_identity(caller, user, permit), ""
 
@@ -137,7 +143,9 @@ def refusal(refused: HttpError) -> Response:
 def refused_for(error: errors.RelayError, headers: Headers) -> HttpError:
     """Convert an error to an ``HttpError`` with relay's usual status, except that 422 becomes 400."""
     status = problems.problem_of(error).status
-    return HttpError(HTTPStatus.BAD_REQUEST if status == 422 else status, str(error), headers)
+    if status == HTTPStatus.UNPROCESSABLE_ENTITY:
+        status = HTTPStatus.BAD_REQUEST
+    return HttpError(status, str(error), headers)
 
 
 def guarded(serve: Callable[[Request, Headers], Awaitable[Response]]) -> Handler:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from relay.cluster.coordination.candidacy import Candidacy
     from relay.cluster.coordination.raft_elections import RaftElections
 
-RAFT: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
+KEY_VALUE_PERMISSIONS: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
 STATES: Final = {"standby": 1, "on-duty": 2}
 """Maps the states of an election candidate to Majula's numbers. Any other state is reported as 0 ("busy")."""
 OVERTIME_MS: Final = 3000
@@ -41,9 +41,9 @@ Pull = Callable[[Caller, Message], Awaitable[Message]]
 
 
 @attrs.define
-class _Joined:
+class _JoinedElection:
     candidacy: Candidacy
-    changes: int = 0
+    state_changes: int = 0
 
 
 class RaftGroupApi:
@@ -55,10 +55,10 @@ class RaftGroupApi:
     """
 
     def __init__(self, pull: Pull, elections: Callable[[], RaftElections], local_id: Callable[[], str]) -> None:
-        self._pull = pull
+        self._call_procedure = pull
         self._elections = elections
         self._local_id = local_id
-        self._joined: dict[str, _Joined] = {}
+        self._joined: dict[str, _JoinedElection] = {}
         """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
 
     async def keys(self, action: str, caller: Caller, args: Args) -> Args:
@@ -67,12 +67,17 @@ class RaftGroupApi:
         request = {"key": f"majula/{quote(group, safe='')}/{key}"}
         if action == "put":
             request["value"] = msgspec.json.encode(args.get("value")).decode()
+
         message = Message(kinds.PULL, f"$raft.{action}", msgspec.json.encode(request), kinds.JSON, 0, SEQ)
         try:
-            reply = await self._pull(attrs.evolve(caller, name_permissions=RAFT), message)
+            reply = await self._call_procedure(attrs.evolve(caller, name_permissions=KEY_VALUE_PERMISSIONS), message)
         except errors.NotFound:
             raise errors.Refused(NO_KEY) from None
-        result = {"value": _value(reply.body)} if action == "get" else {"message": f"{action} committed"}
+
+        if action == "get":
+            result = {"value": _decode_value(reply.body)}
+        else:
+            result = {"message": f"{action} committed"}
         return key_response(group, key, result)
 
     async def elect(self, action: str, caller: Caller, args: Args) -> Args:
@@ -80,34 +85,37 @@ class RaftGroupApi:
         elections = self._elections()
         if action == "status" and not args.get("group"):
             return {"status": "ok", "stats": {group: self._stats(group) for group in self._joined}}
+
         (group,) = texts(args, "group")
         if action == "join":
             if group in self._joined:
                 raise errors.Conflict(f"candidate for group {group} already exists")
-            self._joined[group] = _Joined(self._campaign(elections, group))
+            self._joined[group] = _JoinedElection(self._campaign(elections, group))
             base_timeout = args.get("base_overtime_t")
             config = {
                 "BaseOvertimeT": base_timeout if isinstance(base_timeout, int) else OVERTIME_MS,
                 "GroupName": group,
             }
             return {"status": "ok", "group": group, "config": config}
+
         if group not in self._joined:
             raise errors.NotFound(NO_GROUP)
         if action == "status":
             return {"status": "ok", "stats": self._stats(group), "group": group}
+
         # The node withdraws immediately. The others find out with the next commit, which needs a majority.
         self._joined[group].candidacy.give_up()
         joined = self._joined.pop(group)
         if action == "giveup":
-            self._joined[group] = _Joined(self._campaign(elections, group), joined.changes)
+            self._joined[group] = _JoinedElection(self._campaign(elections, group), joined.state_changes)
         return {"status": "ok", "group": group, "action": action}
 
     def _campaign(self, elections: RaftElections, group: str) -> Candidacy:
-        def changed(candidacy: object) -> None:
+        def count_change(candidacy: object) -> None:
             if group in self._joined:
-                self._joined[group].changes += 1
+                self._joined[group].state_changes += 1
 
-        return elections.campaign(f"majula.{quote(group, safe='')}", changed)
+        return elections.campaign(f"majula.{quote(group, safe='')}", count_change)
 
     def _stats(self, group: str) -> Args:
         joined = self._joined[group]
@@ -117,7 +125,7 @@ class RaftGroupApi:
             "state": STATES.get(state, 0),
             "group": group,
             "heartbeat_count": 0,
-            "state_changes": joined.changes,
+            "state_changes": joined.state_changes,
             "is_duty": state == "on-duty",
         }
 
@@ -127,10 +135,10 @@ def key_response(group: str, key: str, result: Args) -> Args:
     return {"status": "ok", "result": {"success": True, **result}, "group": group, "key": key}
 
 
-def _value(pair: bytes) -> object:
+def _decode_value(pair: bytes) -> object:
     """Decode a stored value as JSON. A value that is not JSON, because another API wrote it, is returned as text."""
-    found = msgspec.json.decode(pair)
-    text = found.get("value", found.get("data", ""))
+    entry = msgspec.json.decode(pair)
+    text = entry.get("value", entry.get("data", ""))
     try:
         return shallow(msgspec.json.decode(text))
     except UNREADABLE:

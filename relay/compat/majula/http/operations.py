@@ -46,7 +46,7 @@ log = Logger(namespace="relay.node.majula_web.operations")
 JOIN: Final = "join_raft_learner"
 JOIN_FAST: Final = "join_raft_learner_with_fast_sync"
 LEAVE: Final = "leave_raft_learner"
-LEARNER: Final = (JOIN, JOIN_FAST, LEAVE)
+LEARNER_PATHS: Final = (JOIN, JOIN_FAST, LEAVE)
 CONNECT: Final = "connect_to_node"
 METHODS: Final = {
     "PUT_IN_GROUP": "raft/put",
@@ -72,7 +72,7 @@ METHODS: Final = {
 }
 """Maps the method of each WebSocket message (a "package" in Majula) to the equivalent HTTP path."""
 BY_PATH: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
-ADMIN: Final = ("frp", "upload", "download", "map")
+ADMIN_PATHS: Final = ("frp", "upload", "download", "map")
 """The API paths that give access to other hosts or to files.
 
 They require the role ``admin``, as relay's own ``tunnel.open`` does.
@@ -100,7 +100,7 @@ class MajulaOperations:
         self._router = router
         self._dispatcher = dispatcher
         self._requester = RouterRequester(hub)
-        self._groups = RaftGroupApi(self._pull, elections, lambda: self.config.node)
+        self._groups = RaftGroupApi(self._call_procedure, elections, lambda: self.config.node)
 
     @property
     def config(self) -> Majula:
@@ -130,23 +130,25 @@ class MajulaOperations:
         is_builtin = (node, provider) == (config.node, names.INIT)
         if is_builtin and function == ALL_FUNCTIONS:
             return await self.built_in(caller, function, args)
-        pull = packages.build_call(config, node, provider, function, args, SEQ)
+
+        message = packages.build_call(config, node, provider, function, args, SEQ)
         request = messages.Call(
-            name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
+            name=message.name, user=message.get(kinds.USER, ""), deadline_ms=message.get(kinds.DEADLINE_MS), body=args
         )
         try:
-            called = await self._dispatcher.execute(messages.CALL, request, caller)
+            reply = await self._dispatcher.execute(messages.CALL, request, caller)
         except errors.NoProvider:
             if is_builtin and function in OWN:
                 return await self.built_in(caller, function, args)
             raise
-        result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
+
+        result = next((value for value in (reply.body, reply.text, reply.data) if value is not UNSET), None)
         try:
-            why = packages.error_in(shallow(result), config.node, node)
+            failure = packages.error_in(shallow(result), config.node, node)
         except DecodeError as error:
-            why = f"the result: {error}"
-        if why is not None:
-            raise errors.Refused(why)
+            failure = f"the result: {error}"
+        if failure is not None:
+            raise errors.Refused(failure)
         return result
 
     async def built_in(self, caller: Caller, function: str, args: Args) -> object:
@@ -154,7 +156,7 @@ class MajulaOperations:
         params = msgspec.json.encode(args)
         if function == ALL_FUNCTIONS:
             provider = str(args.get("rpc_provider", names.INIT))
-            return msgspec.json.decode(list_functions(params, await self._services(caller, provider)))
+            return msgspec.json.decode(list_functions(params, await self._callable_functions(caller, provider)))
         return msgspec.json.decode(OWN[function](params, self.config.node, self))
 
     def wall(self) -> float:
@@ -170,54 +172,74 @@ class MajulaOperations:
         part, _, action = path.partition("/")
         if part == CONNECT:
             (node,) = texts(args, "target_node_id")
-            self._signaling(caller).connect_soon(node)
+            self._require_signaling(caller).connect_soon(node)
             return {"status": "connecting", "target_node": node, "message": "the request was sent; see the log"}
+
         _authorize(caller, part)
-        if part in LEARNER:
-            return await self._learner(part, args)
-        if part in ADMIN:
-            service = self._require_links(path)
-            if part == "map":
-                result = service.make_maps().execute(action, args)
-                fields = {key: args.get(key) for key in ("remote_node", "url")}
-            else:
-                result = fields = await service.starts.execute(path, args)
-            if action != "list":
-                log.info(
-                    "{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=fields
-                )
-            return result
-        linked, group = self._service(), args.get("group")
-        if part == "raft" and linked is not None and isinstance(group, str) and group in linked.learners.joined:
+        if part in LEARNER_PATHS:
+            return await self._join_or_leave_group(part, args)
+        if part in ADMIN_PATHS:
+            return await self._run_admin_operation(path, caller, args)
+
+        service = self._service()
+        group = args.get("group")
+        if part == "raft" and service is not None and isinstance(group, str) and group in service.learners.joined:
             (key,) = texts(args, "key")
-            return key_response(group, key, await linked.learners.execute(action, group, key, args.get("value")))
+            return key_response(group, key, await service.learners.execute(action, group, key, args.get("value")))
+
         if "$raft" not in self.hub.guards:
             remedy = "or join the group of linked nodes as a learner" if part == "raft" else "even of one node"
             raise errors.Unsupported(f"/majula/{path} needs a cluster section (docs/guides/key-value.md), {remedy}")
-        return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
+        if part == "raft":
+            return await self._groups.keys(action, caller, args)
+        return await self._groups.elect(action, caller, args)
+
+    async def _run_admin_operation(self, path: str, caller: Caller, args: Args) -> object:
+        """Run an operation on tunnels, files or the dynamic proxy, and log who requested it."""
+        part, _, action = path.partition("/")
+        service = self._require_links(path)
+        if part == "map":
+            result = service.make_maps().execute(action, args)
+            fields = {key: args.get(key) for key in ("remote_node", "url")}
+        else:
+            result = fields = await service.starts.execute(path, args)
+
+        if action != "list":
+            log.info("{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=fields)
+        return result
 
     async def perform(self, method: str, caller: Caller, args: Args) -> object:
         """Run one of the WebSocket methods in ``METHODS``, and return its result."""
         path = METHODS[method]
         if path == CONNECT:
             (node,) = texts(args, "target_node_id")
-            signaling = self._signaling(caller)
+            signaling = self._require_signaling(caller)
             try:
-                address, why = await signaling.connect(node), ""
+                address = await signaling.connect(node)
+                failure = ""
             except errors.RelayError as error:
-                address, why = "", str(error)
-            return {"success": not why, "target_node": node, "public_addr": address, "error_msg": why}
-        result = await self.execute(path, caller, _map_parameters(args) if path.startswith("map/") else args)
-        return result.get("result", result.get("stats")) if isinstance(result, dict) else None
+                address = ""
+                failure = str(error)
+            return {"success": not failure, "target_node": node, "public_addr": address, "error_msg": failure}
 
-    async def _learner(self, path: str, args: Args) -> Args:
-        learners, (group,) = self._require_links(path).learners, texts(args, "group")
+        if path.startswith("map/"):
+            args = _map_parameters(args)
+        result = await self.execute(path, caller, args)
+        if isinstance(result, dict):
+            return result.get("result", result.get("stats"))
+        return None
+
+    async def _join_or_leave_group(self, path: str, args: Args) -> Args:
+        learners = self._require_links(path).learners
+        (group,) = texts(args, "group")
         if path == LEAVE:
             await learners.leave(group)
             return {"status": "ok", "group": group}
         await learners.join(group, fast=path == JOIN_FAST)
         result = {"status": "ok", "group": group, "dbpath": args.get("dbpath", "")}
-        return result | {"method": "fast_sync"} if path == JOIN_FAST else result
+        if path == JOIN_FAST:
+            result["method"] = "fast_sync"
+        return result
 
     def _require_links(self, path: str) -> MajulaService:
         service = self._service()
@@ -225,32 +247,35 @@ class MajulaOperations:
             raise errors.Unsupported(f"/majula/{path} works with linked nodes, which need majula.token")
         return service
 
-    def _signaling(self, caller: Caller) -> SignaledLinks:
+    def _require_signaling(self, caller: Caller) -> SignaledLinks:
         service = self._service()
         if service is None or service.signaling is None:
             raise errors.Unavailable("signaling client not available; set majula.signaling")
         _authorize(caller, CONNECT)
         return service.signaling
 
-    async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
+    async def _callable_functions(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
         """List the provider's functions that the caller is allowed to call."""
         reader = attrs.evolve(caller, permissions=PERMISSIONS["read"])
         pattern = "*" if provider == names.INIT else names.procedure_of(provider, "") + "**"
         request = procedures.ListProcedures(pattern=pattern, limit=min(PAGE_MAX, self.config.topics_max))
         page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, request, reader)
-        known = [each.procedure for each in page.procedures]
-        local = (each for each in self.hub.local if each[0] != "$")
-        known += [each for each in local if is_allowed(caller.name_permissions, "call", "procedure", each)]
-        return [each for each in map(names.service_of, known) if each is not None]
 
-    async def _pull(self, caller: Caller, message: Message) -> Message:
-        found = self._requester.request(caller, self._router.procedures.pull, message)
-        return found if isinstance(found, Message) else await found
+        callable_names = [entry.procedure for entry in page.procedures]
+        local_names = (name for name in self.hub.local if not name.startswith("$"))
+        callable_names += [
+            name for name in local_names if is_allowed(caller.name_permissions, "call", "procedure", name)
+        ]
+        return [service for service in map(names.service_of, callable_names) if service is not None]
+
+    async def _call_procedure(self, caller: Caller, message: Message) -> Message:
+        reply = self._requester.request(caller, self._router.procedures.pull, message)
+        return reply if isinstance(reply, Message) else await reply
 
 
 def _authorize(caller: Caller, part: str) -> None:
     """Raise ``Denied`` unless ``caller`` may use the paths under ``/majula/PART``."""
-    role = "admin" if part in ADMIN else "operate"
+    role = "admin" if part in ADMIN_PATHS else "operate"
     if role not in caller.permissions or not allows_everything(caller.name_permissions, "push"):
         raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
     caller.require_node_wide()
@@ -259,8 +284,13 @@ def _authorize(caller: Caller, part: str) -> None:
 def _map_parameters(args: Args) -> Args:
     """Convert the arguments of the SDK's proxy methods to the parameters of ``/map``. Raises ``BadBody``."""
     node, base = texts(args, "remote_node", "remote_url")
-    path, extra = args.get("mapped_path", ""), args.get("extra_args") or "null"
-    conditions = {} if extra == "null" else packages.object_in(extra) if isinstance(extra, str) else None
+    path = args.get("mapped_path", "")
+    extra = args.get("extra_args") or "null"
+    conditions: Args | None = None
+    if extra == "null":
+        conditions = {}
+    elif isinstance(extra, str):
+        conditions = packages.object_in(extra)
     if conditions is None or not isinstance(path, str):
         raise errors.BadBody("mapped_path must be a string, and extra_args a string that contains a JSON object")
     return conditions | {"remote_node": node, "url": base + path}
@@ -272,7 +302,7 @@ class WebSocketBackend:
     def __init__(self, operations: MajulaOperations, caller: Caller) -> None:
         self._operations = operations
         self._caller = caller
-        self._open = 0
+        self._pending_count = 0
 
     @property
     def config(self) -> Majula:
@@ -282,7 +312,7 @@ class WebSocketBackend:
     def perform(self, method: str, args: Args, done: Done) -> None:
         """Run the method of a WebSocket message, and pass the outcome to ``done``. Unknown methods are ignored."""
         if method in METHODS:
-            self._begin(lambda: self._operations.perform(method, self._caller, args), done)
+            self._start_operation(lambda: self._operations.perform(method, self._caller, args), done)
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
         """Start the built-in function named ``function`` and return True, or return False if there is none.
@@ -290,25 +320,28 @@ class WebSocketBackend:
         ``provided`` is true if a procedure with the same name might be registered. In that case, the only built-in
         function that is considered is ``ALL_FUNCTIONS``.
         """
-        conflicts = function == ALL_FUNCTIONS if provided else function in OWN
-        if conflicts:
-            self._begin(lambda: self._operations.built_in(self._caller, function, args), done)
-        return conflicts
+        if provided:
+            is_builtin = function == ALL_FUNCTIONS
+        else:
+            is_builtin = function in OWN
+        if is_builtin:
+            self._start_operation(lambda: self._operations.built_in(self._caller, function, args), done)
+        return is_builtin
 
-    def _begin(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:
+    def _start_operation(self, work: Callable[[], Coroutine[Any, Any, object]], done: Done) -> None:
         calls_max = self._operations.hub.config.limits.pending_pulls_max
-        if self._open >= calls_max:
+        if self._pending_count >= calls_max:
             done(errors.LimitExceeded(f"at most {calls_max} unanswered packages per client (limits.pending_pulls_max)"))
             return
 
         async def report() -> None:
-            self._open += 1
+            self._pending_count += 1
             try:
                 result = await work()
             except errors.RelayError as error:
                 result = error
             finally:
-                self._open -= 1
+                self._pending_count -= 1
             done(result)
 
         Deferred.fromCoroutine(report()).addErrback(lambda failure: log.failure("a package of Majula failed", failure))

@@ -32,7 +32,7 @@ class MajulaWeb:
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         core = self._core = node[CoreService]
-        self._admission = ApiAccess(node[AdminService].api.keys, lambda: node.config)
+        self._access = ApiAccess(node[AdminService].api.keys, lambda: node.config)
         self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._service)
 
     @classmethod
@@ -46,21 +46,24 @@ class MajulaWeb:
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
         """Return the API and signaling routes that ``listener`` enables."""
-        result = []
+        routes = []
         if MAJULA in listener.protocols and listener.http.api:
-            result += MajulaApi(self._operations, self._admission).routes(request_bytes_max)
+            routes += MajulaApi(self._operations, self._access).routes(request_bytes_max)
         if SIGNALING in listener.protocols:
-            result += SignalingApi(self._core.dispatcher, self._admission, self._core.hub.wall).routes()
-        return result
+            routes += SignalingApi(self._core.dispatcher, self._access, self._core.hub.wall).routes()
+        return routes
 
     def serve_maps(self, context: ListenerContext) -> None:
         """Make a listener that serves the API also serve the paths of the dynamic proxy."""
-        service, listener = self._service(), context.listener
+        service = self._service()
+        listener = context.listener
         if service is None or MAJULA not in listener.protocols or not listener.http.api:
             return
 
         def forwarder(connection: HttpConnection, head: ParsedHead) -> RequestProcessor | None:
-            return None if service.maps is None else service.maps.forwarder(context, connection, head)
+            if service.maps is None:
+                return None
+            return service.maps.forwarder(context, connection, head)
 
         if isinstance(context.http, HttpServer):
             context.http.divert(forwarder)

@@ -21,7 +21,7 @@ from relay.http.message import Headers, Request, Response
 from relay.http.site import Route
 from relay.protocols.http.streaming import arrival_of, upgraded
 
-HEALTH_S: Final = 1.0
+HEALTH_CACHE_S: Final = 1.0
 """How long the counts in the ``/api/health`` response are cached.
 
 The endpoint needs no authentication, so the cache limits the load that its callers can cause.
@@ -33,11 +33,13 @@ class SignalingApi:
 
     def __init__(self, dispatcher: AdminDispatcher, admission: ApiAccess, wall: Callable[[], float]) -> None:
         self._dispatcher = dispatcher
-        self._admission = admission
+        self._access = admission
         self._wall = wall
         self._last_seen: dict[tuple[str, str], tuple[str, float]] = {}
         """Maps (realm, ID) to the node's name and last-seen time, oldest first."""
-        self._cached_counts = (0.0, 0, 0)
+        self._counted_at = 0.0
+        self._total_count = 0
+        self._online_count = 0
 
     def routes(self) -> list[Route]:
         """Return the signaling server's HTTP routes."""
@@ -45,52 +47,63 @@ class SignalingApi:
         return [Route("GET", path, guarded(serve), refusal=refusal) for path, serve in paths.items()]
 
     async def _connect(self, request: Request, headers: Headers) -> Response:
-        caller, listener_context = await self._admission.caller(request), arrival_of(request).listener_context
+        caller = await self._access.caller(request)
+        listener_context = arrival_of(request).listener_context
 
-        def seen(realm: str, node: str, name: str) -> None:
+        def record_activity(realm: str, node: str, name: str) -> None:
             self._last_seen.pop((realm, node), None)
             self._last_seen[realm, node] = name, self._wall()
             while len(self._last_seen) > listener_context.listener.majula_signaling.nodes_max:
                 del self._last_seen[next(iter(self._last_seen))]
 
-        return upgraded(request, Signaling(listener_context, partial(admit, caller), seen))
+        return upgraded(request, Signaling(listener_context, partial(admit, caller), record_activity))
 
     async def _list(self, request: Request, headers: Headers) -> Response:
-        caller = reader(await self._admission.caller(request))
-        nodes = await self._nodes(caller, arrival_of(request).listener_context.listener.majula_signaling)
+        caller = reader(await self._access.caller(request))
+        nodes = await self._describe_nodes(caller, arrival_of(request).listener_context.listener.majula_signaling)
         return json_response({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
 
     async def _health(self, request: Request, headers: Headers) -> Response:
-        listener, now = arrival_of(request).listener_context.listener, self._wall()
-        if not 0 <= now - self._cached_counts[0] < HEALTH_S:
-            self._cached_counts = now, *self._cached_counts[1:]
-            nodes = await self._nodes(Caller(name="the node", realm=listener.realm), listener.majula_signaling)
-            self._cached_counts = now, len(nodes), sum(each["status"] == "online" for each in nodes)
-        _, total, online = self._cached_counts
-        health = {"status": "healthy", "total_nodes": total, "online_nodes": online, "timestamp": int(now)}
+        listener = arrival_of(request).listener_context.listener
+        now = self._wall()
+        if not 0 <= now - self._counted_at < HEALTH_CACHE_S:
+            self._counted_at = now  # set first, so that concurrent requests use the old counts
+            nodes = await self._describe_nodes(Caller(name="the node", realm=listener.realm), listener.majula_signaling)
+            self._total_count = len(nodes)
+            self._online_count = sum(node["status"] == "online" for node in nodes)
+
+        health = {
+            "status": "healthy",
+            "total_nodes": self._total_count,
+            "online_nodes": self._online_count,
+            "timestamp": int(now),
+        }
         return json_response(health, headers=headers)
 
-    async def _nodes(self, caller: Caller, options: MajulaSignaling) -> list[dict[str, object]]:
+    async def _describe_nodes(self, caller: Caller, options: MajulaSignaling) -> list[dict[str, object]]:
         online: dict[str, str] = {}
         after = ""
         while len(online) < options.nodes_max:
             query = sessions.ListSessions(device=NAME, after=after, limit=min(PAGE_MAX, options.nodes_max))
             page = await self._dispatcher.execute(sessions.LIST_SESSIONS, query, caller)
-            online |= {each.user: each.client for each in page.sessions}
+            online |= {session.user: session.client for session in page.sessions}
             after = page.next
             if not after:
                 break
-        now, realm = self._wall(), caller.realm or "default"
-        found = {node: self._last_seen.get((realm, node), (name, now)) for node, name in online.items()}
-        for (node_realm, node), (name, at) in reversed(self._last_seen.items()):
-            if node_realm == realm and now - at < options.offline_s:
-                found.setdefault(node, (name, at))
+
+        now = self._wall()
+        realm = caller.realm or "default"
+        listed = {node: self._last_seen.get((realm, node), (name, now)) for node, name in online.items()}
+        for (node_realm, node), (name, seen_at) in reversed(self._last_seen.items()):
+            if node_realm == realm and now - seen_at < options.offline_s:
+                listed.setdefault(node, (name, seen_at))
+
         return [
             {
                 "id": node,
                 "name": name,
                 "status": "online" if node in online else "offline",
-                "last_seen": to_datetime(at),
+                "last_seen": to_datetime(seen_at),
             }
-            for node, (name, at) in sorted(list(found.items())[: options.nodes_max])
+            for node, (name, seen_at) in sorted(list(listed.items())[: options.nodes_max])
         ]

@@ -33,6 +33,7 @@ def reflected(datagram: bytes, host: str, port: int, bytes_max: int | None) -> b
         request = msgspec.json.decode(datagram, type=_AddressRequest)
     except (msgspec.DecodeError, UnicodeError):
         return None
+
     content = {
         "success": True,
         "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
@@ -42,9 +43,10 @@ def reflected(datagram: bytes, host: str, port: int, bytes_max: int | None) -> b
         "local_port": request.port,
         "error_message": "",
     }
+
     while "public_addr" in content:
-        answer = msgspec.json.encode(content)
-        if bytes_max is None or len(answer) <= bytes_max:
-            return answer
+        response = msgspec.json.encode(content)
+        if bytes_max is None or len(response) <= bytes_max:
+            return response
         content.popitem()
     return None

@@ -14,7 +14,7 @@ import msgspec
 from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.frames import Frame
 
-SERVICES_EVERY: Final = 10
+SERVICES_INTERVAL_S: Final = 10
 """The interval between announcements of functions, in seconds."""
 
 
@@ -45,21 +45,24 @@ class Advertisements:
         self._node_id = node_id
         self._topics: set[str] = set()
         self._functions: dict[str, str] = {}
-        self._wait = 0
+        self._services_due_in_s = 0
 
     def repeat(self) -> None:
         """Announce the functions again at the next opportunity, for a node that has just joined."""
-        self._wait = 0
+        self._services_due_in_s = 0
 
     def due(self, topics: Collection[str], services: Collection[tuple[str, str]]) -> Iterator[Frame]:
         """Yield the announcements to flood in this second."""
-        before, self._topics = self._topics, set(topics)
-        yield from (Frame(frames.TOPIC_EXIT, each) for each in sorted(before - self._topics))
-        yield from (Frame(frames.TOPIC_INIT, each) for each in sorted(self._topics - before))
+        old_topics = self._topics
+        self._topics = set(topics)
+        yield from (Frame(frames.TOPIC_EXIT, topic) for topic in sorted(old_topics - self._topics))
+        yield from (Frame(frames.TOPIC_INIT, topic) for topic in sorted(self._topics - old_topics))
         if topics:
             yield frames.json_frame(frames.TOPICS, Topics(self._node_id, sorted(topics)))
+
         functions = {function: provider for provider, function in sorted(services, reverse=True)}
-        self._wait -= 1
-        if self._wait <= 0 or functions != self._functions:
-            self._wait, self._functions = SERVICES_EVERY, functions
+        self._services_due_in_s -= 1
+        if self._services_due_in_s <= 0 or functions != self._functions:
+            self._services_due_in_s = SERVICES_INTERVAL_S
+            self._functions = functions
             yield frames.json_frame(frames.SERVICES, Services(self._node_id, functions))

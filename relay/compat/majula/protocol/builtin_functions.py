@@ -20,7 +20,7 @@ from relay.errors import BadBody
 T = TypeVar("T")
 
 ALL_FUNCTIONS: Final = "allrpcs"
-_json: Final = msgspec.json.encode
+_encode_json: Final = msgspec.json.encode
 
 
 class BuiltinContext(Protocol):
@@ -68,25 +68,25 @@ def list_functions(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
     Raises ``BadBody`` for invalid parameters.
     """
     provider_id = parameters(params, _Provider).rpc_provider
-    found = {function for provider, function in services if provider == provider_id}
+    functions = {function for provider, function in services if provider == provider_id}
     if provider_id == INIT:
-        found |= {*OWN, ALL_FUNCTIONS}
-    return _json([{"name": each, "note": ""} for each in sorted(found)])
+        functions |= {*OWN, ALL_FUNCTIONS}
+    return _encode_json([{"name": name, "note": ""} for name in sorted(functions)])
 
 
-def _add(params: bytes, node: str, world: BuiltinContext) -> bytes:
+def _add(params: bytes, node: str, context: BuiltinContext) -> bytes:
     arguments = parameters(params, _Sum)
-    return _json({"sum": arguments.a + arguments.b})
+    return _encode_json({"sum": arguments.a + arguments.b})
 
 
-def _randint(params: bytes, node: str, world: BuiltinContext) -> bytes:
+def _randint(params: bytes, node: str, context: BuiltinContext) -> bytes:
     arguments = parameters(params, _Range)
     low, high = sorted((arguments.min, arguments.max))
-    return _json({"value": low + int.from_bytes(world.random_bytes(16)) % (high - low + 1)})
+    return _encode_json({"value": low + int.from_bytes(context.random_bytes(16)) % (high - low + 1)})
 
 
-def _time(params: bytes, node: str, world: BuiltinContext) -> bytes:
-    return _json({"time": rfc3339(world.wall())})
+def _time(params: bytes, node: str, context: BuiltinContext) -> bytes:
+    return _encode_json({"time": rfc3339(context.wall())})
 
 
 def rfc3339(unix_s: float) -> str:
@@ -96,11 +96,11 @@ def rfc3339(unix_s: float) -> str:
 
 OWN: Final[dict[str, Callable[[bytes, str, BuiltinContext], bytes]]] = {
     "add": _add,
-    "echo": lambda params, node, world: _json({"echo": msgspec.Raw(params)}),
-    "longtext": lambda params, node, world: _json({"data": "HelloWorld " * 100}),
+    "echo": lambda params, node, context: _encode_json({"echo": msgspec.Raw(params)}),
+    "longtext": lambda params, node, context: _encode_json({"data": "HelloWorld " * 100}),
     "randint": _randint,
-    "reverse": lambda params, node, world: _json({"reversed": parameters(params, _Text).s[::-1]}),
+    "reverse": lambda params, node, context: _encode_json({"reversed": parameters(params, _Text).s[::-1]}),
     "time": _time,
-    "whoami": lambda params, node, world: _json({"id": node}),
+    "whoami": lambda params, node, context: _encode_json({"id": node}),
 }
 """The functions by name. Each takes JSON parameters and the node ID, and returns JSON or raises ``BadBody``."""

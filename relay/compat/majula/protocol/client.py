@@ -34,9 +34,12 @@ DEVICE: Final = "majula"
 
 A new session replaces one with the same user and device, so a second connection with the same ID replaces the first.
 """
-RESPONSES: Final = {
+RESPONSE_METHODS: Final = {
     "GET_ELECTION_STATUS": "ELECTION_STATUS_RESULT",
-    **{each: f"{each}_RESPONSE" for each in ("PUT_IN_GROUP", "DELETE_FROM_GROUP", "GET_FROM_GROUP", "CONNECT_TO_NODE")},
+    **{
+        method: f"{method}_RESPONSE"
+        for method in ("PUT_IN_GROUP", "DELETE_FROM_GROUP", "GET_FROM_GROUP", "CONNECT_TO_NODE")
+    },
 }
 
 Done = Callable[[object], None]
@@ -81,12 +84,12 @@ class MajulaClientProtocol(DialectProtocol):
 
     def __init__(self, setting: ListenerSettings, node: ClientBackend, client: str, admit: Admit) -> None:
         super().__init__(setting)
-        self._node = node
+        self._backend = node
         self._client = client
         self.identity, self._token = admit(client)
         self._scheduler: DialectScheduler
         self._seq = 0
-        self._calls: dict[int, _Call] = {}
+        self._pending_calls: dict[int, _Call] = {}
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         self._scheduler = turns
@@ -99,13 +102,14 @@ class MajulaClientProtocol(DialectProtocol):
         except UNREADABLE as error:
             unreadable = errors.BadBody(f"the package cannot be read: {error}")
             self.line.rejected(unreadable, 0)
-            self._done(Package(""), unreadable)
+            self._send_outcome(Package(""), unreadable)
             return NOTHING
+
         try:
             return self._handle_package(package, package.args or {})
         except errors.RelayError as error:
             self.line.rejected(error, 0, package.topic)
-            self._done(package, error)
+            self._send_outcome(package, error)
             return NOTHING
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
@@ -114,9 +118,9 @@ class MajulaClientProtocol(DialectProtocol):
         if message.kind == kinds.EVENT:
             self.line.write(b"", shared.published("SUB_RESULT"), key, flags)
         elif message.kind == kinds.PUSH:
-            self.line.write(b"", packages.encode_private(message, self._node.config.node), key, flags)
+            self.line.write(b"", packages.encode_private(message, self._backend.config.node), key, flags)
         elif message.kind in ANSWERS:
-            self._answered(message)
+            self._handle_response(message)
         elif message.kind == kinds.PULL:
             self._forward_call(message)
         elif message.kind == kinds.PING:
@@ -137,72 +141,82 @@ class MajulaClientProtocol(DialectProtocol):
                 return (Message(kinds.PUBLISH, names.channel_of(package.topic), msgspec.json.encode(args), kinds.JSON),)
             case "SEND":
                 node, client = texts(args, "target_node", "target_client")
-                return (packages.build_push(self._node.config.node, node, client, args.get("content"), 0),)
+                return (packages.build_push(self._backend.config.node, node, client, args.get("content"), 0),)
             case "REGISTER_RPC" | "UNREGISTER_RPC":
                 kind = kinds.REGISTER if package.method == "REGISTER_RPC" else kinds.UNREGISTER
                 return (Message(kind, names.procedure_of(self._client, package.fun)),)
             case "RPC":
-                return self._call(package, args)
+                return self._start_call(package, args)
             case "RETURN_RESULT":
                 return (Message(kinds.REPLY, "", msgspec.json.encode(package.result), kinds.JSON, 0, package.invokeid),)
             case "QUIT":
                 return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
-        self._node.perform(package.method, args, partial(self._performed, package))
+        self._backend.perform(package.method, args, partial(self._method_finished, package))
         return NOTHING
 
-    def _call(self, package: Package, args: Args) -> Iterable[Message]:
+    def _start_call(self, package: Package, args: Args) -> Iterable[Message]:
         node, provider = texts(args, "_target_node", "_provider", missing="missing target_node or provider in RPC call")
         del args["_target_node"], args["_provider"]
         call = _Call(package, node, provider)
-        if self._built_in(call, True):
+        if self._try_builtin(call, provided=True):
             return NOTHING
-        self._seq += 1
-        self._calls[self._seq] = call
-        return (packages.build_call(self._node.config, node, provider, package.fun, args, self._seq),)
 
-    def _built_in(self, call: _Call, provided: bool) -> bool:
-        if (call.node, call.provider) != (self._node.config.node, names.INIT):
+        self._seq += 1
+        self._pending_calls[self._seq] = call
+        return (packages.build_call(self._backend.config, node, provider, package.fun, args, self._seq),)
+
+    def _try_builtin(self, call: _Call, provided: bool) -> bool:
+        if (call.node, call.provider) != (self._backend.config.node, names.INIT):
             return False
-        return self._node.built_in(call.package.fun, call.package.args or {}, partial(self._result, call), provided)
+        return self._backend.built_in(
+            call.package.fun, call.package.args or {}, partial(self._send_call_result, call), provided
+        )
 
     # --- to the client ----------------------------------------------------------------------------------------------
 
-    def _answered(self, answer: Message) -> None:
+    def _handle_response(self, answer: Message) -> None:
         """Send the result of a call. Only the last part of a streamed reply is sent."""
         if answer.flags & kinds.MORE:
             return
-        call = self._calls.pop(answer.seq, None)
+        call = self._pending_calls.pop(answer.seq, None)
         if answer.kind == kinds.REPLY:
             if call is not None:
-                self._result(call, packages.value_of(answer))
+                self._send_call_result(call, packages.value_of(answer))
         elif call is None:
-            self._done(Package(""), errors.Refused(f"{answer.name}: {error_text(answer)}"))
-        elif answer.get(kinds.ERROR_CODE) != errors.NoProvider.code or not self._built_in(call, False):
-            self._result(call, errors.Refused(error_text(answer)))
+            self._send_outcome(Package(""), errors.Refused(f"{answer.name}: {error_text(answer)}"))
+        elif answer.get(kinds.ERROR_CODE) != errors.NoProvider.code or not self._try_builtin(call, provided=False):
+            self._send_call_result(call, errors.Refused(error_text(answer)))
 
-    def _result(self, call: _Call, result: object) -> None:
-        node_id = self._node.config.node
-        reason = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result, node_id, call.node)
+    def _send_call_result(self, call: _Call, result: object) -> None:
+        node_id = self._backend.config.node
+        reason: str | None
+        if isinstance(result, errors.RelayError):
+            reason = str(result)
+        else:
+            reason = packages.error_in(result, node_id, call.node)
         if reason is not None:
             result = {"error": packages.failure(call.node, call.provider)}
+
         request = call.package
         content = Package("RPC_RESULT", fun=request.fun, invokeid=request.invokeid, result=result, detail=reason or "")
         self.line.write(encoded(content))
 
-    def _performed(self, request: Package, result: object) -> None:
+    def _method_finished(self, request: Package, result: object) -> None:
         """Report the outcome of a node-level method. Log a failure that Majula's SDK would ignore."""
-        if isinstance(result, errors.RelayError) and request.method not in RESPONSES:
+        if isinstance(result, errors.RelayError) and request.method not in RESPONSE_METHODS:
             self.setting.warn(
                 f"majula {request.method}", f"majula: {request.method} of {self._client!r} failed: {result}"
             )
-        self._done(request, result)
+        self._send_outcome(request, result)
 
-    def _done(self, request: Package, result: object) -> None:
-        method = "RPC_RESULT" if request.method == "RPC" else RESPONSES.get(request.method)
+    def _send_outcome(self, request: Package, result: object) -> None:
+        method = "RPC_RESULT" if request.method == "RPC" else RESPONSE_METHODS.get(request.method)
         if isinstance(result, errors.RelayError):
-            method, result = method or "ERROR", {"error": str(result)}
+            method = method or "ERROR"
+            result = {"error": str(result)}
         if method is not None:
-            self.line.write(encoded(Package(method, request.topic, request.fun, None, request.invokeid, result)))
+            response = Package(method, request.topic, request.fun, invokeid=request.invokeid, result=result)
+            self.line.write(encoded(response))
 
     def _forward_call(self, pull: Message) -> None:
         args = packages.object_in(pull.body or b"{}")
@@ -211,6 +225,8 @@ class MajulaClientProtocol(DialectProtocol):
             error_message = b"a Majula client requires a JSON object as arguments"
             self._scheduler.tell(Message(kinds.ERROR, "", error_message, kinds.TEXT, 0, pull.seq, fields))
             return
+
         provider, function = names.service_of(pull.name) or ("", "")
-        function = function if provider == self._client else to_text(pull.name)
+        if provider != self._client:
+            function = to_text(pull.name)
         self.line.write(encoded(Package("RPC_CALL_FROM_REMOTE", fun=function, args=args or None, invokeid=pull.seq)))

@@ -85,8 +85,9 @@ def read(data: bytes) -> Frame:
         try:
             return _decode(data)
         except msgspec.ValidationError:
-            found = msgspec.json.decode(data, type=dict)
-            return msgspec.convert({_KEYS.get(k.lower(), k): v for k, v in found.items() if v is not None}, Frame)
+            document = msgspec.json.decode(data, type=dict)
+            fields = {_KEYS.get(key.lower(), key): value for key, value in document.items() if value is not None}
+            return msgspec.convert(fields, Frame)
     except UNREADABLE as error:
         raise RemoteProtocolError(f"invalid Majula message: {error}") from None
 
@@ -94,11 +95,13 @@ def read(data: bytes) -> Frame:
 def write(frame: Frame, fragment_bytes: int) -> bytes:
     """Encode ``frame`` as fragments of at most ``fragment_bytes`` each, including their headers."""
     data = msgspec.json.encode(frame)
-    step = fragment_bytes - HEAD_BYTES
+    chunk_bytes = fragment_bytes - HEAD_BYTES
     parts = []
-    for at in range(0, len(data), step):
-        chunk = data[at : at + step]
-        parts += [((MORE if at + step < len(data) else LAST) << 24 | len(chunk)).to_bytes(HEAD_BYTES), chunk]
+    for offset in range(0, len(data), chunk_bytes):
+        chunk = data[offset : offset + chunk_bytes]
+        fragment_type = MORE if offset + chunk_bytes < len(data) else LAST
+        header = (fragment_type << 24 | len(chunk)).to_bytes(HEAD_BYTES)
+        parts += [header, chunk]
     return b"".join(parts)
 
 
@@ -131,8 +134,10 @@ def registered(frame: Frame, token: str) -> int:
     parts = frame.data.split("|")
     if frame.type != REGISTER or len(parts) != 4:
         raise RemoteProtocolError("a register is expected first: Type 5 with NODE|SECONDS|NONCE|SIGNATURE")
-    node, seconds, _, signature = parts
-    if not hmac.compare_digest(signature.encode(), _signature("|".join(parts[:3]), token).encode()):
+
+    node, seconds, nonce, signature = parts
+    expected_signature = _signature(f"{node}|{seconds}|{nonce}", token)
+    if not hmac.compare_digest(signature.encode(), expected_signature.encode()):
         raise RemoteProtocolError("the register is signed with another token (majula.token)")
     if node != frame.source or not is_node(node):
         raise RemoteProtocolError("From of the register must be the signed node id, in printable characters")

@@ -92,23 +92,23 @@ class Replica:
         self.leader = leader
         self.values = dict(state)
         self.lag_s = 0
-        self._applied = applied
+        self._applied_index = applied
         self._bytes_max = bytes_max
         self._on_current = on_current
         self._term = 0
         self._uncommitted: list[tuple[int, str, bytes]] = []
-        self._bytes = sum(_size(key, value) for key, value in state.items())
-        self._requested = False
+        self._used_bytes = sum(_size(key, value) for key, value in state.items())
+        self._has_requested_entries = False
 
     @property
     def full(self) -> bool:
         """Whether the copy has outgrown its limit, and has stopped following the log."""
-        return self._bytes > self._bytes_max
+        return self._used_bytes > self._bytes_max
 
     def tick(self) -> None:
         """Record that one second has passed. Missing entries are requested at most once per second."""
         self.lag_s += 1
-        self._requested = False
+        self._has_requested_entries = False
 
     def receive(self, sender: str, message: RaftMessage) -> AppendResponse | None:
         """Handle a Raft message, and return the response if the leader needs one."""
@@ -119,40 +119,47 @@ class Replica:
             self._term = message.term
             self._pop_uncommitted(len(self._uncommitted))
         self.leader = sender
-        entries, last = message.entries or [], self._applied + len(self._uncommitted)
-        if message.prev_log_index <= last:
-            for entry in entries[last - message.prev_log_index :]:
-                key, value = entry.command.key, bytes(entry.command.value)
+
+        entries = message.entries or []
+        last_index = self._applied_index + len(self._uncommitted)
+        if message.prev_log_index <= last_index:
+            for entry in entries[last_index - message.prev_log_index :]:
+                key = entry.command.key
+                value = bytes(entry.command.value)
                 self._uncommitted.append((entry.command.op, key, value))
-                self._bytes += _size(key, value)
-                last += 1
-        self._apply(min(message.leader_commit, last))
+                self._used_bytes += _size(key, value)
+                last_index += 1
+        self._apply_up_to(min(message.leader_commit, last_index))
+
         response = AppendResponse(group=message.group, term=message.term, invoke_id=message.invoke_id)
-        if last < max(message.prev_log_index, message.leader_commit):
-            if self._requested:
+        if last_index < max(message.prev_log_index, message.leader_commit):
+            if self._has_requested_entries:
                 return None  # Each request makes the leader send the whole tail of its log.
-            self._requested = True
-            response.conflict_term, response.conflict_index = NO_TERM, last + 1
+            self._has_requested_entries = True
+            response.conflict_term = NO_TERM
+            response.conflict_index = last_index + 1
             return response
+
         if not self.full:
             self.lag_s = 0
             self._on_current()
-        response.success, response.commit_index = True, message.prev_log_index + len(entries)
+        response.success = True
+        response.commit_index = message.prev_log_index + len(entries)
         return response if entries else None
 
-    def _apply(self, index: int) -> None:
-        for op, key, value in self._pop_uncommitted(max(index - self._applied, 0)):
-            self._applied += 1
+    def _apply_up_to(self, index: int) -> None:
+        for op, key, value in self._pop_uncommitted(max(index - self._applied_index, 0)):
+            self._applied_index += 1
             if op in (PUT, DELETE) and key in self.values:
-                self._bytes -= _size(key, self.values.pop(key))
+                self._used_bytes -= _size(key, self.values.pop(key))
             if op == PUT:
                 self.values[key] = value
-                self._bytes += _size(key, value)
+                self._used_bytes += _size(key, value)
 
     def _pop_uncommitted(self, count: int) -> list[tuple[int, str, bytes]]:
         entries = self._uncommitted[:count]
         del self._uncommitted[:count]
-        self._bytes -= sum(_size(key, value) for _, key, value in entries)
+        self._used_bytes -= sum(_size(key, value) for _, key, value in entries)
         return entries
 
 

@@ -79,12 +79,12 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
 
     def __init__(self, setting: ListenerSettings, dialled: bool = False) -> None:
         super().__init__(setting)
-        self._dialled = dialled
+        self._is_outbound = dialled
         self.peer = ""
         self._network: LinkHost | None = setting.common.get(MAJULA)
         self._fragments = bytearray()
-        self._skipping = False
-        self._admitted = False
+        self._is_skipping_message = False
+        self._is_admitted = False
         self.registered = False
 
     @property
@@ -102,7 +102,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         """Send our registration first if this is an outbound link."""
         if self._network is not None:
             self.identity = self._network.identity
-            if self._dialled:
+            if self._is_outbound:
                 self.write(self._network.registration())
         return super().opened(turns)
 
@@ -111,39 +111,44 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
             raise RemoteProtocolError(f"a fragment of type {data[at]}; Majula has {LAST} and {MORE}")
         if len(data) < at + HEAD_BYTES:
             return 0
+
         size = int.from_bytes(data[at + 1 : at + HEAD_BYTES])
         if len(self._fragments) + size > self.frame_bytes_max:
             error = FrameTooLarge(f"a message of more than {self.frame_bytes_max} bytes (limits.frame_bytes_max)")
-            if not self._admitted:
+            if not self._is_admitted:
                 raise error
-            self._fragments, self._skipping = bytearray(), True
-            self._dropped(error)
+            self._fragments = bytearray()
+            self._is_skipping_message = True
+            self._warn_dropped(error)
         return HEAD_BYTES + size
 
     def handle_frame(self, fragment: bytes) -> Iterable[Message]:
         network = self._network
         if network is None:
             raise RemoteProtocolError(NO_TOKEN)
-        if self._skipping:
-            self._skipping = fragment[0] == MORE
+
+        if self._is_skipping_message:
+            self._is_skipping_message = fragment[0] == MORE
             return NOTHING
         self._fragments += fragment[HEAD_BYTES:]
         if fragment[0] == MORE or not self._fragments:
             return NOTHING
-        data, self._fragments = bytes(self._fragments), bytearray()
-        if self._admitted:
+
+        data = bytes(self._fragments)
+        self._fragments = bytearray()
+        if self._is_admitted:
             self.registered = True
             try:
                 frame = frames.read(data)
             except RemoteProtocolError as error:
-                self._dropped(error)
+                self._warn_dropped(error)
             else:
                 network.receive(self, frame)
         elif not self.peer:
             frame = frames.read(data)
             network.check(self, frame)
             self.peer = frame.source
-            if not self._dialled:
+            if not self._is_outbound:
                 self.write(network.registration())
             return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
         return NOTHING
@@ -151,15 +156,15 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         """Handle the core's welcome and goodbye, and ignore all other messages."""
         if shared.message.kind == kinds.WELCOME and self._network is not None:
-            self._admitted = True
+            self._is_admitted = True
             self._network.joined(self)
         elif shared.message.kind == kinds.GOODBYE:
             self.closed()
 
     def closed(self) -> None:
-        if self._admitted and self._network is not None:
-            self._admitted = False
+        if self._is_admitted and self._network is not None:
+            self._is_admitted = False
             self._network.lost(self)
 
-    def _dropped(self, error: RemoteProtocolError) -> None:
+    def _warn_dropped(self, error: RemoteProtocolError) -> None:
         self.setting.warn("majula unreadable", f"majula: a message from {self.peer!r} is dropped: {error}")

@@ -44,14 +44,21 @@ def topic_of(channel: str) -> str | None:
 
 def procedure_of(provider: str, function: str) -> str:
     """Return the procedure name for a provider's function."""
-    return _first(function) if provider == INIT else f"{_first(provider)}.{to_name(f'.{function}')[1:]}"
+    if provider == INIT:
+        return _first_segment(function)
+    # With the leading dot, the function is not escaped as if it were the start of a name.
+    escaped_function = to_name(f".{function}")[1:]
+    return f"{_first_segment(provider)}.{escaped_function}"
 
 
 def service_of(procedure: str) -> tuple[str, str] | None:
     """Return the provider and function for a procedure name, or None."""
     first, dot, rest = procedure.partition(".")
-    found = (unquote(first), unquote(rest)) if dot else (INIT, unquote(first))
-    return found if procedure_of(*found) == procedure else None
+    if dot:
+        service = (unquote(first), unquote(rest))
+    else:
+        service = (INIT, unquote(first))
+    return service if procedure_of(*service) == procedure else None
 
 
 def user_of(node: str) -> str:
@@ -77,6 +84,6 @@ def client_of(push: str) -> str:
     return to_text(push)
 
 
-def _first(text: str) -> str:
+def _first_segment(text: str) -> str:
     """Escape ``text`` for use as the first segment of a name."""
     return to_name(text).replace(".", "%2E")

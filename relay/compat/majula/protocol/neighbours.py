@@ -40,17 +40,19 @@ class DuplicateFilter:
 
     def __init__(self, retention_s: float, count_max: int) -> None:
         self._retention_s = retention_s
-        self._half = max(1, count_max // 2)
-        self._since_s = 0.0
+        self._generation_size = max(1, count_max // 2)
+        self._rotated_at_s = 0.0
         self._new: set[int] = set()
         self._old: set[int] = set()
 
     def is_duplicate(self, key: object, now_s: float) -> bool:
         """Record ``key`` and return whether it was seen before."""
-        age_s = now_s - self._since_s
-        if age_s >= self._retention_s or len(self._new) >= self._half:
+        age_s = now_s - self._rotated_at_s
+        if age_s >= self._retention_s or len(self._new) >= self._generation_size:
             self._old = self._new if age_s < 2 * self._retention_s else set()
-            self._new, self._since_s = set(), now_s
+            self._new = set()
+            self._rotated_at_s = now_s
+
         digest = hash(key)
         if digest in self._new or digest in self._old:
             return True
@@ -58,16 +60,16 @@ class DuplicateFilter:
         return False
 
 
-class _Meter:
+class _LinkStats:
     """The measured cost of a link. ``probes`` maps the text of each pending cost request to its send time.
 
-    ``mutual_s`` is the time from which the neighbour is known to have this link in its own routing table.
+    ``mutual_from_s`` is the time from which the neighbour is known to have this link in its own routing table.
     """
 
     def __init__(self) -> None:
         self.probes: dict[str, float] = {}
         self.cost = 0
-        self.mutual_s = inf
+        self.mutual_from_s = inf
 
 
 class Neighbours:
@@ -79,12 +81,12 @@ class Neighbours:
 
     def __init__(self, options: Majula) -> None:
         self._options = options
-        self._meters: dict[MajulaLinkProtocol, _Meter] = {}
-        self._registers = DuplicateFilter(2 * options.clock_skew_s_max, options.seen_max)
+        self._stats: dict[MajulaLinkProtocol, _LinkStats] = {}
+        self._seen_registrations = DuplicateFilter(2 * options.clock_skew_s_max, options.seen_max)
         self.newest: dict[str, MajulaLinkProtocol] = {}
 
     def __iter__(self) -> Iterator[MajulaLinkProtocol]:
-        return iter(list(self._meters))
+        return iter(list(self._stats))
 
     def check(self, link: MajulaLinkProtocol, register: Frame, unix_s: float, now_s: float) -> None:
         """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
@@ -99,24 +101,25 @@ class Neighbours:
                 f"the time in the register is off by {skew_s:.0f} s; at most {options.clock_skew_s_max:g} s are "
                 "allowed (majula.clock_skew_s_max)"
             )
-        if len(self._meters) >= options.links_max:
+        if len(self._stats) >= options.links_max:
             raise RemoteProtocolError(f"the limit of {options.links_max} links is reached (majula.links_max)")
-        if self._registers.is_duplicate(register.data, now_s):
+        if self._seen_registrations.is_duplicate(register.data, now_s):
             raise RemoteProtocolError("this register was used before; each needs a new nonce")
 
     def add(self, link: MajulaLinkProtocol) -> None:
         """Add an admitted link."""
-        self._meters[link] = _Meter()
+        self._stats[link] = _LinkStats()
         self.newest[link.peer] = link
 
     def remove(self, link: MajulaLinkProtocol) -> None:
         """Remove a closed link."""
-        del self._meters[link]
-        self.newest = {each.peer: each for each in self._meters}
+        del self._stats[link]
+        self.newest = {other.peer: other for other in self._stats}
 
     def write(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Send ``frame`` to the neighbour at the other end of ``link``."""
-        frame.last_sender, frame.route = self._options.node, link.peer if frame.to else ""
+        frame.last_sender = self._options.node
+        frame.route = link.peer if frame.to else ""
         link.write(frame)
 
     def flood(self, frame: Frame, last_hop: str) -> None:
@@ -128,20 +131,20 @@ class Neighbours:
 
     def costs(self) -> dict[str, int]:
         """Return the cost of the link to each neighbour, in nanoseconds."""
-        return {node: self._meters[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
+        return {node: self._stats[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
 
     def confirm(self, link: MajulaLinkProtocol, from_s: float) -> None:
         """Record that the neighbour will have ``link`` in its own routing table by the time ``from_s``."""
-        meter = self._meters[link]
-        meter.mutual_s = min(meter.mutual_s, from_s)
+        stats = self._stats[link]
+        stats.mutual_from_s = min(stats.mutual_from_s, from_s)
 
     def is_mutual(self, link: MajulaLinkProtocol, now_s: float) -> bool:
         """Return whether the neighbour is known to have ``link`` in its own routing table."""
-        return link in self._meters and self._meters[link].mutual_s <= now_s
+        return link in self._stats and self._stats[link].mutual_from_s <= now_s
 
     def probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """Record that a cost request with ``text`` is being sent."""
-        probes = self._meters[link].probes
+        probes = self._stats[link].probes
         probes[text] = now_s
         if len(probes) > PROBES_MAX:
             del probes[next(iter(probes))]
@@ -151,8 +154,8 @@ class Neighbours:
 
         The cost is a moving average, so that a single slow response does not change the routes.
         """
-        meter = self._meters[link]
-        sent_s = meter.probes.pop(text, None)
+        stats = self._stats[link]
+        sent_s = stats.probes.pop(text, None)
         if sent_s is not None:
             cost = max(1, round((now_s - sent_s) * 1e9))
-            meter.cost = (meter.cost + cost) // 2 if meter.cost else cost
+            stats.cost = (stats.cost + cost) // 2 if stats.cost else cost

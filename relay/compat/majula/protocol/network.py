@@ -34,9 +34,11 @@ if TYPE_CHECKING:
     from relay.config.majula import Majula
     from relay.dialects.base import ListenerSettings
 
-COPIES_S: Final = 5.0
+DUPLICATE_WINDOW_S: Final = 5.0
 """Duplicates of a message are assumed to arrive within this time."""
-DIRECT: Final = frozenset((frames.HEARTBEAT, frames.COST_REQUEST, frames.COST_ACK, frames.HELLO, frames.REGISTER))
+LINK_LOCAL_TYPES: Final = frozenset(
+    (frames.HEARTBEAT, frames.COST_REQUEST, frames.COST_ACK, frames.HELLO, frames.REGISTER)
+)
 
 
 class NetworkHost(Protocol):
@@ -78,26 +80,32 @@ class Network:
         self.replicas: dict[str, Replica] = {}
         self.neighbours = Neighbours(options)
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
-        self.seen = DuplicateFilter(COPIES_S, options.seen_max)
+        self.seen = DuplicateFilter(DUPLICATE_WINDOW_S, options.seen_max)
         self.streams = Streams(self, host.setting.random_bytes)
+
         # Other nodes remember our numbers across a restart. Starting from the current time avoids reusing them.
         start = int(host.setting.wall() * 1e6)
         self.invoke_ids = count(start)
-        self._numbers = count(start)
-        self._versions = count(start // 1000)
-        self._offers = Advertisements(options.node)
+        self._message_numbers = count(start)
+        self._link_versions = count(start // 1000)
+        self._advertisements = Advertisements(options.node)
 
     def send(self, node: str, frame: Frame) -> bool:
         """Send a message to ``node``. Return False if it is unreachable.
 
         Until a route is known, the message goes to the neighbour that delivered the last message from ``node``.
         """
-        member = self.members.get(node)
-        link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.last_hop if member else ""))
-        if link is not None:
-            frame.to, frame.ttl = node, frames.TTL
-            self.neighbours.write(link, self._stamp(frame))
-        return link is not None
+        next_hop = self.routes.hops.get(node, "")
+        if not next_hop and node in self.members:
+            next_hop = self.members[node].last_hop
+        link = self.neighbours.newest.get(next_hop)
+        if link is None:
+            return False
+
+        frame.to = node
+        frame.ttl = frames.TTL
+        self.neighbours.write(link, self._stamp(frame))
+        return True
 
     def has_room(self, node: str) -> bool:
         """Return whether the link towards ``node`` can accept more stream data."""
@@ -109,8 +117,8 @@ class Network:
 
         If the core has closed the session that represents a remote node, a new session is created.
         """
-        self.members = {node: each for node, each in self.members.items() if not each.ended}
-        self._find()
+        self.members = {node: member for node, member in self.members.items() if not member.ended}
+        self._update_routes()
         self._open_sessions()
         self.streams.tick()
         if self.neighbours.newest:
@@ -132,31 +140,31 @@ class Network:
     def joined(self, link: MajulaLinkProtocol) -> None:
         """Add an admitted link, and send a heartbeat and announcements."""
         self.neighbours.add(link)
-        self._find()
+        self._update_routes()
         self._send_heartbeats([link])
-        self._offers.repeat()
+        self._advertisements.repeat()
         self._announce()
 
     def lost(self, link: MajulaLinkProtocol) -> None:
         """Remove a closed link and recompute the routes."""
         self.neighbours.remove(link)
-        self._find()
+        self._update_routes()
 
     def receive(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Handle a message from an admitted link. ``LastSender`` is ignored: the link identifies the sender."""
         now_s = self.host.now()
         try:
-            if frame.type in DIRECT:
-                self._direct(link, frame)
+            if frame.type in LINK_LOCAL_TYPES:
+                self._handle_link_message(link, frame)
             elif not frames.is_node(frame.source):
                 raise BadBody("From is empty, or has control characters")
-            elif frame.source == self.options.node or self.seen.is_duplicate(_key(frame), now_s):
+            elif frame.source == self.options.node or self.seen.is_duplicate(_duplicate_key(frame), now_s):
                 return
             elif frame.type in frames.FLOODED:
                 self.neighbours.flood(frame, link.peer)
                 self._deliver(link, frame)
             elif frame.to == self.options.node:
-                self._arrived(link, frame)
+                self._deliver_and_fan_out(link, frame)
             elif frame.route == self.options.node:
                 self._forward(frame)
         except BadBody as error:
@@ -164,7 +172,7 @@ class Network:
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _direct(self, link: MajulaLinkProtocol, frame: Frame) -> None:
+    def _handle_link_message(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         if frame.type == frames.COST_REQUEST:
             # The neighbour adds this link to its routing table when it gets the response, so assume that it soon will.
             # If relay waited for a heartbeat that lists the link, two relays would wait for each other forever.
@@ -174,18 +182,21 @@ class Network:
             self.neighbours.measure(link, frame.data, self.host.now())
             self._open_sessions()
         elif frame.type == frames.HEARTBEAT:
-            before, links = self.routes.hops, frames.decode_data(frame, LinkSet)
+            old_hops = self.routes.hops
+            links = frames.decode_data(frame, LinkSet)
             if self.options.node in (links.get(link.peer) or ()):
                 self.neighbours.confirm(link, self.host.now())
             if not self.routes.merge(link.peer, links, self.host.now()):
                 limit = self.options.links_max
                 self.host.setting.warn("majula links", f"majula: links beyond {limit} are ignored (majula.links_max)")
-            self._find()
-            self._open_sessions()
-            if not self.routes.hops.keys() <= before.keys():
-                self._offers.repeat()
 
-    def _arrived(self, link: MajulaLinkProtocol, frame: Frame) -> None:
+            self._update_routes()
+            self._open_sessions()
+            has_new_nodes = not self.routes.hops.keys() <= old_hops.keys()
+            if has_new_nodes:
+                self._advertisements.repeat()
+
+    def _deliver_and_fan_out(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Deliver a message addressed to this node.
 
         If the message has several recipients (a *bundle*), also forward it to the other recipients. Recipients that are
@@ -196,10 +207,14 @@ class Network:
         for node in dict.fromkeys(frame.bundle_to or ()):
             if node in self.routes.hops:
                 by_hop.setdefault(self.routes.hops[node], []).append(node)
+
         for hop, nodes in by_hop.items():
-            single = replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL)
-            onward = single if len(nodes) == 1 else replace(frame, bundle_to=nodes, to=hop, ttl=1)
+            if len(nodes) == 1:
+                onward = replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL)
+            else:
+                onward = replace(frame, bundle_to=nodes, to=hop, ttl=1)
             self.neighbours.write(self.neighbours.newest[hop], onward)
+
         if not frame.bundle_to or node_id in frame.bundle_to:
             self._deliver(link, frame)
 
@@ -216,22 +231,23 @@ class Network:
             self.neighbours.write(link, frame)
 
     def _deliver(self, link: MajulaLinkProtocol, frame: Frame) -> None:
-        member = self._member(frame.source)
+        member = self._ensure_session(frame.source)
         if member is not None and not member.ended:
-            member.last_hop, member.last_seen_s = link.peer, self.host.now()
+            member.last_hop = link.peer
+            member.last_seen_s = self.host.now()
             if frame.type == frames.RAFT:
-                self._learn(frame)
+                self._handle_raft(frame)
             elif not self.streams.receive(frame):
                 member.frame_received(frame)
 
-    def _learn(self, frame: Frame) -> None:
+    def _handle_raft(self, frame: Frame) -> None:
         message = frames.decode_data(frame, RaftMessage)
         replica = self.replicas.get(message.group)
         response = None if replica is None else replica.receive(frame.source, message)
         if response is not None:
             self.send(frame.source, frames.json_frame(frames.RAFT, response))
 
-    def _member(self, node: str) -> RemoteNodeProtocol | None:
+    def _ensure_session(self, node: str) -> RemoteNodeProtocol | None:
         member = self.members.get(node)
         if member is None:
             if len(self.members) >= self.options.nodes_max:
@@ -242,28 +258,30 @@ class Network:
             self.host.serve(member)
         return member
 
-    def _find(self) -> None:
+    def _update_routes(self) -> None:
         """Recompute the routes, and close the sessions of nodes that are no longer reachable.
 
         If a node never had a route, its session is closed once the node has been idle for too long.
         """
-        now_s, routes = self.host.now(), self.routes
+        now_s = self.host.now()
+        routes = self.routes
         routes.own = self.neighbours.costs()
         routes.find(now_s)
+
         for node, member in list(self.members.items()):
-            if node not in routes.hops and (member.routed or now_s - member.last_seen_s > self.options.idle_timeout_s):
+            if node in routes.hops:
+                member.routed = True
+            elif member.routed or now_s - member.last_seen_s > self.options.idle_timeout_s:
                 del self.members[node]
                 member.leave()
-            elif node in routes.hops:
-                member.routed = True
 
     def _open_sessions(self) -> None:
         """Create a session for each reachable node.
 
-        ``_find`` cannot do this itself, because the core may trigger ``_find`` in the middle of another operation.
+        ``_update_routes`` cannot do this itself, because the core may trigger it in the middle of another operation.
         """
         for node in self.routes.hops:
-            member = self._member(node)
+            member = self._ensure_session(node)
             if member is not None:
                 member.routed = True
 
@@ -274,10 +292,13 @@ class Network:
         link with relay to its routing table. Before that, the neighbour could not reach the nodes in the list, and
         Majula would search forever for a route to them.
         """
-        unix_s, now_s = self.host.setting.wall(), self.host.now()
-        known = self.routes.advertised_links(next(self._versions), rfc3339(unix_s), now_s)
-        full, empty = (self._stamp(frames.json_frame(frames.HEARTBEAT, each)) for each in (known, {}))
+        unix_s = self.host.setting.wall()
+        now_s = self.host.now()
+        advertised = self.routes.advertised_links(next(self._link_versions), rfc3339(unix_s), now_s)
+        full = self._stamp(frames.json_frame(frames.HEARTBEAT, advertised))
+        empty = self._stamp(frames.json_frame(frames.HEARTBEAT, {}))
         full.ttl = empty.ttl = 1
+
         probe = str(int(unix_s * 1e9))
         for link in links:
             self.neighbours.probe(link, probe, now_s)
@@ -285,15 +306,16 @@ class Network:
             self.neighbours.write(link, full if self.neighbours.is_mutual(link, now_s) else empty)
 
     def _announce(self) -> None:
-        for frame in self._offers.due(self.host.topics(), self.host.services()):
+        for frame in self._advertisements.due(self.host.topics(), self.host.services()):
             self.neighbours.flood(self._stamp(frame), "")
 
     def _stamp(self, frame: Frame) -> Frame:
-        frame.source, frame.version_seq = self.options.node, next(self._numbers)
+        frame.source = self.options.node
+        frame.version_seq = next(self._message_numbers)
         return frame
 
 
-def _key(frame: Frame) -> tuple[object, ...]:
+def _duplicate_key(frame: Frame) -> tuple[object, ...]:
     """Return the key by which duplicate messages are detected.
 
     The key includes the content, because a restarted node numbers its messages from 0 again.

@@ -88,7 +88,10 @@ def value_of(message: Message) -> object:
 
 def encode_private(push: Message, node_id: str) -> bytes:
     """Encode a push as a PRIVATE_MESSAGE package."""
-    user = push.get(kinds.FROM_USER, "") if push.sender is None else push.sender.user
+    if push.sender is None:
+        user = push.get(kinds.FROM_USER, "")
+    else:
+        user = push.sender.user
     args = {"source_node": names.node_of(user) or node_id, "message": value_of(push)}
     return encoded(Package("PRIVATE_MESSAGE", args=args))
 
@@ -99,26 +102,35 @@ def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
     Raises ``BadBody`` if a value is missing, empty or not a string. ``missing``, if given, is used as the error
     message.
     """
-    found = [args.get(key) for key in keys]
-    if not all(isinstance(each, str) and each for each in found):
+    values = [args.get(key) for key in keys]
+    if not all(isinstance(value, str) and value for value in values):
         raise errors.BadBody(missing or f"missing {', '.join(keys)}")
-    return [str(each) for each in found]
+    return [str(value) for value in values]
 
 
 def build_push(node_id: str, node: str, client: str, content: object, seq: int) -> Message:
     """Build the push for a private message. Raises ``BadName`` for an invalid client ID."""
     check_id(client, "target_client")
-    name, user = (names.PRIVATE, client) if node == node_id else (names.push_of(client), names.user_of(node))
+    if node == node_id:
+        name = names.PRIVATE
+        user = client
+    else:
+        name = names.push_of(client)
+        user = names.user_of(node)
     return Message(kinds.PUSH, name, msgspec.json.encode(content), kinds.JSON, 0, seq, {kinds.USER: user})
 
 
 def build_call(options: Majula, node: str, provider: str, function: str, args: Args, seq: int) -> Message:
     """Build the call for an RPC."""
-    local = node == options.node
-    wait_s = max(options.call_timeout_s, LOCAL_CALL_S) if local else options.call_timeout_s
-    fields: Fields = {kinds.DEADLINE_MS: int(wait_s * 1000)}
-    if not local:
+    is_local = node == options.node
+    if is_local:
+        timeout_s = max(options.call_timeout_s, LOCAL_CALL_S)
+    else:
+        timeout_s = options.call_timeout_s
+    fields: Fields = {kinds.DEADLINE_MS: int(timeout_s * 1000)}
+    if not is_local:
         fields[kinds.USER] = names.user_of(node)
+
     name = names.procedure_of(provider, function)
     return Message(kinds.PULL, name, msgspec.json.encode(args), kinds.JSON, 0, seq, fields)
 
@@ -128,7 +140,9 @@ def error_in(result: object, node_id: str, node: str) -> str | None:
 
     A result with the key ``error`` is treated as a failure only if it comes from another node.
     """
-    return str(result["error"]) if node != node_id and isinstance(result, dict) and "error" in result else None
+    if node != node_id and isinstance(result, dict) and "error" in result:
+        return str(result["error"])
+    return None
 
 
 def failure(node: str, provider: str) -> str:

@@ -41,13 +41,13 @@ if TYPE_CHECKING:
     from relay.compat.majula.protocol.network import Network
 
 NULL: Final = msgspec.Raw(b"null")
-EVERY_NODES: Final = (names.INIT, "raft")
+PER_NODE_PROVIDERS: Final = (names.INIT, "raft")
 """The providers whose functions are specific to one node. A provider is a named group of functions in Majula.
 
 It matters which node runs such a function, so these functions are not registered as relay procedures. To call one,
 address the relay user that represents the node.
 """
-OPENING: Final = "_"
+STREAM_FUNCTION_PREFIX: Final = "_"
 """The name prefix of the functions that make a node connect to an address or open a file.
 
 These functions belong to ``init``, the provider that is built into every Majula node.
@@ -56,7 +56,7 @@ NOT_FOUND: Final = "function not found or no callback registered"
 NO_PROVIDER: Final = errors.number_of(errors.NoProvider())
 ENVELOPE_BYTES: Final = 1024
 """The size allowed for a message's fields other than ``Data``, including the IDs that each hop rewrites."""
-OFFER: Final = msgspec.json.encode(RegisterOptions(policy="round_robin"))
+REGISTER_OPTIONS: Final = msgspec.json.encode(RegisterOptions(policy="round_robin"))
 
 
 class Request(msgspec.Struct, rename="pascal"):
@@ -119,13 +119,14 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self._to_core: Callable[[Message], None]
         self._channels: set[str] = set()
         self._procedures: set[str] = set()
-        self._calls: dict[int, int] = {}
-        """Maps the InvokeId of each unanswered call to the core's sequence number. ``_invoked`` is the inverse."""
-        self._invoked: dict[int, int] = {}
+        self._seq_by_invoke_id: dict[int, int] = {}
+        """The core's sequence number for each call that the node has not answered."""
+        self._invoke_id_by_seq: dict[int, int] = {}
 
     def connect(self, identity: Any, to_core: Callable[[Message], None]) -> None:
         """Attach to the core. ``to_core`` passes a message to the core synchronously."""
-        self.identity, self._to_core = identity, to_core
+        self.identity = identity
+        self._to_core = to_core
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Start the session without an idle timeout, because ``Network`` tracks whether the node is alive."""
@@ -150,41 +151,46 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 codec = kinds.JSON if is_json(body) else kinds.TEXT
                 self._to_core(Message(kinds.PUBLISH, names.channel_of(topic), body, codec))
             case frames.REQUEST:
-                self._request(frame)
+                self._handle_request(frame)
             case frames.RESPONSE:
-                self._response(frame)
+                self._handle_response(frame)
             case frames.P2P:
                 private = frames.decode_data(frame, P2PMessage)
                 fields: Fields = {kinds.USER: private.target_client}
                 self._to_core(Message(kinds.PUSH, names.PRIVATE, bytes(private.payload), kinds.JSON, fields=fields))
             case frames.TOPIC_INIT:
-                self._subscribe(self._channels | {names.channel_of(frame.data)})
+                self._sync_subscriptions(self._channels | {names.channel_of(frame.data)})
             case frames.TOPIC_EXIT:
-                self._subscribe(self._channels - {names.channel_of(frame.data)})
+                self._sync_subscriptions(self._channels - {names.channel_of(frame.data)})
             case frames.TOPICS:
-                self._subscribe({names.channel_of(each) for each in frames.decode_data(frame, Topics).topics or ()})
+                topics = frames.decode_data(frame, Topics).topics or ()
+                self._sync_subscriptions({names.channel_of(topic) for topic in topics})
             case frames.RAFT_GROUPS:
                 groups = frames.decode_data(frame, RaftGroups).raft_groups or []
                 self.groups = set(groups[: self._network.options.topics_max])
             case frames.SERVICES:
                 functions = (frames.decode_data(frame, Services).functions or {}).items()
-                offered = {names.procedure_of(by, each) for each, by in functions if by not in EVERY_NODES}
-                self._change(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
+                offered = {
+                    names.procedure_of(provider, function)
+                    for function, provider in functions
+                    if provider not in PER_NODE_PROVIDERS
+                }
+                self._sync_names(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         try:
             if message.kind in ANSWERS:
-                self._answered(message)
+                self._send_response(message)
             elif message.kind == kinds.EVENT:
-                self._event(message)
+                self._send_event(message)
             elif message.kind == kinds.PULL or (message.kind == kinds.PUSH and message.name in self._procedures):
-                self._call(message)
+                self._send_call(message)
             elif message.kind == kinds.PUSH:
                 private = P2PMessage(names.client_of(message.name), msgspec.Raw(json_of(message)))
                 self._send(frames.json_frame(frames.P2P, private))
             elif message.kind == kinds.CANCEL:
-                self._calls.pop(self._invoked.pop(message.seq, 0), None)
+                self._seq_by_invoke_id.pop(self._invoke_id_by_seq.pop(message.seq, 0), None)
             elif message.kind == kinds.UNREGISTER:
                 self._procedures.discard(message.name)
             elif message.kind == kinds.GOODBYE:
@@ -206,13 +212,14 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
     # --- from the node ----------------------------------------------------------------------------------------------
 
-    def _subscribe(self, channels: set[str]) -> None:
-        self._change(self._channels, channels, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE)
+    def _sync_subscriptions(self, channels: set[str]) -> None:
+        self._sync_names(self._channels, channels, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE)
 
-    def _change(self, current: set[str], desired: Collection[str], begin: int, end: int) -> None:
+    def _sync_names(self, current: set[str], desired: Collection[str], add_kind: int, remove_kind: int) -> None:
         for name in current.difference(desired):
             current.remove(name)
-            self._to_core(Message(end, name))
+            self._to_core(Message(remove_kind, name))
+
         limit = self._network.options.topics_max
         for name in sorted(set(desired) - current):
             if len(name) > NAME_BYTES_MAX:
@@ -224,41 +231,44 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self.setting.warn("majula topics", f"{error_message} (majula.topics_max)")
                 return
             current.add(name)
-            self._to_core(Message(begin, name, OFFER if begin == kinds.REGISTER else b"", kinds.JSON))
+            self._to_core(Message(add_kind, name, REGISTER_OPTIONS if add_kind == kinds.REGISTER else b"", kinds.JSON))
 
-    def _request(self, frame: Frame) -> None:
-        network, request = self._network, frames.decode_data(frame, Request)
+    def _handle_request(self, frame: Frame) -> None:
+        network = self._network
+        request = frames.decode_data(frame, Request)
         params = b"{}" if request.params == NULL else bytes(request.params)
-        own = frame.entity == names.INIT
-        pending = PendingRpc(frame.invoke_id, request.fun, params if own and request.fun in OWN else None)
+        is_builtin = frame.entity == names.INIT
+        pending = PendingRpc(frame.invoke_id, request.fun, params if is_builtin and request.fun in OWN else None)
+
         # A retransmission has a new VersionSeq. ``self`` is in the key because a restarted node reuses IDs.
         if network.seen.is_duplicate((self, frame.invoke_id, frame.entity, frame.data), network.host.now()):
             self.respond(pending, error=f"duplicate invokeId: {frame.invoke_id}")
-        elif own and request.fun == ALL_FUNCTIONS:
+        elif is_builtin and request.fun == ALL_FUNCTIONS:
             try:
                 self.respond(pending, list_functions(params, network.host.services()))
             except errors.BadBody as error:
                 self.respond(pending, error=str(error))
-        elif own and request.fun.startswith(OPENING):
+        elif is_builtin and request.fun.startswith(STREAM_FUNCTION_PREFIX):
             network.host.open(self.node, request.fun, params, partial(self.respond, pending))
         else:
             fields: Fields = {kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000)}
             name = names.procedure_of(frame.entity, request.fun)
             self._to_core(Message(kinds.PULL, name, params, kinds.JSON, 0, self.add_pending(pending), fields))
 
-    def _response(self, frame: Frame) -> None:
+    def _handle_response(self, frame: Frame) -> None:
         response = frames.decode_data(frame, Response)
-        seq = self._calls.pop(frame.invoke_id, 0)
+        seq = self._seq_by_invoke_id.pop(frame.invoke_id, 0)
         if not seq:
             return
-        del self._invoked[seq]
+        del self._invoke_id_by_seq[seq]
+
         result = bytes(response.result)
         failure = response.error or _failure_in(result)
         if failure:
-            missing = failure == NOT_FOUND
+            is_not_found = failure == NOT_FOUND
             fields: Fields = {
-                kinds.ERROR_CODE: NO_PROVIDER if missing else errors.APPLICATION_CODE_MIN,
-                kinds.OUTCOME: "not_done" if missing else "unknown",
+                kinds.ERROR_CODE: NO_PROVIDER if is_not_found else errors.APPLICATION_CODE_MIN,
+                kinds.OUTCOME: "not_done" if is_not_found else "unknown",
             }
             self._to_core(Message(kinds.ERROR, "", failure.encode(), kinds.TEXT, 0, seq, fields))
         else:
@@ -266,13 +276,14 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
     # --- to the node ------------------------------------------------------------------------------------------------
 
-    def _answered(self, message: Message) -> None:
+    def _send_response(self, message: Message) -> None:
         """Respond to the node's call. Only the last part of a streamed reply is sent."""
         pending = self.answered(message)
         if pending is None:
             if message.kind == kinds.ERROR:
                 self.log_error(message, f"a message of {self.node!r} is refused")
             return
+
         try:
             if message.kind == kinds.REPLY:
                 if not message.flags & kinds.MORE:
@@ -286,31 +297,37 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         except errors.BadBody as error:
             self.respond(pending, error=str(error))
 
-    def _event(self, message: Message) -> None:
+    def _send_event(self, message: Message) -> None:
         topic = names.topic_of(message.name)
-        if topic is None or (message.sender is not None and names.node_of(message.sender.user) is not None):
+        is_from_majula = message.sender is not None and names.node_of(message.sender.user) is not None
+        if topic is None or is_from_majula:
             return
         try:
-            payload = (json_of(message) if message.codec == kinds.MSGPACK else message.body).decode()
+            body = json_of(message) if message.codec == kinds.MSGPACK else message.body
+            payload = body.decode()
         except UnicodeDecodeError:
             raise errors.BadBody("the payload of a topic must be UTF-8") from None
         self._send(Frame(frames.PUBLISH, f"{topic}|{payload}"))
 
-    def _call(self, message: Message) -> None:
+    def _send_call(self, message: Message) -> None:
         service = names.service_of(message.name)
         if service is None:
             raise errors.BadName(f"{message.name} is not a valid Majula function name")
-        if service[0] == names.INIT and service[1].startswith(OPENING):
+        provider, function = service
+        if provider == names.INIT and function.startswith(STREAM_FUNCTION_PREFIX):
             raise errors.Denied(f"{message.name} opens tunnels or files; only majula.forwards may call it")
+
         params = json_of(message).strip()
         if params != b"null" and not params.startswith(b"{"):
             raise errors.BadBody("the parameters of a Majula function must be a JSON object")
+
         invoke_id = next(self._network.invoke_ids)
-        request = Request(service[1], msgspec.Raw(b"{}" if params == b"null" else params))
-        if not self._send(frames.json_frame(frames.REQUEST, request, service[0], invoke_id)):
+        request = Request(function, msgspec.Raw(b"{}" if params == b"null" else params))
+        if not self._send(frames.json_frame(frames.REQUEST, request, provider, invoke_id)):
             raise errors.NoReceiver(f"there is no route to the node {self.node}")
         if message.kind == kinds.PULL:
-            self._calls[invoke_id], self._invoked[message.seq] = message.seq, invoke_id
+            self._seq_by_invoke_id[invoke_id] = message.seq
+            self._invoke_id_by_seq[message.seq] = invoke_id
 
     def _send(self, frame: Frame) -> bool:
         """Send a message like ``Network.send``, but raise ``BadBody`` if it is too large.
@@ -337,8 +354,10 @@ def json_of(message: Message) -> bytes:
 
 def _failure_in(result: bytes) -> str:
     """Return the error in a result, or "". Majula treats a result with an ``error`` key as a failure."""
+    if not result.startswith(b"{"):
+        return ""
     try:
-        error = msgspec.json.decode(result, type=_Failed).error if result.startswith(b"{") else None
+        error = msgspec.json.decode(result, type=_Failed).error
         return "" if error is None else str(error)
     except frames.UNREADABLE:
         return "the call has failed"

@@ -68,53 +68,62 @@ class Routes:
         self._node_id = node_id
         self._timeout_s = timeout_s
         self._links_max = links_max
-        self._known: dict[tuple[str, str], _KnownLink] = {}
+        self._links: dict[tuple[str, str], _KnownLink] = {}
 
     def merge(self, neighbour: str, links: LinkSet, now_s: float) -> bool:
         """Merge a neighbour's heartbeat. Return False if some links were ignored because the table is full."""
-        room = True
+        is_complete = True
         for source, edges in links.items():
             if source == self._node_id or (source != neighbour and source in self.own):
                 continue
             for target, edge in (edges or {}).items():
                 if not (is_node(source) and is_node(target)):
                     continue
-                edge.source, edge.target, edge.updated = source, target, ""
+                edge.source = source
+                edge.target = target
+                edge.updated = ""
                 edge.channel = edge.channel[:CHANNEL_CHARACTERS_MAX]
-                known = self._known.get((source, target))
-                if known is None and len(self._known) >= self._links_max:
-                    room = False
-                elif (
-                    known is None
-                    or edge.version > known.edge.version
-                    or (source == neighbour and edge.version < known.edge.version)
-                ):
-                    self._known[source, target] = _KnownLink(edge, now_s, now_s)
-                else:
-                    known.seen_s = now_s
-        named = links.get(neighbour) or {}
-        for (source, target), known in self._known.items():
+                if not self._merge_edge(edge, source == neighbour, now_s):
+                    is_complete = False
+
+        neighbour_edges = links.get(neighbour) or {}
+        for (source, target), link in self._links.items():
             if source == neighbour:
-                known.withdrawn = target not in named
-        return room
+                link.withdrawn = target not in neighbour_edges
+        return is_complete
+
+    def _merge_edge(self, edge: Edge, is_from_owner: bool, now_s: float) -> bool:
+        """Record that a heartbeat lists ``edge``. Return False if it is new and the table is full."""
+        link = self._links.get((edge.source, edge.target))
+        if link is not None:
+            has_restarted = is_from_owner and edge.version < link.edge.version
+            if edge.version <= link.edge.version and not has_restarted:
+                link.seen_s = now_s
+                return True
+        elif len(self._links) >= self._links_max:
+            return False
+
+        self._links[edge.source, edge.target] = _KnownLink(edge, updated_s=now_s, seen_s=now_s)
+        return True
 
     def find(self, now_s: float) -> None:
         """Recompute ``hops`` with Dijkstra's algorithm."""
-        self._known = {key: each for key, each in self._known.items() if now_s - each.seen_s <= self._timeout_s}
+        self._links = {key: link for key, link in self._links.items() if now_s - link.seen_s <= self._timeout_s}
+
         outgoing: dict[str, list[Edge]] = {}
-        for (source, target), known in self._known.items():
-            if self._is_live(known, now_s) or (
-                not known.withdrawn and self._is_live(self._known.get((target, source)), now_s)
-            ):
-                outgoing.setdefault(source, []).append(known.edge)
+        for (source, target), link in self._links.items():
+            reverse = self._links.get((target, source))
+            if self._is_live(link, now_s) or (not link.withdrawn and self._is_live(reverse, now_s)):
+                outgoing.setdefault(source, []).append(link.edge)
+
         hops: dict[str, str] = {}
-        nearest = sorted((max(cost, COST_MIN), node, node) for node, cost in self.own.items())
-        while nearest:
-            cost, node, hop = heappop(nearest)
+        frontier = sorted((max(cost, COST_MIN), node, node) for node, cost in self.own.items())
+        while frontier:
+            cost, node, hop = heappop(frontier)
             if node not in hops and node != self._node_id:
                 hops[node] = hop
                 for edge in outgoing.get(node, ()):
-                    heappush(nearest, (cost + max(edge.cost, COST_MIN), edge.target, hop))
+                    heappush(frontier, (cost + max(edge.cost, COST_MIN), edge.target, hop))
         self.hops = hops
 
     def advertised_links(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
@@ -127,9 +136,10 @@ class Routes:
         """
         edges = deque(Edge(self._node_id, node, cost, version, f"{self._node_id}-1") for node, cost in self.own.items())
         outgoing: dict[str, list[Edge]] = {}
-        for known in self._known.values():
-            if self._is_live(known, now_s):
-                outgoing.setdefault(known.edge.source, []).append(known.edge)
+        for link in self._links.values():
+            if self._is_live(link, now_s):
+                outgoing.setdefault(link.edge.source, []).append(link.edge)
+
         links: dict[str, dict[str, Edge]] = {}
         while edges:
             edge = edges.popleft()
@@ -138,5 +148,5 @@ class Routes:
             links.setdefault(edge.source, {})[edge.target] = edge
         return links
 
-    def _is_live(self, known: _KnownLink | None, now_s: float) -> bool:
-        return known is not None and not known.withdrawn and now_s - known.updated_s <= self._timeout_s
+    def _is_live(self, link: _KnownLink | None, now_s: float) -> bool:
+        return link is not None and not link.withdrawn and now_s - link.updated_s <= self._timeout_s

@@ -12,7 +12,7 @@ Connection requests are mapped to relay's own signaling calls (see "Signaling" i
                                               $direct.end
 
 As a result, a response reaches only the node that sent the request. The ``from`` field is always the sender's
-registered ID, whatever the sender puts there. UDP address discovery is in ``relay.compat.majula.protocol.address_echo``.
+registered ID, whatever the sender puts there. UDP address discovery is in ``address_echo``.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import attrs
 import msgspec
@@ -48,9 +48,9 @@ SERVER: Final = "server"
 RESPONSE: Final = "kcp_connection_response"
 REQUEST: Final = "request_kcp_connection"
 NOT_FOUND: Final = "target node not found"
-HEARTBEAT: Final = 1
-REGISTERED: Final = 2
-"""The sequence number of the ping that stands for a repeated registration. A heartbeat's ping has ``HEARTBEAT``.
+HEARTBEAT_SEQ: Final = 1
+REREGISTER_SEQ: Final = 2
+"""The sequence number of the ping that stands for a repeated registration. A heartbeat's ping has ``HEARTBEAT_SEQ``.
 
 When a node sends a heartbeat or repeats its registration, this module pings the core, and responds to the node only
 when the core has answered. This keeps the response in order with the connection's other output. The ping's sequence
@@ -98,8 +98,11 @@ class _PendingRequest:
     accepted_s: float = 0.0
 
 
-Key = tuple[str, str | int]
-"""Identifies a connection request: the other node's ID, and the ID that the requester gave it (``invoke_id``)."""
+class RequestKey(NamedTuple):
+    """Identifies a connection request: the other node's ID, and the ID that the requester gave it."""
+
+    node: str
+    invoke_id: str | int
 
 
 class Signaling(DialectProtocol):
@@ -115,13 +118,13 @@ class Signaling(DialectProtocol):
     def __init__(self, setting: ListenerSettings, admit: Admit, seen: Callable[[str, str, str], None]) -> None:
         super().__init__(setting)
         self._admit = admit
-        self._seen = seen
+        self._on_activity = seen
         self._scheduler: DialectScheduler
         self._registration: _Register | None = None
-        self._welcomed = self._watching = False
+        self._welcomed = self._is_timer_running = False
         self._seq = 0
-        self._pending: dict[Key, _PendingRequest] = {}
-        self._invites: dict[int, tuple[Key, str]] = {}
+        self._pending: dict[RequestKey, _PendingRequest] = {}
+        self._invites: dict[int, tuple[RequestKey, str]] = {}
         """Maps the seq of each invitation to the requester's key and the call ID."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
@@ -141,19 +144,19 @@ class Signaling(DialectProtocol):
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         if message.kind in ANSWERS:
-            self._answered(message)
+            self._handle_response(message)
         elif message.kind == kinds.PULL:
             self._handle_invite(message)
         elif message.kind == kinds.CANCEL:
             self._invites.pop(message.seq, None)
         elif message.kind == kinds.PUSH:
-            self._signalled(message)
+            self._handle_signal(message)
         elif message.kind == kinds.PING:
             self.line.ping()
         elif message.kind in (kinds.WELCOME, kinds.PONG):
             self._welcomed = True
             self.ponged()
-            if message.seq == HEARTBEAT:
+            if message.seq == HEARTBEAT_SEQ:
                 self._write("heartbeat_response", SERVER, {"timestamp": int(self.setting.wall())})
             else:
                 self._write("register_response", SERVER, {"status": "success"})
@@ -162,7 +165,7 @@ class Signaling(DialectProtocol):
 
     def ponged(self) -> None:
         if self._welcomed and self._registration is not None:
-            self._seen(self.identity.realm, self._registration.node_id, self._registration.name)
+            self._on_activity(self.identity.realm, self._registration.node_id, self._registration.name)
 
     def closed(self) -> None:
         self.ponged()
@@ -174,53 +177,58 @@ class Signaling(DialectProtocol):
             return (self._register(msgspec.convert(frame.data, _Register)),)
         if self._registration is None:
             raise errors.Unauthenticated("register is expected first")
+
         if frame.type == "heartbeat":
-            return (Message(kinds.PING, seq=HEARTBEAT),)
+            return (Message(kinds.PING, seq=HEARTBEAT_SEQ),)
         if frame.type == "disconnect":
             return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
         if frame.type == REQUEST:
-            return self._request(msgspec.convert(frame.data, _Request))
+            return self._start_request(msgspec.convert(frame.data, _Request))
         if frame.type == RESPONSE:
-            return self._respond(msgspec.convert(frame.data, _Response), frame.to)
+            return self._accept_invite(msgspec.convert(frame.data, _Response), frame.to)
         return NOTHING
 
     def _register(self, content: _Register) -> Message:
         if self._registration is not None:
             if content.node_id != self._registration.node_id:
                 raise errors.Conflict(f"this connection is already registered as node {self._registration.node_id}")
-            return Message(kinds.PING, seq=REGISTERED)
+            return Message(kinds.PING, seq=REREGISTER_SEQ)
+
         check_id(content.node_id, "node_id")
         self.identity, token = self._admit(content.node_id)
         self._registration = content
         return hello(Login(user=content.node_id, device=NAME, token=token, client=content.name))
 
-    def _request(self, content: _Request) -> Iterable[Message]:
-        key = content.to_node_id, content.invoke_id
+    def _start_request(self, content: _Request) -> Iterable[Message]:
+        key = RequestKey(content.to_node_id, content.invoke_id)
         if key in self._pending:
             return NOTHING  # A duplicate: one response answers both requests.
+
         body = {"user": content.to_node_id, "device": NAME, "ways": [PATH_TYPE], "info": _Info(content.invoke_id)}
-        pull = self._pull("$direct.call", msgspec.json.encode(body), kinds.JSON)
+        pull = self._build_call("$direct.call", msgspec.json.encode(body), kinds.JSON)
         self._pending[key] = _PendingRequest(pull.seq)
         return (pull,)
 
-    def _respond(self, content: _Response, to: str) -> Iterable[Message]:
+    def _accept_invite(self, content: _Response, to: str) -> Iterable[Message]:
         """Answer a call invitation.
 
         The invitation is looked up by the ``invoke_id`` in the node's response. The requester's node ID is compared
         only if several invitations have the same ``invoke_id``.
         """
-        found = [(seq, key[0], call) for seq, (key, call) in self._invites.items() if key[1] == content.invoke_id]
-        if len(found) > 1:
-            found = [each for each in found if each[1] in (content.from_node_id, content.to_node_id, to)]
-        if not found:
+        requesters = {seq: key.node for seq, (key, _) in self._invites.items() if key.invoke_id == content.invoke_id}
+        if len(requesters) > 1:
+            named_nodes = (content.from_node_id, content.to_node_id, to)
+            requesters = {seq: node for seq, node in requesters.items() if node in named_nodes}
+        if not requesters:
             return NOTHING
-        seq, _, call = found[0]
-        del self._invites[seq]
+
+        seq = next(iter(requesters))
+        _, call = self._invites.pop(seq)
         signal = b"%b %b" % (call.encode(), msgspec.json.encode(content))
         return (
             write(kinds.REPLY, CallAccepted((PATH_TYPE,)), seq),
-            self._pull("$direct.signal", signal, kinds.TEXT),
-            self._pull("$direct.end", call.encode(), kinds.TEXT),
+            self._build_call("$direct.signal", signal, kinds.TEXT),
+            self._build_call("$direct.end", call.encode(), kinds.TEXT),
         )
 
     # --- from the core ----------------------------------------------------------------------------------------------
@@ -237,25 +245,27 @@ class Signaling(DialectProtocol):
             fields = {kinds.ERROR_CODE: errors.NoProvider.code, kinds.OUTCOME: "not_done"}
             self._scheduler.tell(Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, pull.seq, fields))
             return
+
         caller = invite.user or invite.session
-        self._invites[pull.seq] = (caller, info.invoke_id), invite.call
+        self._invites[pull.seq] = RequestKey(caller, info.invoke_id), invite.call
         data = {"from_node_id": caller, "to_node_id": self._registration.node_id, "invoke_id": info.invoke_id}
         self._write(REQUEST, caller, data)
 
-    def _answered(self, answer: Message) -> None:
+    def _handle_response(self, answer: Message) -> None:
         key = next((key for key, pending in self._pending.items() if pending.seq == answer.seq), None)
         if answer.kind == kinds.ERROR:
             if key is not None:
                 no_receiver = answer.get(kinds.ERROR_CODE) == errors.NoReceiver.code
-                self._give_up(key, NOT_FOUND if no_receiver else error_text(answer))
+                self._fail_request(key, NOT_FOUND if no_receiver else error_text(answer))
         elif key is not None:
             pending = self._pending[key]
-            pending.call, pending.accepted_s = read(answer, CallInvite).call, self.setting.wall()
-            self._watch()
+            pending.call = read(answer, CallInvite).call
+            pending.accepted_s = self.setting.wall()
+            self._schedule_timeouts()
         elif answer.body.startswith(b"{"):
-            self._end(read(answer, CallInvite).call)  # The response arrived before the acceptance.
+            self._end_call(read(answer, CallInvite).call)  # The response arrived before the acceptance.
 
-    def _signalled(self, push: Message) -> None:
+    def _handle_signal(self, push: Message) -> None:
         """Handle a signal or the end of a call.
 
         These messages can be trusted. Their names start with ``$``, so only the core can send them, and it does so only
@@ -265,53 +275,57 @@ class Signaling(DialectProtocol):
         call, _, text = push.body.partition(b" ")
         if push.name == "$direct.end":
             for key in [key for key, pending in self._pending.items() if pending.call.encode() == call]:
-                self._give_up(key, "the target node has left")
+                self._fail_request(key, "the target node has left")
         elif push.name == "$direct.signal" and push.sender is not None:
             try:
                 content = msgspec.json.decode(text, type=_Response)
             except UNREADABLE:
                 return  # The signal is for a different transport.
-            content.from_node_id, content.to_node_id = self._registration.node_id, push.sender.user
-            pending = self._pending.pop((push.sender.user, content.invoke_id), None)
+
+            content.from_node_id = self._registration.node_id
+            content.to_node_id = push.sender.user
+            pending = self._pending.pop(RequestKey(push.sender.user, content.invoke_id), None)
             if pending is not None:
                 self._write(RESPONSE, push.sender.user, content)
-                self._end(pending.call)
+                self._end_call(pending.call)
 
-    def _watch(self) -> None:
+    def _schedule_timeouts(self) -> None:
         """Time out accepted requests, because a relay client may accept a call and then never respond."""
         wait_s = self.setting.timing.handshake_timeout_s
 
         def check() -> None:
-            self._watching = False
+            self._is_timer_running = False
             for key, pending in list(self._pending.items()):
                 if pending.call and not 0 <= self.setting.wall() - pending.accepted_s < wait_s:
-                    self._give_up(key, "the target node did not send an address in time (timing.handshake_timeout_s)")
-            self._watch()
+                    self._fail_request(
+                        key, "the target node did not send an address in time (timing.handshake_timeout_s)"
+                    )
+            self._schedule_timeouts()
 
-        if not self._watching and any(each.call for each in self._pending.values()):
-            self._watching = True
+        if not self._is_timer_running and any(request.call for request in self._pending.values()):
+            self._is_timer_running = True
             self._scheduler.after(wait_s, check)
 
-    def _give_up(self, key: Key, reason: str) -> None:
+    def _fail_request(self, key: RequestKey, reason: str) -> None:
         assert self._registration is not None
-        self._end(self._pending.pop(key).call)
+        self._end_call(self._pending.pop(key).call)
         # Majula's server sends only ``error`` and ``invoke_id``, but its nodes panic without the other fields.
         data = {
             "error": reason,
-            "invoke_id": key[1],
+            "invoke_id": key.invoke_id,
             "from_node_id": self._registration.node_id,
-            "to_node_id": key[0],
+            "to_node_id": key.node,
             "public_addr": "",
             "success": False,
             "error_msg": reason,
         }
         self._write(RESPONSE, SERVER, data)
 
-    def _end(self, call: str) -> None:
+    def _end_call(self, call: str) -> None:
         if call:
-            self._scheduler.tell(self._pull("$direct.end", call.encode(), kinds.TEXT))
+            self._scheduler.tell(self._build_call("$direct.end", call.encode(), kinds.TEXT))
 
-    def _pull(self, name: str, body: bytes, codec: int) -> Message:
+    def _build_call(self, name: str, body: bytes, codec: int) -> Message:
         self._seq += 1
         return Message(kinds.PULL, name, body, codec, 0, self._seq)
 

@@ -81,7 +81,9 @@ def address_in(datagram: bytes) -> str:
         data = msgspec.json.decode(datagram, type=SignalingData)
     except UNREADABLE:
         return ""
-    return data.public_addr if data.success and is_address(data.public_addr) else ""
+    if data.success and is_address(data.public_addr):
+        return data.public_addr
+    return ""
 
 
 def is_address(text: str) -> bool:

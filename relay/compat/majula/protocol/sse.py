@@ -56,8 +56,8 @@ class MajulaSseProtocol(HttpStreamProtocol):
         self._client = "" if topic else client
         self._topic = topic
         self.identity, self._token = admit(self._client)
-        self._start = start
-        self._refusal = refusal
+        self._unsent_head = start
+        self._build_error_response = refusal
         self._error: errors.RelayError | None = None
 
     def receive(self, data: bytes) -> Iterator[Message]:
@@ -74,23 +74,26 @@ class MajulaSseProtocol(HttpStreamProtocol):
             self._write(shared.published("PUBLISH"), key, flags)
         elif message.kind == kinds.PUSH and self._client:
             self._write(packages.encode_private(message, self._node_id), key, flags)
-        elif message.kind == kinds.PING and not self._start:
+        elif message.kind == kinds.PING and not self._unsent_head:
             self.line.ping()
         elif message.kind == (kinds.REPLY if self._topic else kinds.WELCOME):
-            self._begin()
+            self._start_response()
         elif message.kind in (kinds.ERROR, kinds.UNSUBSCRIBE):
-            self._error = errors.BY_CODE.get(message.get(kinds.ERROR_CODE), errors.Refused)(error_text(message))
+            error_class = errors.BY_CODE.get(message.get(kinds.ERROR_CODE), errors.Refused)
+            self._error = error_class(error_text(message))
             self.line.leave()
 
     def last(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
-        return self._refusal(self.refused or self._error or errors.Unavailable(text)) if self._start else b""
+        if self._unsent_head:
+            return self._build_error_response(self.refused or self._error or errors.Unavailable(text))
+        return b""
 
-    def _begin(self) -> None:
-        if self._start:
-            self.line.write(self._start)
-            self._start = b""
+    def _start_response(self) -> None:
+        if self._unsent_head:
+            self.line.write(self._unsent_head)
+            self._unsent_head = b""
 
     def _write(self, package: bytes, key: str | None, flags: int) -> None:
-        self._begin()
+        self._start_response()
         self.line.write(b"data: %b\n\n" % package, b"", key, flags)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.compat.majula.protocol.network import Network
 
 CHUNK_BYTES: Final = 32_768
-AHEAD_MAX: Final = 7024
+PEER_WINDOW_MESSAGES: Final = 7024
 """Majula's window, in messages."""
 CLOSE_IDLE_S: Final = 5
 """How long a stream must be idle before Majula's close takes effect, as in Majula."""
@@ -95,17 +95,19 @@ class Stub:
         self.peer = peer
         self.quiet_s = 0
         self._network = network
-        self._window = network.options.stream_window_bytes
-        self._end: StreamEndpoint | None = end
+        self._window_bytes = network.options.stream_window_bytes
+        self._endpoint: StreamEndpoint | None = end
         self._closed = False
-        self._waiting: deque[bytes] = deque()
+
+        self._send_queue: deque[bytes] = deque()
         self._unacked: dict[int, bytes] = {}
         self._unacked_bytes = 0
-        self._sent = 0
-        self._full = self._stuck = False
+        self._last_sent_seq = 0
+        self._is_backlogged = self._is_stalled = False
+
         self._out_of_order: dict[int, bytes] = {}
         self._out_of_order_bytes = 0
-        self._received = self._highest = 0
+        self._delivered_seq = self._highest_seen_seq = 0
         self._resend_requested: set[int] = set()
         self._window_messages = 1
         """How many messages fit in the window, assuming that they have the size of the most recent one.
@@ -119,12 +121,13 @@ class Stub:
     def write(self, data: bytes) -> None:
         """Queue ``data`` for sending."""
         if not self._closed and not self._peer_closed:
-            self._waiting += (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
+            self._send_queue += (data[offset : offset + CHUNK_BYTES] for offset in range(0, len(data), CHUNK_BYTES))
             self.pump()
 
     def close(self) -> None:
         """Close the stream once all sent data is acknowledged. Further incoming data is discarded."""
-        self._end, self._paused = None, False
+        self._endpoint = None
+        self._paused = False
         self._deliver()
         self.pump()
 
@@ -132,13 +135,15 @@ class Stub:
         """Close the stream immediately, and notify the remote node if ``notify_peer`` is set."""
         if self._closed:
             return
+
         self._closed = True
         self._network.streams.remove(self)
         if notify_peer and self.peer:
             self._network.send(self.node, Frame(frames.CLOSE, self.peer))
-        end, self._end = self._end, None
-        if end is not None:
-            end.closed(reason)
+        endpoint = self._endpoint
+        self._endpoint = None
+        if endpoint is not None:
+            endpoint.closed(reason)
 
     def pause(self) -> None:
         """Stop delivering data to the endpoint."""
@@ -151,18 +156,21 @@ class Stub:
 
     # --- for Streams ------------------------------------------------------------------------------------------------
 
-    def handle_segment(self, type_: int, piece: StreamSegment) -> None:
+    def handle_segment(self, type_: int, segment: StreamSegment) -> None:
         """Handle data, an acknowledgement or a retransmission request."""
         self.quiet_s = 0
         if type_ == frames.DATA:
-            self._buffer_segment(piece.seq, piece.data or b"")
+            self._buffer_segment(segment.seq, segment.data or b"")
             self._deliver(force_ack=True)
         elif type_ == frames.RESEND:
-            self._retransmit(piece.seq)
+            self._retransmit(segment.seq)
         else:
-            while self._unacked and (seq := next(iter(self._unacked))) <= piece.ack:
+            while self._unacked:
+                seq = next(iter(self._unacked))
+                if seq > segment.ack:
+                    break
                 self._unacked_bytes -= len(self._unacked.pop(seq)) + OVERHEAD_BYTES
-                self._stuck = False
+                self._is_stalled = False
 
     def peer_closing(self) -> None:
         """Handle Majula's close message, which may arrive before the last data.
@@ -170,53 +178,61 @@ class Stub:
         The stream stays open until it is idle.
         """
         if not self._peer_closing:
-            self._peer_closing, self.quiet_s = True, 0
+            self._peer_closing = True
+            self.quiet_s = 0
 
     def peer_closed(self) -> None:
         """Handle a close from the remote stub, after delivering the data that it sent."""
         self._peer_closed = True
-        self._waiting.clear()
+        self._send_queue.clear()
         self._deliver()
 
     def pump(self) -> None:
         """Send as much queued data as the window and the link allow."""
         if self._closed:
             return
-        while self._waiting and self.peer and self._unacked_bytes < self._window and self._network.has_room(self.node):
+        while (
+            self._send_queue
+            and self.peer
+            and self._unacked_bytes < self._window_bytes
+            and self._network.has_room(self.node)
+        ):
             if not self._unacked:
                 self.quiet_s = 0
-            self._sent += 1
-            chunk = self._unacked[self._sent] = self._waiting.popleft()
+            self._last_sent_seq += 1
+            chunk = self._unacked[self._last_sent_seq] = self._send_queue.popleft()
             self._unacked_bytes += len(chunk) + OVERHEAD_BYTES
-            self._send(frames.DATA, seq=self._sent, data=chunk)
-        if self._end is None:
-            if not self._waiting and not self._unacked and self.peer:
+            self._send(frames.DATA, seq=self._last_sent_seq, data=chunk)
+
+        if self._endpoint is None:
+            if not self._send_queue and not self._unacked and self.peer:
                 self.reset("")
-        elif self._full != bool(self._waiting):
-            self._full = not self._full
-            self._end.writable(not self._full)
+        elif self._is_backlogged != bool(self._send_queue):
+            self._is_backlogged = not self._is_backlogged
+            self._endpoint.writable(not self._is_backlogged)
 
     def tick(self) -> None:
         """Check timeouts and retransmit. Called every second."""
         options = self._network.options
         self.quiet_s += 1
         self._resend_requested.clear()
+
+        is_reachable = self.node in self._network.members
         if not self.peer and self.quiet_s > options.call_timeout_s:
             self.reset(f"{self.node} has not answered in time (majula.call_timeout_s)")
-        elif self.quiet_s > options.idle_timeout_s and (
-            self._is_awaiting_peer() or self.node not in self._network.members
-        ):
+        elif self.quiet_s > options.idle_timeout_s and (self._is_awaiting_peer() or not is_reachable):
             self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
         elif self.quiet_s > options.stream_idle_s:
             self.reset("the stream was idle for too long (majula.stream_idle_s)")
         else:
             # If the node is unreachable, the silence does not show that it has sent everything.
-            if self._peer_closing and self.quiet_s > CLOSE_IDLE_S and self.node in self._network.members:
+            if self._peer_closing and self.quiet_s > CLOSE_IDLE_S and is_reachable:
                 self.peer_closed()
-            if self._stuck and self._unacked:
-                for seq in sorted({next(iter(self._unacked)), self._sent}):
+            if self._is_stalled and self._unacked:
+                oldest_seq = next(iter(self._unacked))
+                for seq in sorted({oldest_seq, self._last_sent_seq}):
                     self._retransmit(seq)
-            self._stuck = bool(self._unacked)
+            self._is_stalled = bool(self._unacked)
             self._deliver()
             self.pump()
 
@@ -224,38 +240,46 @@ class Stub:
 
     def _is_awaiting_peer(self) -> bool:
         """Return whether the remote node owes us data or an acknowledgement."""
-        return bool(self._unacked and not self._peer_closed) or (self._highest > self._received and not self._paused)
+        awaits_ack = bool(self._unacked) and not self._peer_closed
+        awaits_data = self._highest_seen_seq > self._delivered_seq and not self._paused
+        return awaits_ack or awaits_data
 
     def _buffer_segment(self, seq: int, data: bytes) -> None:
-        if not self._received < seq <= self._received + AHEAD_MAX or seq in self._out_of_order:
+        if not self._delivered_seq < seq <= self._delivered_seq + PEER_WINDOW_MESSAGES or seq in self._out_of_order:
             return
-        self._highest = max(self._highest, seq)
+
+        self._highest_seen_seq = max(self._highest_seen_seq, seq)
         self._resend_requested.discard(seq)
-        self._window_messages = min(max(self._window // (len(data) + OVERHEAD_BYTES), 1), RESEND_REQUESTS_MAX)
+        self._window_messages = min(max(self._window_bytes // (len(data) + OVERHEAD_BYTES), 1), RESEND_REQUESTS_MAX)
         self._out_of_order[seq] = data
         self._out_of_order_bytes += len(data) + OVERHEAD_BYTES
-        while self._out_of_order_bytes > self._window and len(self._out_of_order) > 1:
-            self._out_of_order_bytes -= len(self._out_of_order.pop(max(self._out_of_order))) + OVERHEAD_BYTES
+
+        while self._out_of_order_bytes > self._window_bytes and len(self._out_of_order) > 1:
+            dropped = self._out_of_order.pop(max(self._out_of_order))
+            self._out_of_order_bytes -= len(dropped) + OVERHEAD_BYTES
 
     def _deliver(self, force_ack: bool = False) -> None:
         """Deliver in-order data to the endpoint. With ``force_ack``, acknowledge even without progress."""
-        before = self._received
-        while not self._paused and not self._closed and self._received + 1 in self._out_of_order:
-            self._received += 1
-            data = self._out_of_order.pop(self._received)
+        previous_seq = self._delivered_seq
+        while not self._paused and not self._closed and self._delivered_seq + 1 in self._out_of_order:
+            self._delivered_seq += 1
+            data = self._out_of_order.pop(self._delivered_seq)
             self._out_of_order_bytes -= len(data) + OVERHEAD_BYTES
-            if self._end is not None and data:
-                self._end.data(data)
+            if self._endpoint is not None and data:
+                self._endpoint.data(data)
         if self._closed:
             return
-        if self._received > before:
+
+        if self._delivered_seq > previous_seq:
             self.quiet_s = 0
-        if force_ack or self._received > before:
-            self._send(frames.ACK, ack=self._received)
-        if self._peer_closed and self._received >= self._highest:
+        if force_ack or self._delivered_seq > previous_seq:
+            self._send(frames.ACK, ack=self._delivered_seq)
+
+        if self._peer_closed and self._delivered_seq >= self._highest_seen_seq:
             self.reset("", notify_peer=False)
         elif not self._paused:
-            for seq in range(self._received + 1, min(self._received + self._window_messages, self._highest) + 1):
+            last_wanted_seq = min(self._delivered_seq + self._window_messages, self._highest_seen_seq)
+            for seq in range(self._delivered_seq + 1, last_wanted_seq + 1):
                 if seq not in self._out_of_order and seq not in self._resend_requested:
                     self._resend_requested.add(seq)
                     self._send(frames.RESEND, seq=seq)
@@ -293,6 +317,7 @@ class Streams:
         older = self.find(node, peer)
         if older is not None:
             older.reset(f"{node} has given its stub to another connection", notify_peer=False)
+
         limit = self._network.options.streams_max
         if len(self.stubs) + self.lingering >= limit:
             raise Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
@@ -312,7 +337,8 @@ class Streams:
 
         The stub is writable at once. ``on_open`` is called when the node has accepted the stream.
         """
-        stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
+        stub = self.accept(node, "", end)
+        invoke_id = next(self._network.invoke_ids)
         self._opening[node, invoke_id] = stub, on_open
         request = Request(function, msgspec.Raw(msgspec.json.encode({**params, "stub_id": stub.id})))
         if not self._network.send(node, frames.json_frame(frames.REQUEST, request, INIT, invoke_id)):
@@ -321,18 +347,21 @@ class Streams:
 
     def find(self, node: str, id_: str) -> Stub | None:
         """Find the stream with ``node`` whose local or remote stub has this ID."""
-        found = (each for each in self.stubs.values() if each.node == node and id_ in (each.id, each.peer))
-        return next(found, None) if id_ else None
+        if id_:
+            for stub in self.stubs.values():
+                if stub.node == node and id_ in (stub.id, stub.peer):
+                    return stub
+        return None
 
     def receive(self, frame: Frame) -> bool:
         """Handle a message, or return False if it does not concern a stream. Raises ``BadBody``."""
         if frame.type in (frames.DATA, frames.ACK, frames.RESEND):
-            piece = frames.decode_data(frame, StreamSegment)
-            stub = self.stubs.get(piece.stub_id)
+            segment = frames.decode_data(frame, StreamSegment)
+            stub = self.stubs.get(segment.stub_id)
             if stub is not None and stub.node == frame.source:
-                stub.handle_segment(frame.type, piece)
+                stub.handle_segment(frame.type, segment)
             if frame.type == frames.ACK:
-                self._pump()
+                self._send_all_queued()
         elif frame.type == frames.CLOSE:
             stub = self.find(frame.source, frame.data)
             if stub is not None and frame.data == stub.id:
@@ -340,7 +369,7 @@ class Streams:
             elif stub is not None:
                 stub.peer_closing()
         elif frame.type == frames.RESPONSE and (frame.source, frame.invoke_id) in self._opening:
-            self._opened(frame)
+            self._handle_open_response(frame)
         else:
             return False
         return True
@@ -353,11 +382,14 @@ class Streams:
     def remove(self, stub: Stub) -> None:
         """Remove a closed stub."""
         del self.stubs[stub.id]
-        self._opening = {key: each for key, each in self._opening.items() if each[0] is not stub}
+        self._opening = {key: (other, on_open) for key, (other, on_open) in self._opening.items() if other is not stub}
 
-    def _opened(self, frame: Frame) -> None:
+    def _handle_open_response(self, frame: Frame) -> None:
         response = frames.decode_data(frame, Response)
-        opened = _Opened() if response.result == NULL else parameters(bytes(response.result), _Opened)
+        if response.result == NULL:
+            opened = _Opened()
+        else:
+            opened = parameters(bytes(response.result), _Opened)
         stub, on_open = self._opening.pop((frame.source, frame.invoke_id))
         stub.peer = opened.peer_stub_id
         if stub.peer:
@@ -367,7 +399,7 @@ class Streams:
         else:
             stub.reset(f"{stub.node} refuses: {response.error or opened.error!r}")
 
-    def _pump(self) -> None:
+    def _send_all_queued(self) -> None:
         """Let all stubs send, because a link may have capacity again."""
         for stub in list(self.stubs.values()):
             stub.pump()
