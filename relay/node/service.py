@@ -24,6 +24,7 @@ from relay.errors import ConfigError
 from relay.interfaces.problems import Problem
 from relay.node.process.logs import LogLevelFilter
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -111,7 +112,7 @@ class NodeServices(MultiService):
     def __init__(
         self,
         config: Config,
-        reactor: Any,
+        reactor: IReactor,
         service_classes: Iterable[type[NodeService]],
         file: ConfigFile | None = None,
         worker: WorkerIdentity | None = None,

@@ -53,7 +53,7 @@ class LinkHandler(Protocol):
         """Handle the loss of the last link from a due instance."""
 
 
-class DueLinkFactory(protocol.Factory):
+class DueLinkFactory(protocol.ServerFactory):
     """Creates incoming links and holds the state that all links share.
 
     ``handshake`` is the handshake request with which this instance identifies itself.

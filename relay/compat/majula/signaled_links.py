@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from autobahn.twisted.websocket import WebSocketClientFactory, WebSocketClientProtocol
 from twisted.internet import defer, endpoints
@@ -137,7 +137,7 @@ class SignaledLinks:
         self._network = network
         self._node = network.options.node
         self._context = context
-        self._reactor = context.clock
+        self._reactor = cast(IReactor, context.clock)
         self._runtime = runtime
         self._spawn = spawn
         self._port = _LinkPort(context, self._reactor)

@@ -22,7 +22,6 @@ from typing import Any, Final
 import attrs
 from msgspec import structs
 from twisted.internet.defer import CancelledError
-from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 from twisted.web.iweb import IAgent
@@ -47,16 +46,13 @@ from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticat
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.log_throttle import LogThrottle
+from relay.util.reactor_interface import IReactor
 from relay.wire.handshake import Hello
 
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
 IF_ALONE: Final = "anonymous-if-alone"
 
 log = Logger(namespace="relay.core.auth.authentication")
-
-
-class Reactor(IReactorTime, IReactorFromThreads):
-    """The reactor interfaces that authentication needs."""
 
 
 def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
@@ -122,7 +118,7 @@ class AuthenticatorChain:
     def __init__(
         self,
         config: Auth,
-        reactor: Reactor,
+        reactor: IReactor,
         agent: IAgent | None,
         threads: ThreadPool,
         plugins: Iterable[Any],
@@ -322,7 +318,7 @@ class AuthenticatorChain:
 
 def _authenticators(
     config: Auth,
-    reactor: Reactor,
+    reactor: IReactor,
     agent: IAgent | None,
     passwords: PasswordCheckPool,
     unix_time: Callable[[], float],

@@ -55,7 +55,7 @@ class InitTests(CopyCase):
     def test_init_keeps_the_default_ports(self) -> None:
         """If a port is in use, the file still has it, and a note says so."""
         in_use = OSError(errno.EADDRINUSE, "in use")
-        self.patch(preflight, "_try", lambda listener, port: in_use if port == 8080 else None)
+        self.patch(preflight, "_try_bind", lambda listener, port: in_use if port == 8080 else None)
         file = str(self.folder / "relay.yaml")
         result = CliRunner().invoke(cli, ["init", file])
         self.assertIn("port 8080 is in use by another program; to use free ones, add --port 8081", result.stderr)

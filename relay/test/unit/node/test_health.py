@@ -44,7 +44,7 @@ class HealthTests(SynchronousTestCase):
         self.reporter = self.node[Reporter]
         self.reporter.startService()
         self.talk = Talk()
-        self.talk.factory.site = self.node[ListenersService]._site(config.listeners[0])
+        self.talk.factory.site = self.node[ListenersService]._create_site(config.listeners[0])
 
     def readyz(self, query=""):
         (answer,) = self.talk.ask(f"GET /readyz{query} HTTP/1.1\r\nHost: x\r\n\r\n".encode())

@@ -62,9 +62,9 @@ class SharedLink(MajulaCase):
     def test_unanswered_call_expires_at_deadline(self) -> None:
         """A call that the node never answers is forgotten at its deadline."""
         self.eve.send(kinds.PULL, "echo", user="majula:n1", deadline_ms=500)
-        self.assertEqual(len(self.member._calls), 1)
+        self.assertEqual(len(self.member._seq_by_invoke_id), 1)
         self.relay.second()
-        self.assertEqual((self.member._calls, self.member._invoked), ({}, {}))
+        self.assertEqual((self.member._seq_by_invoke_id, self.member._invoke_id_by_seq), ({}, {}))
 
 
 class Bounds(MajulaCase):
