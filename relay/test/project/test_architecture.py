@@ -132,6 +132,7 @@ EXCEPTIONS = {
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
     "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",
     "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",
+    "relay.compat.majula.signaled_links assigns factory.protocol": "Autobahn's factory has no parameter for it",
     "relay.core.sessions.admission assigns router.with_token": "admission verifies tokens, and is built last",
     "relay.core.wamp.meta_events assigns self._hub.watch": "an observer that exists only while it has subscribers",
     "relay.reactor.datagram assigns receiver.when_closed": "the callback exists only once the port is closing",
