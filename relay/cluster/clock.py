@@ -24,6 +24,7 @@ from typing import Final
 
 from relay.config.cluster import MEMBERS
 from relay.interfaces.problems import Problem
+from relay.util.node_ids import NodeId
 
 SKEW_S_MAX: Final = 5.0
 """The largest difference, in seconds, at which two clocks still agree.
@@ -49,15 +50,15 @@ class ClusterClock:
         steady_s: Returns a monotonic time.
     """
 
-    def __init__(self, node: int, wall_s: Callable[[], float], steady_s: Callable[[], float]) -> None:
+    def __init__(self, node: NodeId, wall_s: Callable[[], float], steady_s: Callable[[], float]) -> None:
         self.system_s = wall_s
         self._node = node
-        self._steady_s = steady_s
+        self._monotonic_s = steady_s
         self._voters: Collection[int] = ()
         self._readings: dict[int, deque[float]] = {}
         self._agreed_offset: float | None = None  # the cluster's time minus the monotonic time
-        self._disputed = False
-        self._older_since_s: dict[int, float] = {}  # when each node that sends no time first connected
+        self._is_disputed = False
+        self._older_release_since_s: dict[int, float] = {}  # when each node that sends no time first connected
 
     def now(self) -> float:
         """Return the current Unix time. Any thread may call this.
@@ -65,11 +66,15 @@ class ClusterClock:
         The result normally comes from the system clock. If the system clock is far from the cluster's time, the
         cluster's time is returned instead.
         """
-        system_time, agreed = self.system_s(), self._agreed_offset
-        if agreed is None:
+        system_time = self.system_s()
+        offset = self._agreed_offset
+        if offset is None:
             return system_time
-        agreed += self._steady_s()
-        return system_time if -SKEW_S_MAX <= system_time - agreed <= SKEW_S_MAX else agreed
+
+        cluster_time = offset + self._monotonic_s()
+        if -SKEW_S_MAX <= system_time - cluster_time <= SKEW_S_MAX:
+            return system_time
+        return cluster_time
 
     def confirmed(self) -> float:
         """Return ``now()``, or 0 if a majority of the clocks has not agreed yet.
@@ -84,8 +89,11 @@ class ClusterClock:
         That is the case once a majority has agreed on the time. Voters that run an older release send no time, so a
         cluster that has one may never agree. After ``OLDER_VOTER_S``, such a cluster has to trust the system clock.
         """
-        return self._agreed_offset is not None or any(
-            self._steady_s() - self._older_since_s.get(node, math.inf) >= OLDER_VOTER_S for node in self._voters
+        if self._agreed_offset is not None:
+            return True
+        return any(
+            self._monotonic_s() - self._older_release_since_s.get(node, math.inf) >= OLDER_VOTER_S
+            for node in self._voters
         )
 
     def agreed_ms(self) -> int | None:
@@ -93,7 +101,9 @@ class ClusterClock:
 
         The result is that of the slowest clock in the agreeing majority, so a majority has already reached this time.
         """
-        return None if self._agreed_offset is None else int((self._agreed_offset + self._steady_s()) * 1000)
+        if self._agreed_offset is None:
+            return None
+        return int((self._agreed_offset + self._monotonic_s()) * 1000)
 
     @property
     def skew_s(self) -> float:
@@ -101,7 +111,9 @@ class ClusterClock:
 
         It is 0 if the two agree, or if the cluster's time is unknown.
         """
-        skew_s = 0.0 if self._agreed_offset is None else self.system_s() - self._steady_s() - self._agreed_offset
+        if self._agreed_offset is None:
+            return 0.0
+        skew_s = self.system_s() - self._monotonic_s() - self._agreed_offset
         return skew_s if abs(skew_s) > SKEW_S_MAX else 0.0
 
     def is_from_system_clock(self, at_ms: int) -> bool:
@@ -116,47 +128,52 @@ class ClusterClock:
         """The current reading of the system clock, as a string for the ``features`` list of the link handshake."""
         return f"clock {max(0, int(self.system_s() * 1000))}"
 
-    def handshake_received(self, node: int, features: Iterable[str]) -> None:
+    def handshake_received(self, node: NodeId, features: Iterable[str]) -> None:
         """Record the clock reading among the ``features`` that ``node`` sent in its handshake, if there is one."""
-        for each in features:
-            if found := _FEATURE.fullmatch(each):
+        for feature in features:
+            match = _FEATURE.fullmatch(feature)
+            if match:
                 self._readings.pop(node, None)  # it may have restarted with another clock
-                self.reading_received(node, int(found[1]))
+                self.reading_received(node, int(match[1]))
                 self.compare(self._voters)
-                self._older_since_s.pop(node, None)
+                self._older_release_since_s.pop(node, None)
                 return
         if node not in MEMBERS:
-            self._older_since_s.setdefault(node, self._steady_s())
+            self._older_release_since_s.setdefault(node, self._monotonic_s())
 
-    def reading_received(self, node: int, now_ms: int) -> None:
+    def reading_received(self, node: NodeId, now_ms: int) -> None:
         """Record a clock reading that has just arrived from ``node``."""
         if node not in MEMBERS:  # they never vote, and come and go under new IDs
-            self._readings.setdefault(node, deque(maxlen=READINGS)).append(now_ms / 1000 - self._steady_s())
+            readings = self._readings.setdefault(node, deque(maxlen=READINGS))
+            readings.append(now_ms / 1000 - self._monotonic_s())
 
     def compare(self, voters: Collection[int]) -> None:
         """Determine the cluster's time from the clocks of ``voters``. Call this about once a second."""
         self._voters = voters
-        offsets = [max(each) for node, each in self._readings.items() if node in voters]
+        offsets = [max(readings) for node, readings in self._readings.items() if node in voters]
         if self._node in voters:
-            offsets.append(self.system_s() - self._steady_s())
+            offsets.append(self.system_s() - self._monotonic_s())
         offsets.sort(reverse=True)
+
+        # Slide a window of one majority over the sorted offsets, and compare the clocks at its two ends.
         majority = len(voters) // 2 + 1
         spans = zip(offsets, offsets[majority - 1 :], strict=False)
         agreeing = [low for high, low in spans if high - low <= SKEW_S_MAX]
-        self._disputed = not agreeing and len(offsets) >= majority
+        self._is_disputed = not agreeing and len(offsets) >= majority
         if agreeing:
             self._agreed_offset = agreeing[0]
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problem with the clocks, if there is one."""
-        if skew_s := self.skew_s:
+        skew_s = self.skew_s
+        if skew_s:
             direction = "ahead of" if skew_s > 0 else "behind"
             yield Problem(
                 "clock",
                 f"the system clock is {abs(skew_s):.0f} s {direction} the cluster's time, which this node uses "
                 "instead; synchronize it with NTP",
             )
-        elif self._disputed:
+        elif self._is_disputed:
             yield Problem(
                 "clock",
                 f"no majority of the voters' clocks agrees within {SKEW_S_MAX:g} s; synchronize them with NTP",

@@ -43,7 +43,8 @@ _FEATURE: Final = re.compile(r"level ([0-9]{1,9})")
 
 def level_of(hello: Hello) -> int:
     """Return the highest feature level that the sender of ``hello`` supports."""
-    return max((int(found[1]) for each in hello.features if (found := _FEATURE.fullmatch(each))), default=0)
+    matches = [_FEATURE.fullmatch(feature) for feature in hello.features]
+    return max((int(match[1]) for match in matches if match), default=0)
 
 
 class FeatureLevel:
@@ -74,8 +75,8 @@ class FeatureLevel:
         """Adopt ``level`` if it is higher than the active one."""
         if level > self.active:
             self.active = level
-            for each in list(self.on_raised):
-                each()
+            for callback in list(self.on_raised):
+                callback()
 
     def refusal(self, hello: Hello) -> str:
         """Return the reason to refuse a link with the sender of ``hello``, or "" if it supports the active level."""
@@ -106,19 +107,23 @@ class LevelNegotiation:
     def poll(self) -> None:
         """Adopt the replicated level, and propose a higher one if all members support it."""
         pair = self._keys.state.keys.get(KEY)
-        stored = int(pair.value) if pair is not None and pair.value.isdigit() else 0
-        self._level.raise_to(min(stored, SUPPORTED_LEVEL))
-        if stored >= SUPPORTED_LEVEL or self._proposing or not self._keys.group.leading:
+        stored_level = int(pair.value) if pair is not None and pair.value.isdigit() else 0
+        self._level.raise_to(min(stored_level, SUPPORTED_LEVEL))
+        if stored_level >= SUPPORTED_LEVEL or self._proposing or not self._keys.group.leading:
             return
-        status, announced = self._keys.group.status(), self._announced()
+
+        status = self._keys.group.status()
+        announced = self._announced()
         if status.applied < status.committed:
             return  # an entry that is not applied yet may add a member
+
         others = {*status.voters, *status.outgoing, *status.learners} - {status.node}
-        common = min([SUPPORTED_LEVEL, *(announced.get(node, 0) for node in others)])
-        if common > stored:
+        common_level = min([SUPPORTED_LEVEL, *(announced.get(node, 0) for node in others)])
+        if common_level > stored_level:
             self._proposing = True
             unchanged = Compare(KEY, "create", "=", 0) if pair is None else Compare(KEY, "value", "=", pair.value)
-            self._keys.propose_unnumbered(Txn((Put(KEY, b"%d" % common),), (unchanged,)), self._proposed)
+            put = Put(KEY, b"%d" % common_level)
+            self._keys.propose_unnumbered(Txn((put,), compare=(unchanged,)), self._proposed)
 
     def _proposed(self, result: Result, error: RelayError | None) -> None:
         self._proposing = False  # after a failure, the next poll tries again

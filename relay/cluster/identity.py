@@ -35,6 +35,7 @@ import attrs
 from relay.cluster.feature_level import SUPPORTED_LEVEL
 from relay.errors import ConfigError
 from relay.util.atomic_write import atomic_write, sync_parents
+from relay.util.node_ids import NodeId
 
 FILE: Final = "identity.json"
 VERSION: Final = 2
@@ -65,20 +66,21 @@ class NodeIdentity:
         """The incarnation as a 128-bit integer."""
         return int.from_bytes(self.incarnation, "big")
 
-    def refusal(self, node: int, incarnation: bytes) -> str:
+    def refusal(self, node: NodeId, incarnation: bytes) -> str:
         """Return the reason to refuse a node with this ID and incarnation, or '' to accept it."""
-        known = self.peer_incarnations.get(node)
-        if known is not None and known != incarnation:
-            before, now = known.hex()[:8], incarnation.hex()[:8]
+        recorded = self.peer_incarnations.get(node)
+        if recorded is not None and recorded != incarnation:
+            old = recorded.hex()[:8]
+            new = incarnation.hex()[:8]
             return (
-                f"node {node} came back with another data directory ({now}…, known {before}…): remove it from the "
+                f"node {node} came back with another data directory ({new}…, known {old}…): remove it from the "
                 "cluster, and add it as a learner under a new id"
             )
-        if known is None and len(self.peer_incarnations) >= KNOWN_MAX:
+        if recorded is None and len(self.peer_incarnations) >= KNOWN_MAX:
             return f"node {node} is new, but the limit of {KNOWN_MAX} known nodes has been reached"
         return ""
 
-    def record_peer(self, node: int, incarnation: bytes) -> None:
+    def record_peer(self, node: NodeId, incarnation: bytes) -> None:
         """Record the incarnation of a node after a handshake."""
         if self.peer_incarnations.get(node) != incarnation:
             self.peer_incarnations[node] = incarnation
@@ -110,13 +112,13 @@ class NodeIdentity:
             "incarnation": self.incarnation.hex(),
             "founders": list(self.founders),
             "used": self.used,
-            "known": {str(node): known.hex() for node, known in sorted(self.peer_incarnations.items())},
+            "known": {str(node): incarnation.hex() for node, incarnation in sorted(self.peer_incarnations.items())},
             "level": self.level,
         }
         atomic_write(self.path, json.dumps(content, indent=1).encode() + b"\n")
 
 
-def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callable[[int], bytes]) -> NodeIdentity:
+def load_identity(directory: Path, cluster: str, node: NodeId, random_bytes: Callable[[int], bytes]) -> NodeIdentity:
     """Load the identity of ``directory``, or create one if it has none.
 
     Raises:
@@ -135,19 +137,22 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
         raise ConfigError(f"{error.filename or path}: {error.strerror or error}") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
-    found = _parse(path, content)
-    if found.cluster != cluster:
+
+    identity = _parse(path, content)
+    if identity.cluster != cluster:
         raise ConfigError(
-            f"cluster.name: {directory} belongs to cluster {found.cluster!r}, but the configuration says {cluster!r}"
+            f"cluster.name: {directory} belongs to cluster {identity.cluster!r}, but the configuration says {cluster!r}"
         )
-    if found.node != node:
-        raise ConfigError(f"cluster.node: {directory} belongs to node {found.node}, but the configuration says {node}")
-    if found.level > SUPPORTED_LEVEL:
+    if identity.node != node:
         raise ConfigError(
-            f"{directory} belongs to a cluster at feature level {found.level}, but this relay supports only level "
+            f"cluster.node: {directory} belongs to node {identity.node}, but the configuration says {node}"
+        )
+    if identity.level > SUPPORTED_LEVEL:
+        raise ConfigError(
+            f"{directory} belongs to a cluster at feature level {identity.level}, but this relay supports only level "
             f"{SUPPORTED_LEVEL}: upgrade relay"
         )
-    return found
+    return identity
 
 
 def _parse(path: Path, content: Any) -> NodeIdentity:
@@ -155,14 +160,14 @@ def _parse(path: Path, content: Any) -> NodeIdentity:
         if content["version"] not in range(VERSION_MIN, VERSION + 1):
             raise ConfigError(f"{path}: version {content['version']}, this relay reads {VERSION}")
         return NodeIdentity(
-            path,
-            str(content["cluster"]),
-            int(content["node"]),
-            bytes.fromhex(content["incarnation"]),
-            tuple(int(each) for each in content["founders"]),
-            bool(content["used"]),
-            {int(each): bytes.fromhex(known) for each, known in content["known"].items()},
-            int(content.get("level", 0)),
+            path=path,
+            cluster=str(content["cluster"]),
+            node=int(content["node"]),
+            incarnation=bytes.fromhex(content["incarnation"]),
+            founders=tuple(int(node) for node in content["founders"]),
+            used=bool(content["used"]),
+            peer_incarnations={int(node): bytes.fromhex(digits) for node, digits in content["known"].items()},
+            level=int(content.get("level", 0)),
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise ConfigError(f"{path}: not a valid node identity file: {error}") from None

@@ -7,7 +7,7 @@ the mesh never waits for the old one to return. ``relay.cluster.membership.peer_
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.task import LoopingCall
 
@@ -25,6 +25,8 @@ from relay.cluster.links.handshake import (
 from relay.cluster.links.transport import WAITING_MAX, LinkOptions
 from relay.cluster.membership.peer_finder import DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.interfaces import IRegistry
+from relay.util.node_ids import NodeId
+from relay.util.reactor_interface import IReactor
 
 POLL_INTERVAL_S: Final = 1.0
 
@@ -42,9 +44,9 @@ class Mesh:
         self,
         name: str,
         secret: bytes,
-        node: int,
+        node: NodeId,
         registries: Sequence[IRegistry],
-        reactor: Any,
+        reactor: IReactor,
         random: Callable[[], float],
         random_bytes: Callable[[int], bytes],
         *,
@@ -58,19 +60,20 @@ class Mesh:
             node,
             reactor,
             secret,
-            self._hello,
-            self._check,
-            lambda hello: None,
-            lambda node, error: None,
-            random,
-            random_bytes,
-            options,
-            MESSAGES,
+            hello=self._build_hello,
+            check=self._check_hello,
+            on_hello=lambda hello: None,
+            refused=lambda node, error: None,
+            random=random,
+            random_bytes=random_bytes,
+            options=options,
+            purpose=MESSAGES,
         )
         self._name = name
         self._registries = registries
         self._random_bytes = random_bytes
         self._nodes_max = nodes_max
+
         limits = PeerFinderOptions(nodes_max=nodes_max, direct_max=direct_max or nodes_max + 1, forget_s=forget_s)
         self.finder = PeerFinder(node, self.links, random, limits)
         self._port = 0
@@ -96,12 +99,20 @@ class Mesh:
 
     # --- handshake callbacks ------------------------------------------------------------------------------------------
 
-    def _hello(self, to: int) -> Hello:
+    def _build_hello(self, to: NodeId) -> Hello:
         return Hello(
-            VERSION, self._name, self.node, b"", self.node, to, str(self._port), (), self._random_bytes(NONCE_BYTES)
+            version=VERSION,
+            cluster=self._name,
+            node=self.node,
+            incarnation=b"",
+            boot=self.node,
+            to=to,
+            address=str(self._port),
+            founders=(),
+            nonce=self._random_bytes(NONCE_BYTES),
         )
 
-    def _check(self, hello: Hello) -> tuple[int, str] | None:
+    def _check_hello(self, hello: Hello) -> tuple[int, str] | None:
         if hello.purpose != MESSAGES or hello.cluster != self._name:
             return REFUSED_CLUSTER, f"node {hello.node} belongs to {hello.cluster!r}, not to the mesh {self._name!r}"
         if hello.to not in (self.node, ANY_NODE):

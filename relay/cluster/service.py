@@ -5,7 +5,7 @@ The steps are:
 1. ``startService`` checks that the Raft log belongs to this node's identity, and starts the links.
 2. If this node is one of the cluster's founding voters, and its data directory is empty, it waits for a handshake
    with each of the other founding voters. This is called bootstrapping. All other nodes skip this step.
-3. ``_begin`` prepares and checks the Raft groups, starts their threads and ticks, and calls ``on_started``.
+3. ``_start_groups`` prepares and checks the Raft groups, starts their threads and ticks, and calls ``on_started``.
 4. At shutdown, ``stopService`` transfers leadership away, stops the groups, links and threads, and closes the log.
 """
 
@@ -56,6 +56,8 @@ from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import RelayError
 from relay.interfaces import IRegistry, IStateMachine
 from relay.util.iteration_end import at_turn_end
+from relay.util.node_ids import NodeId
+from relay.util.reactor_interface import IReactor
 
 log = Logger()
 
@@ -114,7 +116,7 @@ class ClusterService(Service):
         identity: NodeIdentity,
         storage: ClusterStorage,
         machines: Mapping[int, IStateMachine],
-        reactor: Any,
+        reactor: IReactor,
         *,
         random_bytes: Callable[[int], bytes],
         on_fatal: Callable[[BaseException], object],
@@ -153,31 +155,35 @@ class ClusterService(Service):
         self._port: Any = None
         self._poller: LoopingCall | None = None  # polls for removed nodes
         self._registries = registries
-        self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
-        self.transport = self._links(RAFT, link_options(config))
-        links = LinkOptions(
+
+        if config.token:
+            _, self._secret = read_token(str(config.token))
+        else:
+            self._secret = str(config.secret).encode()
+        self.transport = self._create_transport(RAFT, link_options(config))
+        message_link_options = LinkOptions(
             frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.send_buffer_bytes,) * LANES
         )
-        self.message_links = self._links(MESSAGES, links)
+        self.message_links = self._create_transport(MESSAGES, message_link_options)
         self.transport.share_port_with(self.message_links)
         self.dynamic_members = DynamicMembers(
             config, self.transport, self.message_links, self._random.random, self.clock.now, self.refuse
         )
 
-    def _links(self, purpose: int, options: LinkOptions) -> DialBackTransport:
+    def _create_transport(self, purpose: int, options: LinkOptions) -> DialBackTransport:
         return DialBackTransport(
             self.identity.node,
             self._reactor,
             self._secret,
-            self._hello,
-            self._check,
-            self._handshake_done,
-            self._refused,
-            self._random.random,
-            self._random_bytes,
-            options,
-            purpose,
-            self._secret_for,
+            hello=self._build_hello,
+            check=self._check_hello,
+            on_hello=self._handshake_done,
+            refused=self._refused,
+            random=self._random.random,
+            random_bytes=self._random_bytes,
+            options=options,
+            purpose=purpose,
+            secret_for=self._secret_for,
         )
 
     # --- IService -----------------------------------------------------------------------------------------------------
@@ -187,8 +193,9 @@ class ClusterService(Service):
         Service.startService(self)
         identity = self.identity
         try:
-            self._write(mark_log(self.storage.stores, identity.node, identity.number, used=identity.used))
+            self._write_durably(mark_log(self.storage.stores, identity.node, identity.number, used=identity.used))
             identity.mark_used()
+
             self._listen()
             for peer in self.config.peers:
                 if peer.node != identity.node:
@@ -197,8 +204,10 @@ class ClusterService(Service):
             self.transport.start()
             self.message_links.start()
             self.dynamic_members.start(self._registries, self._port_number())
-            if identity.founders or identity.node not in self.founders or self.founders == (identity.node,):
-                self._begin()
+
+            is_new_founder = not identity.founders and identity.node in self.founders
+            if not is_new_founder or self.founders == (identity.node,):
+                self._start_groups()
             else:
                 log.info(
                     "a new voter: waiting for the other founding voters, {nodes}",
@@ -250,22 +259,24 @@ class ClusterService(Service):
         """Return the TCP port on which this node listens, or 0 if there is none."""
         return 0 if self._port is None else int(getattr(self._port.getHost(), "port", 0))
 
-    def _write(self, writes: list[Any]) -> None:
+    def _write_durably(self, writes: list[Any]) -> None:
         """Make ``writes`` durable synchronously. Use this only before the log's threads have started."""
         if writes:
             self.storage.stores.log.submit(writes)
             while self.storage.run_once():
                 pass
 
-    def _begin(self) -> None:
+    def _start_groups(self) -> None:
         """Start the Raft groups."""
-        stores, identity = self.storage.stores, self.identity
+        stores = self.storage.stores
+        identity = self.identity
         if not identity.founders:
             identity.record_founders(self.founders)
         # Use the stored founders: the configuration may have changed, and a node that joined must never bootstrap.
         founders = identity.founders if identity.node in identity.founders else ()
         for number in self._machines:
-            self._write(prepare(stores, number, founders))
+            self._write_durably(prepare(stores, number, founders))
+
         groups = MultiRaft(
             identity.node,
             stores=stores,
@@ -281,11 +292,13 @@ class ClusterService(Service):
         for number, machine in self._machines.items():
             groups.add(number, machine, voters=self.founders)
         self.groups = groups
+
         removed = RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders)
         self._poller = LoopingCall(self._poll, groups, removed)
         self._poller.clock = self._reactor
         polling = self._poller.start(MEMBERS_POLL_S)  # the first call runs before anything is applied
         polling.addErrback(lambda failure: log.failure("checking the members and their clocks failed", failure))
+
         self.storage.start()
         groups.start()
         self.transport.set_receiver(groups)
@@ -326,50 +339,63 @@ class ClusterService(Service):
         self.identity.record_level(self.level.active)
         self._compare_clocks()  # a node that has just joined now knows the voters
         log.info("the cluster now uses feature level {active}; older nodes cannot join", active=self.level.active)
-        dialled = [each.link for links in (self.transport, self.message_links) for each in links.dialers.values()]
+
+        dialled = [
+            dialer.link for transport in (self.transport, self.message_links) for dialer in transport.dialers.values()
+        ]
         for link in (*self.transport.incoming, *filter(None, dialled)):
             if link.handshake.peer is not None and self.level.refusal(link.handshake.peer):
                 link.end()
 
     # --- handshake callbacks ------------------------------------------------------------------------------------------
 
-    def _hello(self, to: int) -> Hello:
-        identity, ticket = self.identity, self.dynamic_members.ticket
+    def _build_hello(self, to: NodeId) -> Hello:
+        identity = self.identity
+        features = [*self.features, self.clock.feature]
+        if self.dynamic_members.ticket is not None:
+            features.append(self.dynamic_members.ticket.feature)
+
         own_address = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
-            VERSION,
-            identity.cluster,
-            identity.node,
-            identity.incarnation,
-            self.boot,
-            to,
-            own_address or str(self._port_number()),
-            identity.founders,
-            self._random_bytes(NONCE_BYTES),
-            features=(*self.features, self.clock.feature, *(() if ticket is None else (ticket.feature,))),
+            version=VERSION,
+            cluster=identity.cluster,
+            node=identity.node,
+            incarnation=identity.incarnation,
+            boot=self.boot,
+            to=to,
+            address=own_address or str(self._port_number()),
+            founders=identity.founders,
+            nonce=self._random_bytes(NONCE_BYTES),
+            features=tuple(features),
         )
 
     def _secret_for(self, hello: Hello) -> bytes:
-        ticket = ticket_of(hello)
-        return self._secret if ticket is None else ticket.key(self._secret, self.identity.cluster)
+        claims = ticket_of(hello)
+        return self._secret if claims is None else claims.key(self._secret, self.identity.cluster)
 
-    def _check(self, hello: Hello) -> tuple[int, str] | None:
+    def _check_hello(self, hello: Hello) -> tuple[int, str] | None:
         identity = self.identity
         if hello.cluster != identity.cluster:
             return REFUSED_CLUSTER, f"node {hello.node} is in cluster {hello.cluster!r}, not {identity.cluster!r}"
         if hello.to not in (identity.node, ANY_NODE) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
-        if not self.config.alone and (outdated := self.level.refusal(hello)):
-            return REFUSED_VERSION, outdated
-        refused = self.dynamic_members.check(hello)
-        reason = "" if refused or hello.node in MEMBERS else identity.refusal(hello.node, hello.incarnation)
-        return (REFUSED_INCARNATION, reason) if reason else refused
+        if not self.config.alone:
+            reason = self.level.refusal(hello)
+            if reason:
+                return REFUSED_VERSION, reason
+
+        refusal = self.dynamic_members.check(hello)
+        if refusal is not None or hello.node in MEMBERS:
+            return refusal
+        reason = identity.refusal(hello.node, hello.incarnation)
+        return (REFUSED_INCARNATION, reason) if reason else None
 
     def _handshake_done(self, hello: Hello) -> None:
         self.clock.handshake_received(hello.node, hello.features)
         if hello.node in MEMBERS:
             self.dynamic_members.hello_received(hello)
             return  # a member never returns with the same ID
+
         self.identity.record_peer(hello.node, hello.incarnation)
         self.peer_features[hello.node] = hello.features
         if self.groups is None and hello.founders and hello.founders != self.founders:
@@ -378,17 +404,15 @@ class ClusterService(Service):
                 f"{_join(self.founders)}; a node that joins later has voter: false"
             )
             return
-        if (
-            self.groups is None
-            and self.running
-            and self.peer_features.keys() >= set(self.founders) - {self.identity.node}
-        ):
+
+        missing_founders = set(self.founders) - {self.identity.node} - self.peer_features.keys()
+        if self.groups is None and self.running and not missing_founders:
             try:
-                self._begin()
+                self._start_groups()
             except RelayError as error:
                 self.refuse(str(error))
 
-    def _refused(self, node: int, error: LinkRefused) -> None:
+    def _refused(self, node: NodeId, error: LinkRefused) -> None:
         """Shut down if a peer has proved that this node's data directory was replaced."""
         if error.by_peer and error.trusted and error.refusal == REFUSED_INCARNATION:
             self.refuse(f"node {node} refuses this node: {error}")

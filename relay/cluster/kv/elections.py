@@ -90,15 +90,19 @@ def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
     ``create_revision`` of its candidate key is higher than the ``mod_revision`` of the key that records the leader.
     """
     key = leader_key(election)
-    before = keys.get(key)
-    queue = sorted(keys.with_prefix(candidates_prefix(election)), key=lambda pair: (pair.create_revision, pair.key))
-    if before is not None:
-        now = keys.get(candidate_key(election, decode_leader(before.value).candidate))
-        if now is not None and now.create_revision <= before.mod_revision:
+    leader_pair = keys.get(key)
+    candidates = sorted(
+        keys.with_prefix(candidates_prefix(election)), key=lambda pair: (pair.create_revision, pair.key)
+    )
+    if leader_pair is not None:
+        leader = decode_leader(leader_pair.value)
+        candidacy = keys.get(candidate_key(election, leader.candidate))
+        if candidacy is not None and candidacy.create_revision <= leader_pair.mod_revision:
             return
-    if queue:
-        first = queue[0]
-        candidate = first.key[len(candidates_prefix(election)) :]
-        keys.put(key, msgspec.json.encode(Leadership(candidate, term, index, first.value)), 0)
-    elif before is not None:
+
+    if candidates:
+        oldest = candidates[0]
+        candidate = oldest.key[len(candidates_prefix(election)) :]
+        keys.put(key, msgspec.json.encode(Leadership(candidate, term, index, oldest.value)), 0)
+    elif leader_pair is not None:
         keys.delete(key)

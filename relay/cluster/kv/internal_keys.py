@@ -22,7 +22,7 @@ def is_internal(key: str) -> bool:
 
 def covers_internal(prefix: str) -> bool:
     """Return whether the keys under ``prefix`` could include an internal key."""
-    return is_internal(prefix) or any(each.startswith(prefix) for each in (*_CLUSTER_KEYS, *_PREFIXES))
+    return is_internal(prefix) or any(internal.startswith(prefix) for internal in (*_CLUSTER_KEYS, *_PREFIXES))
 
 
 def describes_cluster(key: str) -> bool:

@@ -64,12 +64,13 @@ class KeySpace:
         before = self._pairs.get(key)
         revision = self.revision + 1
         if before is None:
-            pair = Pair(key, value, revision, revision, 1, lease)
+            pair = Pair(key, value, create_revision=revision, mod_revision=revision, version=1, lease=lease)
             insort(self._order, key)
             self.bytes += utf8_bytes(key) + len(value)
         else:
             pair = Pair(key, value, before.create_revision, revision, before.version + 1, lease)
             self.bytes += len(value) - len(before.value)
+
         self._pairs[key] = pair
         self._changes.append(Event(pair))
         return before
@@ -85,7 +86,7 @@ class KeySpace:
         return before
 
     def changing(self) -> list[str]:
-        """Return the keys changed since the last ``commit``. A key that changed several times is listed several times."""
+        """Return the keys changed since the last ``commit``, once for each change."""
         return [event.pair.key for event in self._changes]
 
     def commit(self, limits: Limits) -> list[Event]:

@@ -45,7 +45,7 @@ class Leases:
     def __init__(self, time_ms: int = 0, leases: Iterable[Lease] = ()) -> None:
         self.time_ms = time_ms
         self._leases = {lease.id: lease for lease in leases}
-        self._unset = {lease.id for lease in self._leases.values() if lease.deadline_ms is None}
+        self._without_deadline = {lease.id for lease in self._leases.values() if lease.deadline_ms is None}
         # A heap that can contain stale deadlines, so each item is checked against its lease.
         self._deadlines = [
             (lease.deadline_ms, lease.id) for lease in self._leases.values() if lease.deadline_ms is not None
@@ -55,67 +55,69 @@ class Leases:
     def __len__(self) -> int:
         return len(self._leases)
 
-    def get(self, lease: int) -> Lease | None:
+    def get(self, lease_id: int) -> Lease | None:
         """Return the lease with this ID, or None if it has ended."""
-        return self._leases.get(lease)
+        return self._leases.get(lease_id)
 
     def all(self) -> list[Lease]:
         """Return all leases, ordered by ID."""
-        return [self._leases[each] for each in sorted(self._leases)]
+        return [self._leases[lease_id] for lease_id in sorted(self._leases)]
 
-    def grant(self, lease: int, ttl_ms: int) -> None:
+    def grant(self, lease_id: int, ttl_ms: int) -> None:
         """Create a lease."""
-        assert lease not in self._leases
-        self._leases[lease] = Lease(lease, ttl_ms)
-        self._unset.add(lease)
+        assert lease_id not in self._leases
+        self._leases[lease_id] = Lease(lease_id, ttl_ms)
+        self._without_deadline.add(lease_id)
 
-    def renew(self, lease: int) -> bool:
+    def renew(self, lease_id: int) -> bool:
         """Renew a lease. Return False if it does not exist."""
-        found = self._leases.get(lease)
-        if found is None:
+        lease = self._leases.get(lease_id)
+        if lease is None:
             return False
-        found.deadline_ms = None
-        self._unset.add(lease)
+        lease.deadline_ms = None
+        self._without_deadline.add(lease_id)
         return True
 
-    def end(self, lease: int) -> list[str]:
+    def end(self, lease_id: int) -> list[str]:
         """Remove a lease and return its keys, sorted."""
-        found = self._leases.pop(lease)
-        self._unset.discard(lease)
-        return sorted(found.keys)
+        lease = self._leases.pop(lease_id)
+        self._without_deadline.discard(lease_id)
+        return sorted(lease.keys)
 
-    def attach(self, key: str, lease: int, before: int) -> None:
-        """Move ``key`` from its previous lease, ``before``, to ``lease``. In both arguments, 0 means no lease."""
-        if before != lease:
-            self.detach(key, before)
-        if lease:
-            self._leases[lease].keys.add(key)
+    def attach(self, key: str, lease_id: int, previous_id: int) -> None:
+        """Move ``key`` from the lease ``previous_id`` to the lease ``lease_id``. An ID of 0 means no lease."""
+        if previous_id != lease_id:
+            self.detach(key, previous_id)
+        if lease_id:
+            self._leases[lease_id].keys.add(key)
 
-    def detach(self, key: str, lease: int) -> None:
-        """Detach ``key`` from ``lease``."""
-        found = self._leases.get(lease)
-        if found is not None:
-            found.keys.discard(key)
+    def detach(self, key: str, lease_id: int) -> None:
+        """Detach ``key`` from a lease."""
+        lease = self._leases.get(lease_id)
+        if lease is not None:
+            lease.keys.discard(key)
 
     def advance(self, now_ms: int) -> list[int]:
         """Advance the clock to ``now_ms``, and return the sorted IDs of expired leases without removing them."""
         self.time_ms = max(self.time_ms, now_ms)
         if len(self._deadlines) > DEADLINES_PER_LEASE * len(self._leases):
             self._deadlines = [
-                (each.deadline_ms, each.id) for each in self._leases.values() if each.deadline_ms is not None
+                (lease.deadline_ms, lease.id) for lease in self._leases.values() if lease.deadline_ms is not None
             ]
             heapify(self._deadlines)
-        for lease in self._unset:
-            found = self._leases[lease]
-            found.deadline_ms = self.time_ms + found.ttl_ms
-            heappush(self._deadlines, (found.deadline_ms, lease))
-        self._unset.clear()
+
+        for lease_id in self._without_deadline:
+            lease = self._leases[lease_id]
+            lease.deadline_ms = self.time_ms + lease.ttl_ms
+            heappush(self._deadlines, (lease.deadline_ms, lease_id))
+        self._without_deadline.clear()
+
         expired = set()
         while self._deadlines and self._deadlines[0][0] <= self.time_ms:
-            deadline_ms, lease = heappop(self._deadlines)
-            moved = self._leases.get(lease)
-            if moved is not None and moved.deadline_ms == deadline_ms:
-                expired.add(lease)
+            deadline_ms, lease_id = heappop(self._deadlines)
+            current = self._leases.get(lease_id)
+            if current is not None and current.deadline_ms == deadline_ms:
+                expired.add(lease_id)
         return sorted(expired)
 
     def needs_time_command(self, now_ms: int) -> bool:
@@ -123,12 +125,12 @@ class Leases:
 
         It should do so if a lease has no deadline yet, or if a lease has expired by ``now_ms``.
         """
-        if self._unset:
+        if self._without_deadline:
             return True
         while self._deadlines:
-            deadline_ms, lease = self._deadlines[0]
-            found = self._leases.get(lease)
-            if found is not None and found.deadline_ms == deadline_ms:
+            deadline_ms, lease_id = self._deadlines[0]
+            lease = self._leases.get(lease_id)
+            if lease is not None and lease.deadline_ms == deadline_ms:
                 return deadline_ms <= now_ms
             heappop(self._deadlines)
         return False

@@ -63,11 +63,11 @@ class KeyValueMachine:
             Grant: self._grant,
             KeepAlive: self._keep_alive,
             Revoke: self._revoke,
-            AdvanceTime: self._time,
+            AdvanceTime: self._advance_time,
             Campaign: self._campaign,
             Resign: self._resign,
-            OpenSession: self._open,
-            CloseSession: self._close,
+            OpenSession: self._open_session,
+            CloseSession: self._close_session,
             SetLimits: self._set_limits,
         }
 
@@ -76,7 +76,7 @@ class KeyValueMachine:
     def apply(self, entries: Sequence[Entry]) -> list[Result]:
         """Apply entries in order and return their results. Raises ``UnreadableCommand``."""
         events: list[Event] = []
-        results = [self._command(entry.term, entry.index, decode(entry.data), events) for entry in entries]
+        results = [self._apply_command(entry.term, entry.index, decode(entry.data), events) for entry in entries]
         if events and self.on_change is not None:
             self.on_change(events)
         return results
@@ -98,19 +98,22 @@ class KeyValueMachine:
 
     # --- one command ----------------------------------------------------------------------------------------------
 
-    def _command(self, term: int, index: int, command: Command, events: list[Event]) -> Result:
+    def _apply_command(self, term: int, index: int, command: Command, events: list[Event]) -> Result:
         # Fast path: a command without a session needs no deduplication.
         if not command.client:
             return self._run_operation(term, index, command.operation, events)
+
         session = self.state.sessions.touch(command.client, index)
         if session is None:
             return self._error("no_session", f"no session {command.client}")
         self.state.sessions.acknowledge(session, command.ack)
-        known = session.results.get(command.seq)
-        if known is not None:
-            return known
+
+        stored_result = session.results.get(command.seq)
+        if stored_result is not None:
+            return stored_result
         if command.seq <= session.floor:
             return self._error("forgotten", f"command {command.seq} of session {command.client} is not known any more")
+
         refusal = self._check_capacity(session, command.operation)
         if refusal is not None:
             return refusal
@@ -128,8 +131,11 @@ class KeyValueMachine:
         limits = self.state.limits
         if len(session.results) >= limits.session_results_max:
             return self._error("full", f"{limits.session_results_max} results of the session are not acknowledged")
-        reads = read_bytes(self.state, (*operation.then, *operation.otherwise)) if isinstance(operation, Txn) else 0
-        if reads and self.state.sessions.bytes + reads > limits.session_bytes_max:
+        if not isinstance(operation, Txn):
+            return None
+
+        result_bytes = read_bytes(self.state, (*operation.then, *operation.otherwise))
+        if result_bytes and self.state.sessions.bytes + result_bytes > limits.session_bytes_max:
             return self._error("full", f"results of {limits.session_bytes_max} bytes are not acknowledged")
         return None
 
@@ -138,9 +144,10 @@ class KeyValueMachine:
             result = self._operations[type(operation)](term, index, operation)
         except CommandRejected as refused:
             return self._error(refused.label, refused.text)
-        touched = self.state.keys.changing()
-        if touched:
-            elections = {election_of(key) for key in touched if key.startswith(PREFIX)}
+
+        changed_keys = self.state.keys.changing()
+        if changed_keys:
+            elections = {election_of(key) for key in changed_keys if key.startswith(PREFIX)}
             for election in sorted(elections):
                 settle(self.state.keys, election, term, index)
             events += self.state.keys.commit(self.state.limits)
@@ -168,14 +175,21 @@ class KeyValueMachine:
     def _keep_alive(self, term: int, index: int, command: KeepAlive) -> Result:
         if len(command.leases) > self.state.limits.leases_max:
             raise CommandRejected("limit", f"{self.state.limits.leases_max} leases are the limit")
-        return Result(0, ids=tuple(lease for lease in command.leases if not self.state.leases.renew(lease)))
+        missing = []
+        for lease in command.leases:
+            was_renewed = self.state.leases.renew(lease)
+            if not was_renewed:
+                missing.append(lease)
+        return Result(0, ids=tuple(missing))
 
     def _revoke(self, term: int, index: int, revoke: Revoke) -> Result:
         if self.state.leases.get(revoke.lease) is None:
             raise CommandRejected("no_lease", f"no lease {revoke.lease}")
-        return Result(0, outputs=(self.state.delete(self.state.leases.end(revoke.lease)),))
+        attached_keys = self.state.leases.end(revoke.lease)
+        deleted_count = self.state.delete(attached_keys)
+        return Result(0, outputs=(deleted_count,))
 
-    def _time(self, term: int, index: int, time: AdvanceTime) -> Result:
+    def _advance_time(self, term: int, index: int, time: AdvanceTime) -> Result:
         if time.term not in (0, term):
             return Result(0)
         for lease in self.state.leases.advance(time.now_ms):
@@ -194,10 +208,12 @@ class KeyValueMachine:
             raise CommandRejected("no_lease", f"no lease {campaign.lease}")
         if len(campaign.value) > limits.value_bytes_max:
             raise CommandRejected("limit", f"a value has at most {limits.value_bytes_max} bytes")
-        before = self.state.keys.get(key)
-        if before is not None and before.lease == campaign.lease:
+
+        candidacy = self.state.keys.get(key)
+        if candidacy is not None and candidacy.lease == campaign.lease:
             return Result(0)
-        if before is None:
+        # A candidate can add two keys: its own, and the one that records the leader.
+        if candidacy is None:
             if len(self.state.keys) + 2 > limits.keys_max:
                 raise CommandRejected("full", f"{limits.keys_max} keys are the limit")
             others = self.state.keys.with_prefix(candidates_prefix(campaign.election))
@@ -205,6 +221,7 @@ class KeyValueMachine:
                 raise CommandRejected("full", f"{limits.candidates_max} candidates are the limit")
         if self.state.keys.bytes + 2 * (len(key.encode()) + len(campaign.value)) > limits.bytes_max:
             raise CommandRejected("full", f"{limits.bytes_max} bytes of keys and values are the limit")
+
         # A candidate with a new lease rejoins at the back of the queue.
         self.state.delete((key,))
         self.state.put(key, campaign.value, campaign.lease)
@@ -212,20 +229,20 @@ class KeyValueMachine:
 
     def _resign(self, term: int, index: int, resign: Resign) -> Result:
         key = candidate_key(resign.election, resign.candidate)
-        before = self.state.keys.get(key)
-        if before is None or (resign.lease and before.lease != resign.lease):
+        candidacy = self.state.keys.get(key)
+        if candidacy is None or (resign.lease and candidacy.lease != resign.lease):
             raise CommandRejected("not_found", f"{resign.candidate} is no candidate of {resign.election}")
         self.state.delete((key,))
         return Result(0)
 
     # --- sessions and limits --------------------------------------------------------------------------------------
 
-    def _open(self, term: int, index: int, open_: OpenSession) -> Result:
+    def _open_session(self, term: int, index: int, open_: OpenSession) -> Result:
         session = -index if open_.own else index
         self.state.sessions.open(session, index, self.state.limits)
         return Result(0, ids=(session,))
 
-    def _close(self, term: int, index: int, close: CloseSession) -> Result:
+    def _close_session(self, term: int, index: int, close: CloseSession) -> Result:
         if not self.state.sessions.close(close.session):
             raise CommandRejected("no_session", f"no session {close.session}")
         return Result(0)
@@ -244,7 +261,7 @@ class KeyValueMachine:
         The page holds as many pairs as fit both limits. The first pair is included even if it exceeds them. relay's
         internal keys are skipped unless ``internal`` is true.
         """
-        found: list[Pair] = []
+        page: list[Pair] = []
         size = 0
         for pair in self.state.keys.with_prefix(prefix, start):
             if end is not None and pair.key >= end:
@@ -252,7 +269,7 @@ class KeyValueMachine:
             if not internal and is_internal(pair.key):
                 continue
             size += len(pair.key) + len(pair.value)
-            if found and (len(found) >= pairs_max or size > bytes_max):
-                return found, pair.key
-            found.append(pair)
-        return found, ""
+            if page and (len(page) >= pairs_max or size > bytes_max):
+                return page, pair.key
+            page.append(pair)
+        return page, ""

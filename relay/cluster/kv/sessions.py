@@ -18,9 +18,9 @@ from relay.cluster.kv.commands import Limits, Pair, Result, pair_bytes
 def result_bytes(result: Result) -> int:
     """Return the size of a result, as counted against ``session_bytes_max``."""
     size = 0
-    for each in result.outputs:
-        if isinstance(each, Pair):
-            size += pair_bytes(each)
+    for output in result.outputs:
+        if isinstance(output, Pair):
+            size += pair_bytes(output)
     return size
 
 
@@ -40,8 +40,11 @@ class Sessions:
     """The table of sessions, ordered from least to most recently used."""
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
-        self._sessions = {each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))}
-        self.bytes = sum(result_bytes(result) for each in self._sessions.values() for result in each.results.values())
+        by_last_use = sorted(sessions, key=lambda session: (session.used, session.id))
+        self._sessions = {session.id: session for session in by_last_use}
+        self.bytes = 0
+        for session in self._sessions.values():
+            self.bytes += sum(map(result_bytes, session.results.values()))
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -50,27 +53,27 @@ class Sessions:
         """Return all sessions, least recently used first."""
         return list(self._sessions.values())
 
-    def open(self, session: int, index: int, limits: Limits) -> None:
+    def open(self, session_id: int, index: int, limits: Limits) -> None:
         """Open a session for the entry at ``index``, evicting the least recently used one if necessary."""
         while len(self._sessions) >= max(1, limits.sessions_max):
             self.close(next(iter(self._sessions)))
-        self._sessions[session] = Session(session, index)
+        self._sessions[session_id] = Session(session_id, index)
 
-    def close(self, session: int) -> bool:
+    def close(self, session_id: int) -> bool:
         """Close a session. Return False if it does not exist."""
-        found = self._sessions.pop(session, None)
-        if found is None:
+        session = self._sessions.pop(session_id, None)
+        if session is None:
             return False
-        self.bytes -= sum(map(result_bytes, found.results.values()))
+        self.bytes -= sum(map(result_bytes, session.results.values()))
         return True
 
-    def touch(self, session: int, index: int) -> Session | None:
+    def touch(self, session_id: int, index: int) -> Session | None:
         """Return a session, if it exists, and mark it as used by the entry at ``index``."""
-        found = self._sessions.pop(session, None)
-        if found is not None:
-            self._sessions[session] = found
-            found.used = index
-        return found
+        session = self._sessions.pop(session_id, None)
+        if session is not None:
+            self._sessions[session_id] = session
+            session.used = index
+        return session
 
     def has(self, session: Session) -> bool:
         """Return whether ``session`` is still open."""
@@ -84,6 +87,7 @@ class Sessions:
             acknowledged: Iterable[int] = range(session.floor + 1, ack + 1)
         else:
             acknowledged = [seq for seq in session.results if seq <= ack]
+
         for seq in acknowledged:
             result = session.results.pop(seq, None)
             if result is not None:

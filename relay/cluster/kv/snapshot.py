@@ -72,9 +72,12 @@ class _Session(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 def write_snapshot(state: KeyValueState) -> Iterator[bytes]:
     """Capture ``state`` now, and return an iterator that lazily encodes it in chunks of at most 256 KiB."""
     head = _Head(state.keys.revision, state.leases.time_ms, state.keys.history.compacted, state.limits)
-    leases = [_Lease(each.id, each.ttl_ms, each.deadline_ms) for each in state.leases.all()]
-    sessions = [_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]
-    return _chunks(_records(head, state.keys.pairs(), leases, sessions, state.keys.history.events()))
+    leases = [_Lease(lease.id, lease.ttl_ms, lease.deadline_ms) for lease in state.leases.all()]
+    sessions = [
+        _Session(session.id, session.used, session.floor, sorted(session.results.items()))
+        for session in state.sessions.all()
+    ]
+    return _encode_chunks(_records(head, state.keys.pairs(), leases, sessions, state.keys.history.events()))
 
 
 def _records(
@@ -86,8 +89,8 @@ def _records(
     yield "leases", leases
     for session in sessions:
         yield "sessions", session
-    for some_events in _batches(events, [event_bytes(event) for event in events]):
-        yield "events", some_events
+    for event_batch in _batches(events, [event_bytes(event) for event in events]):
+        yield "events", event_batch
 
 
 def _batches(values: list[T], sizes: list[int]) -> Iterator[list[T]]:
@@ -97,12 +100,13 @@ def _batches(values: list[T], sizes: list[int]) -> Iterator[list[T]]:
         size += value_bytes
         if size >= RECORD_BYTES:
             yield values[first : position + 1]
-            first, size = position + 1, 0
+            first = position + 1
+            size = 0
     if first < len(values):
         yield values[first:]
 
 
-def _chunks(records: Iterator[tuple[str, object]]) -> Iterator[bytes]:
+def _encode_chunks(records: Iterator[tuple[str, object]]) -> Iterator[bytes]:
     digest = hashlib.sha256()
     buffer = bytearray(MAGIC + bytes((VERSION,)))
     count = 0
@@ -114,6 +118,7 @@ def _chunks(records: Iterator[tuple[str, object]]) -> Iterator[bytes]:
             del buffer[:CHUNK_BYTES_MAX]
             digest.update(chunk)
             yield chunk
+
     digest.update(buffer)
     buffer += _length_prefixed(("end", [count, digest.digest()]))
     yield bytes(buffer)
@@ -129,13 +134,13 @@ def _length_prefixed(record: tuple[str, object]) -> bytes:
 
 def read_snapshot(chunks: Iterable[bytes]) -> KeyValueState:
     """Decode a snapshot. Raises ``BadSnapshot``."""
-    found = _SnapshotContents()
+    contents = _SnapshotContents()
     for kind, content in _parse_records(chunks):
         try:
-            found.add(kind, content)
+            contents.add(kind, content)
         except msgspec.ValidationError as error:
             raise BadSnapshot(f"invalid {kind} record in a snapshot: {error}") from None
-    return found.state()
+    return contents.state()
 
 
 class _SnapshotContents:
@@ -168,18 +173,24 @@ class _SnapshotContents:
         """Build the state from the records."""
         if self.head is None:
             raise BadSnapshot("a snapshot has no header")
-        keys: dict[int, list[str]] = {}
+        keys_by_lease: dict[int, list[str]] = {}
         for pair in self.pairs:
             if pair.lease:
-                keys.setdefault(pair.lease, []).append(pair.key)
+                keys_by_lease.setdefault(pair.lease, []).append(pair.key)
+
         state = KeyValueState()
         state.limits = self.head.limits
         state.keys.load(self.head.revision, self.pairs, WatchHistory(self.head.compacted, self.events))
         state.leases = Leases(
             self.head.time_ms,
-            [Lease(each.id, each.ttl_ms, each.deadline_ms, keys.get(each.id, ())) for each in self.leases],
+            [
+                Lease(lease.id, lease.ttl_ms, lease.deadline_ms, keys_by_lease.get(lease.id, ()))
+                for lease in self.leases
+            ],
         )
-        state.sessions = Sessions(Session(each.id, each.used, each.floor, each.results) for each in self.sessions)
+        state.sessions = Sessions(
+            Session(session.id, session.used, session.floor, session.results) for session in self.sessions
+        )
         return state
 
 
@@ -203,11 +214,12 @@ def _parse_records(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             digest.update(buffer[: len(MAGIC) + 1])
             del buffer[: len(MAGIC) + 1]
             header_seen = True
+
         offset = 0
         for framed in _complete_records(buffer):
             if end is not None:
                 raise BadSnapshot("a snapshot has data after its end")
-            kind, content = _record(framed)
+            kind, content = _decode_record(framed)
             offset += len(framed)
             if kind == "end":
                 end = content
@@ -216,6 +228,7 @@ def _parse_records(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             count += 1
             yield kind, content
         del buffer[:offset]
+
     if buffer or end is None:
         raise BadSnapshot("a snapshot is truncated")
     if list(end) != [count, digest.digest()]:
@@ -229,16 +242,16 @@ def _complete_records(buffer: bytearray) -> Iterator[bytes]:
         (length,) = _LENGTH.unpack_from(buffer, offset)
         if length > RECORD_BYTES_MAX:
             raise BadSnapshot(f"a record of {length} bytes in a snapshot")
-        following = offset + _LENGTH.size + length
-        if following > len(buffer):
+        end = offset + _LENGTH.size + length
+        if end > len(buffer):
             return
-        yield bytes(buffer[offset:following])
-        offset = following
+        yield bytes(buffer[offset:end])
+        offset = end
 
 
-def _record(framed: bytes) -> tuple[str, Any]:
+def _decode_record(framed: bytes) -> tuple[str, Any]:
     try:
-        found: tuple[str, Any] = msgspec.msgpack.decode(memoryview(framed)[_LENGTH.size :], type=tuple[str, Any])
+        record: tuple[str, Any] = msgspec.msgpack.decode(memoryview(framed)[_LENGTH.size :], type=tuple[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadSnapshot(f"a record of a snapshot cannot be read: {error}") from None
-    return found
+    return record

@@ -31,13 +31,15 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
     """Run a transaction. Raises ``CommandRejected``."""
     if len(txn.then) + len(txn.otherwise) + len(txn.compare) > state.limits.txn_operations_max:
         raise CommandRejected("limit", f"a transaction has at most {state.limits.txn_operations_max} operations")
+
     succeeded = True
     for compare in txn.compare:
         if not _evaluate(state, compare):
             succeeded = False
             break
     steps = txn.then if succeeded else txn.otherwise
-    _check(state, steps)
+    _check_steps(state, steps)
+
     # Reads run first, so that they see the state from before the transaction.
     get = state.keys.get
     outputs: list[Pair | int | None] = [get(step.key) if isinstance(step, Get) else None for step in steps]
@@ -49,38 +51,42 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
 
 def _evaluate(state: KeyValueState, compare: Compare) -> bool:
     pair = state.keys.get(compare.key)
-    found: int | bytes | None
+    actual: int | bytes | None
     match compare.what:
         case "value":
-            found = None if pair is None else pair.value
+            actual = None if pair is None else pair.value
         case "create":
-            found = 0 if pair is None else pair.create_revision
+            actual = 0 if pair is None else pair.create_revision
         case "mod":
-            found = 0 if pair is None else pair.mod_revision
+            actual = 0 if pair is None else pair.mod_revision
         case "version":
-            found = 0 if pair is None else pair.version
+            actual = 0 if pair is None else pair.version
         case "lease":
-            found = 0 if pair is None else pair.lease
+            actual = 0 if pair is None else pair.lease
+
     if isinstance(compare.operand, bytes) != (compare.what == "value"):
         raise CommandRejected("invalid", f"{compare.what} of {compare.key} is compared with the wrong type")
     match compare.relation:
         case "=":
-            return found == compare.operand
+            return actual == compare.operand
         case "!=":
-            return found != compare.operand
+            return actual != compare.operand
         case "<":
-            return found is not None and found < compare.operand  # type: ignore[operator]  # checked above
+            return actual is not None and actual < compare.operand  # type: ignore[operator]  # checked above
         case ">":
-            return found is not None and found > compare.operand  # type: ignore[operator]  # checked above
+            return actual is not None and actual > compare.operand  # type: ignore[operator]  # checked above
 
 
-def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
+def _check_steps(state: KeyValueState, steps: tuple[Step, ...]) -> None:
     """Raise ``CommandRejected`` unless all steps can succeed."""
     limits = state.limits
     get = state.keys.get
     written: set[str] = set()
     prefix: str | None = None
-    keys, size, read = len(state.keys), state.keys.bytes, 0
+    key_count = len(state.keys)
+    stored_bytes = state.keys.bytes
+    result_bytes = 0
+
     for step in steps:
         if isinstance(step, DeletePrefix):
             _check_not_reserved(step.prefix)
@@ -89,12 +95,14 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
                 raise CommandRejected("limit", f"one prefix with at most {limits.delete_keys_max} keys is deleted")
             prefix = step.prefix
             continue
+
         key = step.key
-        before = get(key)
+        existing = get(key)
         if isinstance(step, Get):
-            if before is not None:
-                read += pair_bytes(before)
+            if existing is not None:
+                result_bytes += pair_bytes(existing)
             continue
+
         _check_not_reserved(key)
         if isinstance(step, Put):
             value = step.value
@@ -105,21 +113,27 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
                 raise CommandRejected("limit", f"a value has at most {limits.value_bytes_max} bytes")
             if step.lease and state.leases.get(step.lease) is None:
                 raise CommandRejected("no_lease", f"no lease {step.lease}")
-            if before is None:
-                keys += 1
-                size += key_bytes + len(value)
+            if existing is None:
+                key_count += 1
+                stored_bytes += key_bytes + len(value)
             else:
-                size += len(value) - len(before.value)
+                stored_bytes += len(value) - len(existing.value)
         if key in written:
             raise CommandRejected("invalid", f"{key} is written twice")
         written.add(key)
+
     if prefix is not None and any(key.startswith(prefix) for key in written):
         raise CommandRejected("invalid", "a key is written twice")
-    if keys > limits.keys_max:
+    _check_totals(state, key_count, stored_bytes, result_bytes)
+
+
+def _check_totals(state: KeyValueState, key_count: int, stored_bytes: int, result_bytes: int) -> None:
+    limits = state.limits
+    if key_count > limits.keys_max:
         raise CommandRejected("full", f"{limits.keys_max} keys are the limit")
-    if size > limits.bytes_max:
+    if stored_bytes > limits.bytes_max:
         raise CommandRejected("full", f"{limits.bytes_max} bytes of keys and values are the limit")
-    if read > limits.result_bytes_max:
+    if result_bytes > limits.result_bytes_max:
         raise CommandRejected("limit", f"a transaction reads at most {limits.result_bytes_max} bytes")
 
 

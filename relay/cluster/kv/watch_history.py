@@ -54,6 +54,7 @@ class WatchHistory:
         history += events
         for event in events:
             self._bytes += EVENT_BYTES + pair_bytes(event.pair)
+
         while len(history) - self._first > limits.history_events_max or self._bytes > limits.history_bytes_max:
             self._evict(self._events[self._first].revision)
         if self._first >= _TRIM and self._first * 2 >= len(self._events):
@@ -83,18 +84,23 @@ class WatchHistory:
         """
         if revision <= self.compacted:
             raise Gone(f"revision {revision} is compacted, the history begins at {self.compacted + 1}")
-        found: list[Event] = []
+
+        matching: list[Event] = []
         size = 0
-        seen = 0  # of the events of ``revision``
-        for position in range(bisect_left(self._events, revision, self._first, key=_revision), len(self._events)):
+        seen_in_revision = 0
+        start = bisect_left(self._events, revision, self._first, key=_revision)
+        for position in range(start, len(self._events)):
             event = self._events[position]
             if event.revision != revision:
-                revision, seen, skip = event.revision, 0, 0
-            seen += 1
-            if seen <= skip or not event.pair.key.startswith(prefix):
+                revision = event.revision
+                seen_in_revision = skip = 0
+            seen_in_revision += 1
+            if seen_in_revision <= skip or not event.pair.key.startswith(prefix):
                 continue
             size += event_bytes(event)
-            if found and (len(found) >= events_max or size > bytes_max):
-                return found, revision, seen - 1
-            found.append(event)
-        return found, revision + 1 if seen else revision, 0
+            if matching and (len(matching) >= events_max or size > bytes_max):
+                return matching, revision, seen_in_revision - 1
+            matching.append(event)
+
+        next_revision = revision + 1 if seen_in_revision else revision
+        return matching, next_revision, 0

@@ -234,7 +234,8 @@ def decode_chunk_response(frame: bytes) -> SnapshotChunkResponse:
 
 def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
     """Yield the group number and message of each part of a Raft frame."""
-    offset, end = 1, len(frame)
+    offset = 1  # skip the frame's kind
+    end = len(frame)
     view = memoryview(frame)
     while offset < end:
         if end - offset < PART.size:

@@ -53,6 +53,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.errors import RemoteProtocolError
+from relay.util.node_ids import NodeId
 from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, agree, ephemeral_public, expand
 
 VERSION: Final = 3
@@ -168,11 +169,11 @@ class Handshake:
     """
 
     __slots__ = (
-        "_check",
-        "_dialled",
+        "_build_hello",
+        "_check_hello",
+        "_dialled_node",
         "_ephemeral",
         "_keys",
-        "_make",
         "_purpose",
         "_received_hello",
         "_secret",
@@ -200,9 +201,9 @@ class Handshake:
         self._secret = secret
         self._secret_for = secret_for
         self._ephemeral = ephemeral
-        self._make = make
-        self._check = check
-        self._dialled = dialled  # the node being dialled, or 0 on the accepting side
+        self._build_hello = make
+        self._check_hello = check
+        self._dialled_node = dialled  # the node being dialled, or 0 on the accepting side
         self._purpose = purpose
         self.version = version
         self._keys: ChannelKeys | None = None
@@ -211,7 +212,7 @@ class Handshake:
 
     def begin(self) -> bytes:
         """Return the dialler's first frame."""
-        return self._hello(self._dialled)
+        return self._encode_own_hello(self._dialled_node)
 
     def receive(self, frame: bytes) -> bytes | None:
         """Handle a frame and return the reply, if any.
@@ -223,7 +224,8 @@ class Handshake:
         try:
             message = _decode(frame)
         except (msgspec.DecodeError, RecursionError):
-            raise _unreadable(frame) from None
+            raise _refusal_for_unreadable(frame) from None
+
         if isinstance(message, Refusal):
             raise LinkRefused(message.code, message.reason, by_peer=True, trusted=self._is_authentic(message))
         if isinstance(message, Hello) and self.peer is None:
@@ -240,8 +242,8 @@ class Handshake:
         keys, self._keys = self._keys, None
         return keys
 
-    def _hello(self, to: int) -> bytes:
-        hello = self._make(to)
+    def _encode_own_hello(self, to: NodeId) -> bytes:
+        hello = self._build_hello(to)
         hello = msgspec.structs.replace(
             hello,
             version=hello.version if self.version == VERSION else self.version,
@@ -252,48 +254,52 @@ class Handshake:
         return self._sent_hello
 
     def _receive_hello(self, hello: Hello, frame: bytes) -> bytes:
-        refused = self._check_version(hello) or self._check(hello)
-        if refused is not None and refused[0] == REFUSED_INCARNATION and self._secret and not self._dialled:
-            refused = None  # do not reveal this before the peer has authenticated
-        refused = refused or self._check_key(hello)
-        if refused is not None:
-            raise LinkRefused(*refused)
+        refusal = self._check_version(hello) or self._check_hello(hello)
+        if refusal is not None and refusal[0] == REFUSED_INCARNATION and self._secret and not self._dialled_node:
+            refusal = None  # do not reveal this before the peer has authenticated
+        refusal = refusal or self._check_key(hello)
+        if refusal is not None:
+            raise LinkRefused(*refusal)
+
         self.peer = hello
         self._received_hello = frame
         if self._secret and self._secret_for is not None:
             self._secret = self._secret_for(hello)
-        if self._dialled:
+        if self._dialled_node:
             return _encode(Proof(self._mac(b"dialler")))
+
         self._purpose = hello.purpose
         if hello.version == VERSION_MIN:
             self.version = VERSION_MIN
-        return self._hello(hello.node)
+        return self._encode_own_hello(hello.node)
 
     def _receive_proof(self, message: Proof) -> bytes | None:
-        expected = self._mac(b"acceptor" if self._dialled else b"dialler")
+        expected = self._mac(b"acceptor" if self._dialled_node else b"dialler")
         if not hmac.compare_digest(message.proof, expected):
             raise LinkRefused(REFUSED_SECRET, "the two nodes have different secrets (cluster.secret)")
+
         assert self.peer is not None
         # Check again, because another node with the same ID may have authenticated first.
-        code, reason = self._check(self.peer) or (0, "")
-        if code == REFUSED_INCARNATION and self._secret and not self._dialled:
+        code, reason = self._check_hello(self.peer) or (0, "")
+        if code == REFUSED_INCARNATION and self._secret and not self._dialled_node:
             reason = reason[:REASON_LENGTH_MAX]
             raise LinkRefused(code, reason, proof=self._mac(b"refused", reason.encode()))
         if code:
             raise LinkRefused(code, reason)
+
         if self._secret:
             # Done last, so that unauthenticated peers cannot make this node compute key exchanges.
-            self._keys = self._agree()
+            self._keys = self._derive_keys()
         self.done = True
-        return None if self._dialled else _encode(Proof(self._mac(b"acceptor")))
+        return None if self._dialled_node else _encode(Proof(self._mac(b"acceptor")))
 
     def _check_version(self, hello: Hello) -> tuple[int, str] | None:
         if min(hello.version, self.version) < max(hello.least, VERSION_MIN):
             return REFUSED_VERSION, _version_mismatch(f"node {hello.node}", hello.version, hello.least)
-        if hello.purpose not in PURPOSES or (self._dialled and hello.purpose != self._purpose):
+        if hello.purpose not in PURPOSES or (self._dialled_node and hello.purpose != self._purpose):
             return REFUSED_PROTOCOL, f"node {hello.node} wants a link for purpose {hello.purpose}, unknown here"
-        if self._dialled not in (0, ANY_NODE, hello.node):
-            return REFUSED_NODE, f"node {hello.node} answers where node {self._dialled} was expected"
+        if self._dialled_node not in (0, ANY_NODE, hello.node):
+            return REFUSED_NODE, f"node {hello.node} answers where node {self._dialled_node} was expected"
         return None
 
     def _check_key(self, hello: Hello) -> tuple[int, str] | None:
@@ -304,7 +310,7 @@ class Handshake:
             return REFUSED_SECRET, f"node {hello.node} has a secret, but the other node has none (cluster.secret)"
         return None
 
-    def _agree(self) -> ChannelKeys:
+    def _derive_keys(self) -> ChannelKeys:
         """Derive the keys for both directions. Raises ``LinkRefused``."""
         assert self.peer is not None and self.peer.key is not None
         try:
@@ -312,8 +318,11 @@ class Handshake:
         except RemoteProtocolError:
             raise LinkRefused(REFUSED_PROTOCOL, f"node {self.peer.node} sent an invalid public key") from None
         self._ephemeral = b""
-        dialler, acceptor = (expand(secret, label, KEY_BYTES) for label in (b"link dialler", b"link acceptor"))
-        sending, receiving = (dialler, acceptor) if self._dialled else (acceptor, dialler)
+
+        dialler_key = expand(secret, b"link dialler", KEY_BYTES)
+        acceptor_key = expand(secret, b"link acceptor", KEY_BYTES)
+        sending = dialler_key if self._dialled_node else acceptor_key
+        receiving = acceptor_key if self._dialled_node else dialler_key
         return ChannelKeys(AES_256_GCM, sending, receiving, b"")
 
     def _is_authentic(self, message: Refusal) -> bool:
@@ -325,13 +334,14 @@ class Handshake:
 
     def _mac(self, label: bytes, more: bytes = b"") -> bytes:
         """Return the HMAC of ``label``, both hellos and ``more``, using the secret as the key."""
-        sent, received = self._sent_hello, self._received_hello
-        first, second = (sent, received) if self._dialled else (received, sent)
-        assert first and second
-        return hmac.digest(self._secret, label + sha256(first).digest() + sha256(second).digest() + more, "sha256")
+        dialler_hello = self._sent_hello if self._dialled_node else self._received_hello
+        acceptor_hello = self._received_hello if self._dialled_node else self._sent_hello
+        assert dialler_hello and acceptor_hello
+        transcript = sha256(dialler_hello).digest() + sha256(acceptor_hello).digest()
+        return hmac.digest(self._secret, label + transcript + more, "sha256")
 
 
-def _unreadable(frame: bytes) -> LinkRefused:
+def _refusal_for_unreadable(frame: bytes) -> LinkRefused:
     """Return the refusal for a frame that cannot be decoded."""
     try:
         version = _decode_other(frame).version

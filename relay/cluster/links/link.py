@@ -66,28 +66,31 @@ class Deframer:
         if self._chunks:
             self._chunks.append(data)
             self._buffered_bytes += len(data)
-            head = self._chunks[0] if len(self._chunks[0]) >= LENGTH.size else b"".join(self._chunks)
-            if len(head) < LENGTH.size or self._buffered_bytes < LENGTH.size + self._length(head, 0):
+            header = self._chunks[0] if len(self._chunks[0]) >= LENGTH.size else b"".join(self._chunks)
+            if len(header) < LENGTH.size or self._buffered_bytes < LENGTH.size + self._read_length(header, 0):
                 return []
             data = b"".join(self._chunks)
             self._chunks = []
+
         frames = []
-        at, end = 0, len(data)
-        while end - at >= LENGTH.size:
-            length = self._length(data, at)
-            if end - at - LENGTH.size < length:
+        offset = 0
+        end = len(data)
+        while end - offset >= LENGTH.size:
+            length = self._read_length(data, offset)
+            if end - offset - LENGTH.size < length:
                 break
-            at += LENGTH.size
-            frames.append(data[at : at + length])
-            at += length
-        if at < end:
-            rest = data[at:]
+            offset += LENGTH.size
+            frames.append(data[offset : offset + length])
+            offset += length
+
+        if offset < end:
+            rest = data[offset:]
             self._chunks = [rest]
             self._buffered_bytes = len(rest)
         return frames
 
-    def _length(self, data: bytes, at: int) -> int:
-        (length,) = LENGTH.unpack_from(data, at)
+    def _read_length(self, data: bytes, offset: int) -> int:
+        (length,) = LENGTH.unpack_from(data, offset)
         if not 0 < length <= self.frame_bytes_max:
             raise FrameTooLarge(f"a frame of {length} bytes; the allowed size is 1 to {self.frame_bytes_max}")
         return int(length)
@@ -136,6 +139,7 @@ class _Link(Protocol):
             answer = handshake.receive(frame)
             if answer is not None:
                 self.write_clear(answer)
+
         if not handshake.done:
             return None
         if not self.deframer.empty:
@@ -186,9 +190,9 @@ class IncomingLink(_Link):
             elif self._opener is None:
                 self._receive_frames(data)
             else:
-                opened = b"".join(self._opener.receive(data))
-                if opened:
-                    self._receive_frames(opened)
+                plaintext = b"".join(self._opener.receive(data))
+                if plaintext:
+                    self._receive_frames(plaintext)
         except RemoteProtocolError as error:
             self._error = error
             if self.node:
@@ -285,7 +289,7 @@ class OutgoingLink(_Link):
                 raise RemoteProtocolError("the acceptor sent data after the handshake")
             peer = self.feed_handshake(data)
             if peer is not None:
-                self._begin(peer)
+                self._handshake_finished(peer)
         except RemoteProtocolError as error:
             self._error = error
             if self.is_up:
@@ -305,11 +309,11 @@ class OutgoingLink(_Link):
         """Drain the queues in priority order, until the transport pauses again."""
         self.paused = False
         self.resumed = True
-        for lane, waiting in enumerate(self._lanes):
-            while waiting:
+        for lane, queue in enumerate(self._lanes):
+            while queue:
                 if self.paused or self.ended:
                     return
-                frame = waiting.popleft()
+                frame = queue.popleft()
                 self.lane_bytes[lane] -= len(frame)
                 self._write(frame)
 
@@ -319,17 +323,19 @@ class OutgoingLink(_Link):
 
     def _write(self, frame: bytes) -> None:
         assert self.transport is not None
-        write, sealer, head = self.transport.write, self._sealer, LENGTH.pack(len(frame))
+        write = self.transport.write
+        sealer = self._sealer
+        header = LENGTH.pack(len(frame))
         if sealer is None:
-            write(head + frame)
+            write(header + frame)
         elif len(frame) <= RECORD_BYTES_MAX - LENGTH.size:  # fast path: the frame fits in one record
-            write(sealer.seal(head + frame))
+            write(sealer.seal(header + frame))
         else:
             # The header gets its own record, to avoid copying a large frame.
-            write(sealer.seal(head))
+            write(sealer.seal(header))
             write(sealer.seal(frame))
 
-    def _begin(self, peer: Hello) -> None:
+    def _handshake_finished(self, peer: Hello) -> None:
         keys = self.handshake.take_keys()
         if keys is not None:
             self._sealer = StreamSealer(keys.suite, keys.sending, RECORDS_MAX)

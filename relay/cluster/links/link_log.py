@@ -20,6 +20,7 @@ from twisted.logger import Logger
 from relay.cluster.links.handshake import REFUSED_PROTOCOL, REFUSED_VERSION, LinkRefused
 from relay.errors import RemoteProtocolError
 from relay.util.log_throttle import LogThrottle, SecondsClock
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.link_lines")
 
@@ -40,30 +41,30 @@ class LinkLog:
             for Raft links.
     """
 
-    __slots__ = ("_changes", "_inbound_throttle", "_nodes", "_purpose")
+    __slots__ = ("_inbound_throttle", "_nodes", "_purpose", "_unlogged_changes")
 
     def __init__(self, clock: SecondsClock, repeat_s: float, purpose: str = "") -> None:
         self._purpose = purpose
         self._inbound_throttle = LogThrottle(clock, repeat_s, INBOUND_HOSTS_MAX)
         self._nodes = LogThrottle(clock, repeat_s, NODES_MAX)
         # For each node, the number of changes not yet logged and whether the link is up.
-        self._changes: dict[int, tuple[int, bool]] = {}
+        self._unlogged_changes: dict[int, tuple[int, bool]] = {}
 
     def inbound_refused(self, host: str, error: RemoteProtocolError | str) -> None:
         """Log that an inbound link from ``host`` was refused."""
-        if self._inbound_throttle.allows((host, _kind(error))):
+        if self._inbound_throttle.allows((host, _refusal_category(error))):
             log.warn("cluster link with {host} refused: {reason}", host=host, reason=error)
 
-    def refused(self, node: int, host: str, error: RemoteProtocolError) -> None:
+    def refused(self, node: NodeId, host: str, error: RemoteProtocolError) -> None:
         """Log that an outbound link was refused."""
-        if self._nodes.allows((node, _kind(error), "refused")):
+        if self._nodes.allows((node, _refusal_category(error), "refused")):
             log.warn(
                 "cluster link with {host} refused: link to node {node}: {reason}", host=host, node=node, reason=error
             )
 
-    def ended(self, node: int, host: str, error: RemoteProtocolError, *, dialled: bool) -> None:
+    def ended(self, node: NodeId, host: str, error: RemoteProtocolError, *, dialled: bool) -> None:
         """Log that an established link ended with a protocol error."""
-        if self._nodes.allows((node, _kind(error), dialled)):
+        if self._nodes.allows((node, _refusal_category(error), dialled)):
             log.warn(
                 "the link {way} node {node} at {host} ended: {reason}",
                 way="to" if dialled else "from",
@@ -72,33 +73,37 @@ class LinkLog:
                 reason=error,
             )
 
-    def address_changed(self, node: int, address: str) -> None:
+    def address_changed(self, node: NodeId, address: str) -> None:
         """Log that ``node`` has restarted with another address."""
         log.info("node {node} has announced a new address, {address}", node=node, address=address)
 
-    def connect_failed(self, node: int, address: str, why: str) -> None:
+    def connect_failed(self, node: NodeId, address: str, reason: str) -> None:
         """Log that a connection attempt failed."""
         if self._nodes.allows((node, "not reached")):
-            log.info("node {node} at {address} cannot be reached: {why}", node=node, address=address, why=why)
+            log.info("node {node} at {address} cannot be reached: {why}", node=node, address=address, why=reason)
 
-    def changed(self, node: int, *, is_up: bool) -> None:
+    def changed(self, node: NodeId, *, is_up: bool) -> None:
         """Log that the link to ``node`` went up or down."""
-        count, _ = self._changes.pop(node, (0, False))
+        count, _ = self._unlogged_changes.pop(node, (0, False))
         if not self._nodes.allows((node, is_up)):
-            self._changes[node] = (count + 1, is_up)
+            self._unlogged_changes[node] = (count + 1, is_up)
             return
+
         template = "linked to node {node}{purpose}" if is_up else "the link to node {node}{purpose} is down"
-        template += ", {count} times since the last line" if count else ""
+        if count:
+            template += ", {count} times since the last line"
         log.info(template, node=node, count=count, purpose=self._purpose)
 
     def log_summaries(self) -> None:
         """Log summaries of the suppressed messages. The summaries are throttled too."""
         if self._inbound_throttle.overflow and self._nodes.allows("left out"):
-            count, self._inbound_throttle.overflow = self._inbound_throttle.overflow, 0
+            count = self._inbound_throttle.overflow
+            self._inbound_throttle.overflow = 0
             log.warn("{count} more messages about refused cluster links were suppressed", count=count)
-        for node, (count, is_up) in list(self._changes.items()):
+
+        for node, (count, is_up) in list(self._unlogged_changes.items()):
             if not (self._nodes.logged_recently((node, True)) or self._nodes.logged_recently((node, False))):
-                del self._changes[node]
+                del self._unlogged_changes[node]
                 state = "is up" if is_up else "is down"
                 log.info(
                     "the link to node {node}{purpose} went up or down {count} more times, and {how}",
@@ -109,7 +114,7 @@ class LinkLog:
                 )
 
 
-def _kind(error: RemoteProtocolError | str) -> object:
+def _refusal_category(error: RemoteProtocolError | str) -> object:
     """Return the category under which a refusal is rate-limited.
 
     There are only a few fixed categories, so a peer cannot evade the limit by varying its errors.

@@ -58,6 +58,8 @@ from relay.cluster.links.link_log import LinkLog
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.backoff import backoff_s, equal_jitter
+from relay.util.node_ids import NodeId
+from relay.util.reactor_interface import IReactor
 from relay.wire.secure import KEY_BYTES
 
 POLL_INTERVAL_S: Final = 1.0
@@ -99,7 +101,7 @@ class TcpTransport:
 
     def __init__(
         self,
-        reactor: Any,
+        reactor: IReactor,
         secret: bytes,
         hello: Callable[[int], Hello],
         check: Callable[[Hello], tuple[int, str] | None],
@@ -160,7 +162,7 @@ class TcpTransport:
             if dialer.link is not None and dialer.link.is_established:
                 receiver.linked(node)
 
-    def add(self, node: int, address: str) -> None:
+    def add(self, node: NodeId, address: str) -> None:
         """Dial ``node`` at ``address``, a Twisted client endpoint string.
 
         If the node has already been added, nothing changes.
@@ -173,17 +175,17 @@ class TcpTransport:
 
     # --- INodeTransport ---------------------------------------------------------------------------------------------
 
-    def send(self, node: int, lane: int, frame: bytes) -> bool:
+    def send(self, node: NodeId, lane: int, frame: bytes) -> bool:
         """Queue ``frame``. Return False if there is no link or the queue for ``lane`` is full."""
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.send(lane, frame)
 
-    def waiting_bytes(self, node: int, lane: int) -> int:
+    def waiting_bytes(self, node: NodeId, lane: int) -> int:
         """Return the number of bytes queued for ``node`` in ``lane``."""
         dialer = self.dialers.get(node)
         return dialer.link.lane_bytes[lane] if dialer is not None and dialer.link is not None else 0
 
-    def drop(self, node: int) -> None:
+    def drop(self, node: NodeId) -> None:
         """End the links to ``node``, and stop dialling it.
 
         Dialling resumes if the node is added again, or if it sends a frame other than a keepalive.
@@ -204,27 +206,31 @@ class TcpTransport:
         """Return the protocol for a new connection, or None to close it."""
         if self._stopped:
             return None
+
         source = _source(address)
-        waiting: dict[str, list[IncomingLink]] = {}  # pending handshakes by source, oldest first
-        for each in self.incoming:
-            if not each.node:
-                waiting.setdefault(each.source, []).append(each)
-        from_source, evicted = waiting.get(source, []), None
+        handshakes: dict[str, list[IncomingLink]] = {}  # pending handshakes by source, oldest first
+        for existing in self.incoming:
+            if not existing.node:
+                handshakes.setdefault(existing.source, []).append(existing)
+
+        evicted = None
+        from_source = handshakes.get(source, [])
         if len(from_source) >= WAITING_MAX:
             evicted = from_source[0]
         elif len(self.incoming) >= self.options.links_max:
             # Evict from the source with the most pending handshakes. An attacker can then block a node only by using as
             # many addresses as there are free links, or the node's own address.
-            largest = max(waiting.values(), key=len, default=None)
+            largest = max(handshakes.values(), key=len, default=None)
             if largest is None:
                 self.refusals += 1
-                why = f"there are {self.options.links_max} links, the limit (cluster.links_max)"
-                self.link_log.inbound_refused(_host(address), why)
+                reason = f"there are {self.options.links_max} links, the limit (cluster.links_max)"
+                self.link_log.inbound_refused(_host(address), reason)
                 return None
             evicted = largest[0]
         if evicted is not None:
             del self.incoming[evicted]
             evicted.end()
+
         link = IncomingLink(
             self.handshake(),
             self.options.frame_bytes_max,
@@ -241,6 +247,7 @@ class TcpTransport:
         owner = self.siblings.get(hello.purpose, self)
         link.received = owner._receive
         link.deframer.frame_bytes_max = owner.options.frame_bytes_max
+
         if hello.node in self.dropped:
             self.dropped[hello.node] = hello.address or self.dropped[hello.node]
             if owner is not self:
@@ -248,61 +255,63 @@ class TcpTransport:
                 return
         elif hello.address:
             owner.add(hello.node, hello.address)
+
         if hello.node in owner.dialers:
             owner.dialers[hello.node].announced(hello.address, hello.boot)
             owner.dialers[hello.node].retry_now()
 
-    def _receive(self, node: int, frame: bytes) -> None:
+    def _receive(self, node: NodeId, frame: bytes) -> None:
         if node in self.dropped and frame != NOTHING:
             self.add(node, self.dropped[node])
         if self.receiver is not None:
             self.receiver.received(node, frame)
 
-    def _incoming_lost(self, link: IncomingLink, why: RemoteProtocolError | None) -> None:
+    def _incoming_lost(self, link: IncomingLink, error: RemoteProtocolError | None) -> None:
         self.incoming.pop(link, None)
-        if why is None:
+        if error is None:
             return
+
         self.refusals += 1
         host = _host(link.transport.getPeer() if link.transport is not None else None)
         if link.node:
-            self.link_log.ended(link.node, host, why, dialled=False)
+            self.link_log.ended(link.node, host, error, dialled=False)
         else:
-            self.link_log.inbound_refused(host, why)
+            self.link_log.inbound_refused(host, error)
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
-    def handshake(self, node: int = 0, version: int = VERSION) -> Handshake:
+    def handshake(self, node: NodeId = 0, version: int = VERSION) -> Handshake:
         """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0."""
         ephemeral = self._random_bytes(KEY_BYTES) if self._secret else b""
         secret_for = self._secret_for
         return Handshake(self._secret, ephemeral, self._hello, self._check, node, self.purpose, version, secret_for)
 
-    def linked(self, node: int, hello: Hello) -> None:
+    def linked(self, node: NodeId, hello: Hello) -> None:
         """Report that the link to ``node`` is established."""
         self._on_hello(hello)
         self.link_log.changed(node, is_up=True)
         if self.receiver is not None:
             self.receiver.linked(node)
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Report that the established link to ``node`` was lost."""
         self.link_log.changed(node, is_up=False)
         if self.receiver is not None:
             self.receiver.unlinked(node)
 
-    def unreachable(self, node: int) -> None:
+    def unreachable(self, node: NodeId) -> None:
         """Report that the link was lost and the immediate redial failed."""
         if self.receiver is not None:
             self.receiver.unreachable(node)
 
-    def refused(self, node: int, address: object, error: RemoteProtocolError) -> None:
+    def refused(self, node: NodeId, address: object, error: RemoteProtocolError) -> None:
         """Report that the handshake of an outgoing link failed."""
         self.refusals += 1
         self.link_log.refused(node, _host(address), error)
         if isinstance(error, LinkRefused):
             self._on_refused(node, error)
 
-    def ended(self, node: int, address: object, error: RemoteProtocolError) -> None:
+    def ended(self, node: NodeId, address: object, error: RemoteProtocolError) -> None:
         """Report that the established link to ``node`` ended with a protocol error."""
         self.refusals += 1
         self.link_log.ended(node, _host(address), error, dialled=True)
@@ -317,25 +326,28 @@ class TcpTransport:
     def _poll(self) -> None:
         """Abort links that are silent, stalled or too slow to complete the handshake."""
         self.link_log.log_summaries()
+        established_polls_max = self.options.stalled_polls_max
+        handshake_polls_max = self.options.handshake_s / POLL_INTERVAL_S
+
         for link in list(self.incoming):
-            link.stalled_polls = 0 if link.data_arrived and link.node and not link.ended else link.stalled_polls + 1
+            if link.data_arrived and link.node and not link.ended:
+                link.stalled_polls = 0
+            else:
+                link.stalled_polls += 1
             link.data_arrived = False
-            if link.stalled_polls >= (
-                self.options.stalled_polls_max if link.node else self.options.handshake_s / POLL_INTERVAL_S
-            ):
+            limit = established_polls_max if link.node else handshake_polls_max
+            if link.stalled_polls >= limit:
                 link.end()
+
         for dialer in list(self.dialers.values()):
             outgoing = dialer.link
             if outgoing is None:
                 continue
-            outgoing.stalled_polls = (
-                0 if outgoing.is_established and not outgoing.is_stalled() else outgoing.stalled_polls + 1
-            )
-            limit = (
-                self.options.stalled_polls_max
-                if outgoing.is_established
-                else self.options.handshake_s / POLL_INTERVAL_S
-            )
+            if outgoing.is_established and not outgoing.is_stalled():
+                outgoing.stalled_polls = 0
+            else:
+                outgoing.stalled_polls += 1
+            limit = established_polls_max if outgoing.is_established else handshake_polls_max
             if outgoing.stalled_polls >= limit:
                 outgoing.end()
 
@@ -369,16 +381,16 @@ class Dialer:
         "_alternative",
         "_announced",
         "_attempts",
-        "_call",
         "_connecting",
+        "_dial_call",
+        "_established_at_s",
         "_keep_backoff",
-        "_peer",
+        "_peer_address",
         "_probing",
         "_short_lived_count",
-        "_since",
         "_stopped",
-        "_switch",
         "_transport",
+        "_use_alternative",
         "_version",
         "address",
         "established_count",
@@ -386,7 +398,7 @@ class Dialer:
         "node",
     )
 
-    def __init__(self, transport: TcpTransport, node: int, address: str) -> None:
+    def __init__(self, transport: TcpTransport, node: NodeId, address: str) -> None:
         self.node = node
         self.link: OutgoingLink | None = None  # set while connected
         self.established_count = 0  # the number of times the link was established
@@ -394,16 +406,16 @@ class Dialer:
         self.address = address
         self._announced = "", 0  # the address and boot ID in the node's last hello
         self._alternative = ""  # another address to try, until a link is up
-        self._switch = False  # the next attempt uses the alternative address
-        self._peer: object = address
+        self._use_alternative = False  # the next attempt uses the alternative address
+        self._peer_address: object = address
         self._attempts = 0  # failures since a link last lasted STABLE_S
         self._short_lived_count = 0  # consecutive short-lived links, with no failed connection in between
-        self._since = 0.0  # when the last link was established
+        self._established_at_s = 0.0  # when the last link was established
         self._keep_backoff = False  # the delay is not caused by an absent node, so ``retry_now`` must not skip it
         self._probing = False  # this attempt decides whether the node is unreachable
         self._stopped = False
         self._version = VERSION  # the protocol version for the next attempt
-        self._call: IDelayedCall | None = None
+        self._dial_call: IDelayedCall | None = None
         self._connecting: Deferred[Any] | None = None
 
     @property
@@ -413,46 +425,50 @@ class Dialer:
 
     def dial(self) -> None:
         """Connect, unless already connected or connecting."""
-        self._call = None
+        self._dial_call = None
         if self._stopped or self.link is not None or self._connecting is not None:
             return
-        if self._switch and self._alternative:
+        if self._use_alternative and self._alternative:
             self.address, self._alternative = self._alternative, self.address
-        self._switch = False
+        self._use_alternative = False
+
         endpoint = clientFromString(self._transport.reactor, self.address)
         connecting: Deferred[Any] = endpoint.connect(_DialFactory(self))
         self._connecting = connecting
-        connecting.addCallbacks(self._connected, self._failed)
+        connecting.addCallbacks(self._connected, self._connect_failed)
 
     def announced(self, address: str, boot: int) -> None:
         """Record the address in an authenticated hello from the node."""
-        (old_address, old_boot), self._announced = self._announced, (address, boot)
+        old_address, old_boot = self._announced
+        self._announced = (address, boot)
         if address in ("", self.address):
             return
+
         if old_address not in ("", address) and old_boot != boot:
             # It has restarted elsewhere. A link to its old host can look healthy until TCP times out.
             self._transport.link_log.address_changed(self.node, address)
-            self._alternative, self._switch = address, True
+            self._alternative = address
+            self._use_alternative = True
             if self.link is not None:
                 self.link.end()
             elif self._connecting is not None:
                 self._connecting.cancel()
-                if self._call is None:
+                if self._dial_call is None:
                     self.dial()
         elif self.link is None or not self.link.is_established:
             self._alternative = address
 
     def retry_now(self) -> None:
         """Skip the remaining backoff, because the node is known to be up."""
-        if self._call is not None and self._call.active() and not self._keep_backoff:
-            self._call.cancel()
+        if self._dial_call is not None and self._dial_call.active() and not self._keep_backoff:
+            self._dial_call.cancel()
             self.dial()
 
     def stop(self) -> None:
         """End the link and stop dialling."""
         self._stopped = True
-        if self._call is not None and self._call.active():
-            self._call.cancel()
+        if self._dial_call is not None and self._dial_call.active():
+            self._dial_call.cancel()
         if self._connecting is not None:
             self._connecting.cancel()
         if self.link is not None:
@@ -460,9 +476,9 @@ class Dialer:
 
     def build_link(self, address: object) -> OutgoingLink:
         """Build the protocol for a new connection."""
-        self._peer = address
-        version, self._version = self._version, VERSION
-        handshake = self._transport.handshake(self.node, version)
+        self._peer_address = address
+        handshake = self._transport.handshake(self.node, self._version)
+        self._version = VERSION
         return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._link_up, self._link_lost)
 
     def _connected(self, link: OutgoingLink) -> None:
@@ -474,10 +490,11 @@ class Dialer:
         if hasattr(transport, "setTcpNoDelay"):
             transport.setTcpNoDelay(True)
 
-    def _failed(self, failure: Failure) -> None:
+    def _connect_failed(self, failure: Failure) -> None:
         self._connecting = None
         if self._stopped or failure.check(CancelledError):
             return
+
         if self._attempts == 0:
             self._transport.link_log.connect_failed(self.node, self.address, failure.getErrorMessage())
         self._short_lived_count = 0
@@ -490,22 +507,24 @@ class Dialer:
         self.link = link
         self.established_count += 1
         self._alternative = ""
-        self._since = self._transport.reactor.seconds()
+        self._established_at_s = self._transport.reactor.seconds()
         self._probing = False
         self._transport.linked(self.node, hello)
 
-    def _link_lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
+    def _link_lost(self, link: OutgoingLink, error: RemoteProtocolError | None) -> None:
         self.link = None
         if link.was_up:
-            self._link_dropped(why)
+            self._established_link_lost(error)
             return
         if self._stopped:
             return
-        if isinstance(why, LinkRefused) and why.by_peer and why.refusal == REFUSED_VERSION and self._downgrade(link):
+        is_version_refused = isinstance(error, LinkRefused) and error.by_peer and error.refusal == REFUSED_VERSION
+        if is_version_refused and self._downgrade(link):
             self.dial()
             return
-        if why is not None:
-            self._transport.refused(self.node, self._peer, why)
+
+        if error is not None:
+            self._transport.refused(self.node, self._peer_address, error)
         if self._probing:
             # The port accepts connections but the handshake failed, so the node is starting or stopping.
             self._probing = False
@@ -523,19 +542,21 @@ class Dialer:
         self._version = VERSION_MIN
         return True
 
-    def _link_dropped(self, why: RemoteProtocolError | None) -> None:
+    def _established_link_lost(self, error: RemoteProtocolError | None) -> None:
         """Handle the loss of an established link."""
         transport = self._transport
         transport.unlinked(self.node)
         if self._stopped:
             return
-        if why is not None:
-            transport.ended(self.node, self._peer, why)
-        if transport.reactor.seconds() - self._since >= STABLE_S:
+        if error is not None:
+            transport.ended(self.node, self._peer_address, error)
+
+        if transport.reactor.seconds() - self._established_at_s >= STABLE_S:
             self._attempts = self._short_lived_count = 0
         else:
             self._short_lived_count += 1
-        self._probing = why is None
+
+        self._probing = error is None
         if self._probing and self._short_lived_count <= 1:
             self.dial()
         else:
@@ -543,14 +564,14 @@ class Dialer:
 
     def _retry(self) -> None:
         if not self._stopped:
-            self._switch = bool(self._alternative)
+            self._use_alternative = bool(self._alternative)
             self._schedule_dial(self._attempts, keep_backoff=False)
             self._attempts += 1
 
     def _schedule_dial(self, attempts: int, *, keep_backoff: bool) -> None:
         self._keep_backoff = keep_backoff
         transport = self._transport
-        self._call = transport.reactor.callLater(transport.backoff(attempts), self.dial)
+        self._dial_call = transport.reactor.callLater(transport.backoff(attempts), self.dial)
 
 
 def _host(address: object) -> str:
@@ -568,7 +589,10 @@ def _source(address: object) -> str:
     if ":" not in host:
         return host
     try:
-        found = IPv6Address(host)
+        ip = IPv6Address(host)
     except ValueError:
         return host
-    return str(found.ipv4_mapped or IPv6Address(int(found) >> 64 << 64))
+    if ip.ipv4_mapped is not None:
+        return str(ip.ipv4_mapped)
+    network = int(ip) >> 64 << 64
+    return str(IPv6Address(network))

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import succeed
-from twisted.internet.interfaces import IResolutionReceiver
+from twisted.internet.interfaces import IDelayedCall, IResolutionReceiver
 from twisted.internet.protocol import DatagramProtocol
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -26,6 +26,7 @@ from zope.interface import implementer
 from relay.config.addresses import written
 from relay.interfaces import IRegistry
 from relay.util.log_throttle import LogThrottle
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.cluster.discovery")
 
@@ -53,14 +54,15 @@ def announcement(secret: bytes, name: str, port: int) -> bytes:
 
 def parse_announcement(secret: bytes, name: str, datagram: bytes) -> int:
     """Return the port in an announcement, or 0 if the announcement is invalid or belongs to another mesh."""
-    content, mac = datagram[:-MAC_BYTES], datagram[-MAC_BYTES:]
+    content = datagram[:-MAC_BYTES]
+    mac = datagram[-MAC_BYTES:]
     if not hmac.compare_digest(mac, _mac(secret, content)):
         return 0
     try:
-        found = msgspec.msgpack.decode(content, type=Announcement)
+        decoded = msgspec.msgpack.decode(content, type=Announcement)
     except msgspec.DecodeError:
         return 0
-    return found.port if found.name == name and 0 < found.port < 65_536 else 0
+    return decoded.port if decoded.name == name and 0 < decoded.port < 65_536 else 0
 
 
 def _mac(secret: bytes, content: bytes) -> bytes:
@@ -84,7 +86,7 @@ class MulticastDiscovery(DatagramProtocol):
         group: tuple[str, int],
         interface: str,
         poll_s: float,
-        reactor: Any,
+        reactor: IReactor,
         section: str = "mesh",
     ) -> None:
         self._section = section
@@ -100,7 +102,7 @@ class MulticastDiscovery(DatagramProtocol):
         self._log_throttle = LogThrottle(reactor, REPEAT_S)
         self._announcer = LoopingCall(self._announce)
         self._announcer.clock = reactor
-        self._next: Any = None
+        self._rejoin_call: IDelayedCall | None = None
 
     def start(self, port: int, found: OnFound) -> None:
         """Start calling ``found`` with the discovered addresses. Also announce this node's ``port``, unless it is 0."""
@@ -113,8 +115,8 @@ class MulticastDiscovery(DatagramProtocol):
         self._on_found = None
         if self._announcer.running:
             self._announcer.stop()
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        if self._rejoin_call is not None and self._rejoin_call.active():
+            self._rejoin_call.cancel()
         if self._port is not None:
             self._port.stopListening()
 
@@ -150,14 +152,14 @@ class MulticastDiscovery(DatagramProtocol):
         """
         if self._on_found is not None:
             self._log_error(failure.getErrorMessage())
-            self._next = self._reactor.callLater(self._interval_s, self.startProtocol)
+            self._rejoin_call = self._reactor.callLater(self._interval_s, self.startProtocol)
 
-    def _log_error(self, why: str) -> None:
+    def _log_error(self, reason: str) -> None:
         if self._log_throttle.check("") is not None:
             log.error(
                 "multicast discovery failed: {why}. Set {section}.interface to this machine's address in "
                 "their network, or name them in {section}.find",
-                why=why,
+                why=reason,
                 section=self._section,
             )
 
@@ -170,7 +172,7 @@ class DnsDiscovery:
         self,
         names: Iterable[tuple[str, int]],
         poll_s: float,
-        reactor: Any,
+        reactor: IReactor,
         section: str = "mesh",
     ) -> None:
         self._section = section
@@ -198,19 +200,23 @@ class DnsDiscovery:
         for name in self._names:
             if name not in self._resolving:
                 self._resolving.add(name)
-                self._reactor.nameResolver.resolveHostName(_Addresses(partial(self._resolved, name)), name[0])
+                hostname, _ = name
+                receiver = _AddressCollector(partial(self._resolved, name))
+                self._reactor.nameResolver.resolveHostName(receiver, hostname)
 
     def _resolved(self, name: tuple[str, int], hosts: list[str]) -> None:
         self._resolving.discard(name)
         if self._on_found is None:
             return
-        if not hosts and self._log_throttle.check(name[0]) is not None:
-            log.warn("{section}.find: {name} has no address", section=self._section, name=name[0])
-        self._on_found([written(host, name[1]) for host in hosts])
+
+        hostname, port = name
+        if not hosts and self._log_throttle.check(hostname) is not None:
+            log.warn("{section}.find: {name} has no address", section=self._section, name=hostname)
+        self._on_found([written(host, port) for host in hosts])
 
 
 @implementer(IResolutionReceiver)
-class _Addresses:
+class _AddressCollector:
     """Collects the addresses that one name resolves to."""
 
     def __init__(self, done: Callable[[list[str]], object]) -> None:

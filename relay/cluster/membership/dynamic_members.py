@@ -37,6 +37,7 @@ from relay.cluster.routing.multihop.codec import LEAF, PathAdvertisement
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import RelayError
 from relay.interfaces import IRegistry
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.comers")
 
@@ -55,10 +56,15 @@ def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
 
     This must hold for the key-value store's Raft group, and for each shard's Raft group listed in ``slots``.
     """
-    states = (groups.groups[number].status() for number in (FIRST, *slots))
-    return bool(slots) and all(
-        groups.node in each.learners and each.leader and each.committed - each.applied <= LAG_MAX for each in states
-    )
+    if not slots:
+        return False
+
+    for number in (FIRST, *slots):
+        status = groups.groups[number].status()
+        lag = status.committed - status.applied
+        if groups.node not in status.learners or not status.leader or lag > LAG_MAX:
+            return False
+    return True
 
 
 class LearnerAdmission:
@@ -75,25 +81,27 @@ class LearnerAdmission:
 
     def poll(self) -> None:
         """Make the pending membership changes, one at a time."""
-        group, connected = self._group, self._connected()
+        group = self._group
+        connected = self._connected()
         learners = {node for node in group.status().learners if node in MEMBERS} if group.leading else set()
         overdue = self._absences.overdue(learners - connected)
         if self._change_pending or not group.leading:
             return
+
         if connected - learners:
             self._change(group.add_learner, min(connected - learners), "member {node} has joined the cluster")
         elif overdue:
             self._change(group.remove, overdue[0], "member {node} was absent for too long and has been removed")
 
-    def _change(self, ask: Callable[..., object], node: int, line: str) -> None:
+    def _change(self, propose_change: Callable[..., object], node: NodeId, log_template: str) -> None:
         def done(members: object, error: RelayError | None) -> None:
             self._change_pending = False
             if error is None:  # otherwise it is retried at the next poll
-                log.info(line, node=node)
+                log.info(log_template, node=node)
                 self.poll()
 
         self._change_pending = True
-        ask(node, done)
+        propose_change(node, done)
 
 
 class DynamicMembers:
@@ -117,21 +125,21 @@ class DynamicMembers:
         self.ticket: JoinTokenClaims | None = read_token(str(config.token))[0] if config.token else None
         """The claims in this node's join token, if it has one."""
         self._config = config
-        self._raft = raft
-        self._messages = messages
+        self._raft_links = raft
+        self._message_links = messages
         self._wall_s = wall_s
         self._refuse = refuse
+
         section = config.members
         options = PeerFinderOptions(
             nodes_max=config.links_max, direct_max=section.direct_max, forget_s=section.forget_s
         )
-        self._finders = [
-            PeerFinder(config.node, each, random, options, self._is_permanent) for each in (messages, raft)
-        ]
+        self._message_finder = PeerFinder(config.node, messages, random, options, self._is_permanent)
+        self._raft_finder = PeerFinder(config.node, raft, random, options, self._is_permanent)
         self._registries: Sequence[IRegistry] = ()
         self._groups: MultiRaft | None = None
         self._admission: LearnerAdmission | None = None
-        self._holders: dict[int, JoinTokenClaims | None] = {}  # each member's credential; None is the secret
+        self._credentials: dict[int, JoinTokenClaims | None] = {}  # each member's credential; None is the secret
         self._poller = LoopingCall(self._poll)
         self._poller.clock = raft.reactor
 
@@ -142,13 +150,13 @@ class DynamicMembers:
         """
         self._registries = registries
         self._poller.start(POLL_INTERVAL_S).addErrback(lambda failure: log.failure("checking members failed", failure))
-        for each in registries:
-            each.start(0 if self._config.is_member else port, self._found)
+        for registry in registries:
+            registry.start(0 if self._config.is_member else port, self._addresses_found)
 
     def begin(self, groups: MultiRaft) -> None:
         """Start admitting members, once the Raft groups are running."""
         self._groups = groups
-        absences = AbsenceTracker(self._raft.reactor.seconds, self._config.members.forget_s)
+        absences = AbsenceTracker(self._raft_links.reactor.seconds, self._config.members.forget_s)
         if FIRST in groups.groups:
             self._admission = LearnerAdmission(groups.groups[FIRST], self.connected_nodes, absences)
 
@@ -156,42 +164,45 @@ class DynamicMembers:
         """Stop discovery and polling."""
         if self._poller.running:
             self._poller.stop()
-        for each in self._registries:
-            each.stop()
-        self._finders[0].stop()
+        for registry in self._registries:
+            registry.stop()
+        self._message_finder.stop()
 
     def connected_nodes(self) -> set[int]:
         """Return the members that have Raft links with this node in both directions."""
-        return {node for node in self._raft.connected_nodes() if node in MEMBERS}
+        return {node for node in self._raft_links.connected_nodes() if node in MEMBERS}
 
     def check(self, hello: Hello) -> tuple[int, str] | None:
         """Check a peer's handshake message against the rules for members and join tokens.
 
         Return None to accept the connection, or a ``(code, reason)`` pair to refuse it.
         """
-        config, ticket = self._config, ticket_of(hello)
+        config = self._config
+        claims = ticket_of(hello)
         if hello.node not in MEMBERS:
-            return None if ticket is None else (REFUSED_NODE, f"node {hello.node} has a token, but is not a member")
+            return None if claims is None else (REFUSED_NODE, f"node {hello.node} has a token, but is not a member")
         if not (hello.address.isascii() and hello.address.isdecimal()):
             return REFUSED_PROTOCOL, f"member {hello.node} names no port"
-        if ticket is not None and self.ticket is not None:
+
+        if claims is not None and self.ticket is not None:
             return REFUSED_PROTOCOL, "members with tokens cannot link to one another"
-        if ticket is not None and ticket.ends_s <= self._wall_s():
+        if claims is not None and claims.ends_s <= self._wall_s():
             return REFUSED_PROTOCOL, ENDED
         if self._uses_other_token(hello):
             return REFUSED_NODE, f"another member has the ID {hello.node}: restart this one to pick a new ID"
+
         if config.alone:
             return REFUSED_PROTOCOL, "a single-node cluster accepts no members: add more nodes to cluster.peers"
-        connected = {node for node in self._messages.connected_nodes() if node in MEMBERS}
+        connected = {node for node in self._message_links.connected_nodes() if node in MEMBERS}
         if not config.is_member and len(connected - {hello.node}) >= config.members.count_max:
             return REFUSED_PROTOCOL, f"the cluster has {len(connected)} members, the limit (cluster.members.count_max)"
         return None
 
     def hello_received(self, hello: Hello) -> None:
-        """Record the join token with which a node authenticated. If the node used the cluster secret, clear the record."""
-        self._holders[hello.node] = ticket_of(hello)
+        """Record the join token with which a node authenticated, or None if it used the cluster secret."""
+        self._credentials[hello.node] = ticket_of(hello)
 
-    def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
+    def learn(self, advertised: Mapping[int, PathAdvertisement]) -> None:
         """Handle an update to the list of nodes that peers have advertised.
 
         If this node is a non-voting member, it connects to those nodes. If it is a configured node, it checks whether
@@ -201,43 +212,51 @@ class DynamicMembers:
             if self._admission is not None:
                 self._admission.poll()
             return
-        finder = self._finders[0]
-        finder.learn(known)
-        for node, dialer in self._messages.dialers.items():
-            if node not in MEMBERS and node not in self._raft.dropped:
-                self._raft.point(node, dialer.address)
+
+        finder = self._message_finder
+        finder.learn(advertised)
+        for node, dialer in self._message_links.dialers.items():
+            if node not in MEMBERS and node not in self._raft_links.dropped:
+                self._raft_links.point(node, dialer.address)
         if self.ticket is None and not finder.at_direct_limit:
-            for path in known.values():
+            for path in advertised.values():
                 if path.role != LEAF:
                     finder.dial(path)
 
     def _uses_other_token(self, hello: Hello) -> bool:
-        ticket = ticket_of(hello)
-        return ticket is not None and self._holders.get(hello.node, ticket) != ticket
+        claims = ticket_of(hello)
+        return claims is not None and self._credentials.get(hello.node, claims) != claims
 
-    def _found(self, addresses: Iterable[str]) -> None:
-        if self._config.is_member and all(node in MEMBERS for node in self._messages.connected_nodes()):
-            self._finders[0].add_addresses(addresses)
+    def _addresses_found(self, addresses: Iterable[str]) -> None:
+        if self._config.is_member and all(node in MEMBERS for node in self._message_links.connected_nodes()):
+            self._message_finder.add_addresses(addresses)
 
-    def _is_permanent(self, node: int) -> bool:
+    def _is_permanent(self, node: NodeId) -> bool:
         return node not in MEMBERS and not self._config.is_member
 
     def _poll(self) -> None:
         now_s = self._wall_s()
         if self.ticket is not None and self.ticket.ends_s <= now_s:
             self._refuse(ENDED)
-        dialled = [each.link for links in (self._raft, self._messages) for each in links.dialers.values()]
-        for link in (*self._raft.incoming, *filter(None, dialled)):
+
+        dialled = [
+            dialer.link
+            for transport in (self._raft_links, self._message_links)
+            for dialer in transport.dialers.values()
+        ]
+        for link in (*self._raft_links.incoming, *filter(None, dialled)):
             peer = link.handshake.peer
-            ticket = ticket_of(peer)
-            if peer is not None and ticket is not None and (ticket.ends_s <= now_s or self._uses_other_token(peer)):
+            claims = ticket_of(peer)
+            if peer is not None and claims is not None and (claims.ends_s <= now_s or self._uses_other_token(peer)):
                 link.end()
-        for finder in self._finders:
-            finder.poll()
-        for node in self._holders.keys() - self._raft.dialers.keys() - self._messages.dialers.keys():
-            del self._holders[node]
+
+        self._message_finder.poll()
+        self._raft_finder.poll()
+        for node in self._credentials.keys() - self._raft_links.dialers.keys() - self._message_links.dialers.keys():
+            del self._credentials[node]
+
         if self._groups is not None and self._admission is not None:
             self._admission.poll()
-            known = self._groups.batcher.outbound.nodes
-            for node in [node for node in known if node in MEMBERS and node not in self._raft.dialers]:
-                del known[node]
+            batches = self._groups.batcher.outbound.nodes
+            for node in [node for node in batches if node in MEMBERS and node not in self._raft_links.dialers]:
+                del batches[node]

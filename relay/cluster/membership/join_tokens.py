@@ -37,23 +37,26 @@ class JoinTokenClaims(NamedTuple):
         return hmac.digest(secret, f"member {self.feature}{cluster}".encode(), "sha256")
 
 
-def make_token(secret: bytes, cluster: str, ends_s: int, drawn: bytes) -> str:
-    """Create a join token that expires at ``ends_s``. ``drawn`` must be ``ID_BYTES`` random bytes."""
-    claims = JoinTokenClaims(ends_s, drawn.hex())
+def make_token(secret: bytes, cluster: str, ends_s: int, token_id: bytes) -> str:
+    """Create a join token that expires at ``ends_s``. ``token_id`` must be ``ID_BYTES`` random bytes."""
+    claims = JoinTokenClaims(ends_s, token_id.hex())
     return f"relay-member.{ends_s}.{claims.id}.{claims.key(secret, cluster).hex()}"
 
 
 def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:
     """Parse a join token into its claims and key. Raises ``ValueError`` if it is malformed."""
-    found = _TOKEN.fullmatch(token.strip())
-    if found is None:
+    match = _TOKEN.fullmatch(token.strip())
+    if match is None:
         raise ValueError("expected what `relay cluster token` prints, which begins with relay-member.")
-    return JoinTokenClaims(int(found[1]), found[2]), bytes.fromhex(found[3])
+    return JoinTokenClaims(int(match[1]), match[2]), bytes.fromhex(match[3])
 
 
 def ticket_of(hello: Hello | None) -> JoinTokenClaims | None:
     """Return the join token claims in the handshake message ``hello``, or None if it contains none."""
-    for feature in () if hello is None else hello.features:
-        if found := _FEATURE.fullmatch(feature):
-            return JoinTokenClaims(int(found[1]), found[2])
+    if hello is None:
+        return None
+    for feature in hello.features:
+        match = _FEATURE.fullmatch(feature)
+        if match:
+            return JoinTokenClaims(int(match[1]), match[2])
     return None

@@ -35,6 +35,8 @@ from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
 from relay.config.addresses import PORT_MAX, host_and_port, written
 from relay.errors import RemoteProtocolError
 from relay.util.log_throttle import LogThrottle
+from relay.util.node_ids import NodeId
+from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.cluster.mesh")
 
@@ -49,8 +51,8 @@ class DialBackTransport(TcpTransport):
     It takes the host from the source address of the peer's incoming connection.
     """
 
-    def __init__(self, node: int, *more: Any) -> None:
-        super().__init__(*more)
+    def __init__(self, node: NodeId, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._node = node
         self._accepted = self.incoming  # the incoming links of the transport that owns the port
 
@@ -72,9 +74,11 @@ class DialBackTransport(TcpTransport):
         if hello.node == self._node:
             link.end()  # this node found itself
             return
+
         if hello.address.isascii() and hello.address.isdecimal():
             assert link.transport is not None
-            host, port = getattr(link.transport.getPeer(), "host", ""), int(hello.address)
+            host = getattr(link.transport.getPeer(), "host", "")
+            port = int(hello.address)
             address = endpoint_of(written(host, port)) if host and 0 < port <= PORT_MAX else ""
             hello = msgspec.structs.replace(hello, address=address)
             dialer = self.siblings.get(hello.purpose, self).dialers.get(hello.node)
@@ -82,7 +86,7 @@ class DialBackTransport(TcpTransport):
                 dialer.address = address  # an address learned from another node may be valid only on that node
         super()._link_accepted(link, hello)
 
-    def point(self, node: int, address: str) -> None:
+    def point(self, node: NodeId, address: str) -> None:
         """Start dialling ``node`` at ``address``.
 
         If the node is already being dialled, its address is changed only if it is unreachable at the current address.
@@ -91,17 +95,17 @@ class DialBackTransport(TcpTransport):
         if self.dialers[node].absent:
             self.dialers[node].address = address
 
-    def address_of(self, node: int) -> str:
+    def address_of(self, node: NodeId) -> str:
         """Return the address at which ``node`` is dialled, or '' if it is not dialled."""
         dialer = self.dialers.get(node)
         return "" if dialer is None else dialer.address
 
-    def is_established(self, node: int) -> bool:
+    def is_established(self, node: NodeId) -> bool:
         """Return whether the outgoing link to ``node`` is established."""
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.is_established
 
-    def forget(self, node: int) -> None:
+    def forget(self, node: NodeId) -> None:
         """Stop dialling ``node``, without recording it as removed."""
         self.dialers.pop(node).stop()
 
@@ -112,7 +116,7 @@ class AbsenceTracker:
     def __init__(self, now_s: Callable[[], float], forget_s: float) -> None:
         self._now_s = now_s
         self._forget_s = forget_s
-        self._since: dict[int, float] = {}
+        self._absent_since: dict[int, float] = {}
 
     def overdue(self, absent: Iterable[int]) -> list[int]:
         """Record that the nodes in ``absent`` are currently absent.
@@ -120,21 +124,21 @@ class AbsenceTracker:
         Return the nodes that have been absent without interruption for more than ``forget_s`` seconds.
         """
         now = self._now_s()
-        self._since = {node: self._since.get(node, now) for node in absent}
-        return [node for node, since in self._since.items() if now - since > self._forget_s]
+        self._absent_since = {node: self._absent_since.get(node, now) for node in absent}
+        return [node for node, since in self._absent_since.items() if now - since > self._forget_s]
 
 
 class AddressProbe:
     """Connects to an address once to learn which node is there.
 
-    The result is passed to ``done(node, why)``. On failure, ``node`` is 0 and ``why`` is the reason.
+    The result is passed to ``done(node, reason)``. On failure, ``node`` is 0 and ``reason`` says why.
     """
 
     def __init__(
         self,
         address: str,
         handshake: Handshake,
-        reactor: Any,
+        reactor: IReactor,
         done: Callable[[int, str], object],
     ) -> None:
         self._done = done
@@ -167,16 +171,16 @@ class AddressProbe:
         self._node = hello.node
         link.end()
 
-    def _link_lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
-        self._finish(str(why or "it closed the connection or did not respond"))
+    def _link_lost(self, link: OutgoingLink, error: RemoteProtocolError | None) -> None:
+        self._finish(str(error or "it closed the connection or did not respond"))
 
     def _failed(self, failure: Failure) -> None:
         self._finish(failure.getErrorMessage())
 
-    def _finish(self, why: str) -> None:
+    def _finish(self, reason: str) -> None:
         if self._timeout.active():
             self._timeout.cancel()
-        self._done(self._node, why)
+        self._done(self._node, reason)
 
 
 @attrs.frozen(kw_only=True)
@@ -203,7 +207,7 @@ class PeerFinder:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         links: DialBackTransport,
         random: Callable[[], float],
         options: PeerFinderOptions,
@@ -232,9 +236,11 @@ class PeerFinder:
 
     def add_addresses(self, addresses: Iterable[str]) -> None:
         """Probe the ``HOST:PORT`` addresses that a registry has discovered."""
-        dialers, options = self._links.dialers, self._options
-        if self.at_direct_limit and any(each.role == HUB for each in self._advertised.values()):
+        dialers = self._links.dialers
+        options = self._options
+        if self.at_direct_limit and any(path.role == HUB for path in self._advertised.values()):
             return
+
         # Shuffled, so that no address is skipped every time when only some can be probed.
         for address in sorted(addresses, key=lambda _: self._random()):
             node = self._node_by_address.get(address)
@@ -252,10 +258,10 @@ class PeerFinder:
                 return
             self._probe(address)
 
-    def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
+    def learn(self, advertised: Mapping[int, PathAdvertisement]) -> None:
         """Record the nodes that peers advertise, and dial the hubs among them."""
-        self._advertised = known
-        for path in known.values():
+        self._advertised = advertised
+        for path in advertised.values():
             if path.role == HUB:
                 self.dial(path)
 
@@ -270,23 +276,24 @@ class PeerFinder:
     def poll(self) -> None:
         """Stop dialling nodes that have been absent for too long."""
         links = self._links
-        for node in self._absences.overdue(
-            n for n in links.dialers.keys() - links.connected_nodes() if not self._is_permanent(n)
-        ):
+        disconnected = links.dialers.keys() - links.connected_nodes()
+        absent = [node for node in disconnected if not self._is_permanent(node)]
+        for node in self._absences.overdue(absent):
             links.forget(node)
+
         for address, node in list(self._node_by_address.items()):
             if node != self._node and node not in links.dialers:
                 del self._node_by_address[address]
 
     def _probe(self, address: str) -> None:
-        def done(node: int, why: str) -> None:
+        def done(node: NodeId, reason: str) -> None:
             del self._probes[address]
             if node:
                 self._node_by_address[address] = node
                 if node != self._node and node not in self._links.dropped:
                     self._links.add(node, endpoint_of(address))
             elif self._log_throttle.check(address) is not None:
-                log.info("no node answers at {address}: {why}", address=address, why=why)
+                log.info("no node answers at {address}: {why}", address=address, why=reason)
 
         probe = self._probes[address] = AddressProbe(
             address, self._links.handshake(ANY_NODE), self._links.reactor, done
@@ -297,7 +304,8 @@ class PeerFinder:
 def endpoint_of(address: str) -> str:
     """Convert ``HOST:PORT`` to a Twisted client endpoint string."""
     host, port = host_and_port(address)
-    return f"tcp:{host.replace(':', chr(92) + ':')}:{port}"
+    escaped_host = host.replace(":", "\\:")
+    return f"tcp:{escaped_host}:{port}"
 
 
 def _is_tcp(address: str) -> bool:

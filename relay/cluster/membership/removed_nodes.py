@@ -25,6 +25,7 @@ from relay.cluster.links.transport import TcpTransport
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.raft.confchange import Configuration
 from relay.config.cluster import MEMBERS
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.membership")
 
@@ -36,16 +37,16 @@ class RemovedNodes:
         "_configurations",
         "_dropped",
         "_ever_members",
+        "_is_removed",
         "_members",
         "_node",
-        "_removed",
         "_replaying",
         "_replicas",
         "_transport",
     )
 
     def __init__(
-        self, node: int, replicas: Mapping[int, Replica], transport: TcpTransport, founders: Iterable[int]
+        self, node: NodeId, replicas: Mapping[int, Replica], transport: TcpTransport, founders: Iterable[int]
     ) -> None:
         self._node = node
         self._replicas = replicas
@@ -54,42 +55,46 @@ class RemovedNodes:
         self._members: frozenset[int] = frozenset()
         self._configurations: dict[int, Configuration] = {}  # each group's configuration at the last poll
         self._dropped: set[int] = set()
-        self._removed = False
+        self._is_removed = False
         # Groups that are still replaying their logs, which may contain membership changes.
         self._replaying = {number: replica.raw.raft.log.last_index for number, replica in replicas.items()}
 
     def poll(self) -> None:
         """Drop the nodes that are no longer members, and redial those that were added back."""
-        self._find_members()
+        self._update_members()
         if not self._members or self._is_replaying():
             return
+
         for node in self._dropped & self._members:
             self._dropped.discard(node)
             address = self._transport.dropped.get(node)
             if address is not None:
                 self._transport.add(node, address)
+
         for node in self._ever_members - self._members - {self._node}:
             if node in self._transport.dialers and not (node in self._dropped and self._is_linked(node)):
                 if node not in self._dropped:
                     log.info("node {node} was removed from the cluster: this node no longer connects to it", node=node)
                 self._dropped.add(node)
                 self._transport.drop(node)
-        removed = self._node in self._ever_members and self._node not in self._members
-        if removed and not self._removed:
-            log.warn("this node, {node}, was removed from the cluster: you can stop it", node=self._node)
-        self._removed = removed
 
-    def _find_members(self) -> None:
+        removed = self._node in self._ever_members and self._node not in self._members
+        if removed and not self._is_removed:
+            log.warn("this node, {node}, was removed from the cluster: you can stop it", node=self._node)
+        self._is_removed = removed
+
+    def _update_members(self) -> None:
         changed = False
         for number, replica in self._replicas.items():
             configuration = replica.raw.raft.configuration
             if self._configurations.get(number) is not configuration:
                 self._configurations[number] = configuration
                 changed = True
+
         if changed:
             configurations = self._configurations.values()
             self._members = frozenset().union(
-                *(each.incoming | each.outgoing | each.learners for each in configurations)
+                *(config.incoming | config.outgoing | config.learners for config in configurations)
             )
             # DynamicMembers removes the non-voting members.
             self._ever_members |= {node for node in self._members if node not in MEMBERS}
@@ -101,7 +106,7 @@ class RemovedNodes:
                 del self._replaying[number]
         return bool(self._replaying)
 
-    def _is_linked(self, node: int) -> bool:
+    def _is_linked(self, node: NodeId) -> bool:
         transport = self._transport
         links = (link for link in transport.incoming if link.purpose == transport.purpose)
         return any(link.node == node and not link.ended for link in links)

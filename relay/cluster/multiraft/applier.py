@@ -46,7 +46,7 @@ class Applier:
                 self._apply_mixed(entries)
                 break
         else:  # fast path: commands only
-            self._proposals.applied(entries, self._commands(entries))
+            self._proposals.applied(entries, self._apply_commands(entries))
         self.index = entries[-1].index
         self.bytes_since += sum([len(entry.data) for entry in entries])
         if self._reads.count:
@@ -61,7 +61,7 @@ class Applier:
         self._changes.skipped()
         self._reads.applied(snapshot.index)
 
-    def _commands(self, entries: Sequence[Entry]) -> Sequence[object]:
+    def _apply_commands(self, entries: Sequence[Entry]) -> Sequence[object]:
         results = self._machine.apply(entries)
         if len(results) != len(entries):
             raise InternalError(f"a state machine gave {len(results)} results for {len(entries)} entries")
@@ -79,7 +79,7 @@ class Applier:
                 run.append(entry)
                 continue
             if run:
-                results += self._commands(run)
+                results += self._apply_commands(run)
                 run = []
             members = None
             if entry.type != ENTRY_NORMAL:
@@ -88,5 +88,5 @@ class Applier:
             if len(self._changes):
                 self._changes.applied(entry, members)
         if run:
-            results += self._commands(run)
+            results += self._apply_commands(run)
         self._proposals.applied(entries, results)

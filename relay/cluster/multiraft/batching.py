@@ -29,6 +29,7 @@ from relay.cluster.multiraft.requests import Outcome
 from relay.cluster.raft.types import Message
 from relay.errors import InternalError
 from relay.interfaces import INodeTransport
+from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.cluster.turn")
 
@@ -48,7 +49,7 @@ class ReadyBatcher:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         stores: RaftStores,
         transport: INodeTransport,
         options: GroupOptions,
@@ -79,15 +80,15 @@ class ReadyBatcher:
         self._on_fatal = on_fatal
         self._dirty: dict[Replica, None] = {}
         self._flushing = False
-        self._scheduled = False
+        self._flush_scheduled = False
 
     # --- ReplicaHost ------------------------------------------------------------------------------------------------
 
     def schedule(self, replica: Replica) -> None:
         """Schedule ``replica.work`` for the end of this reactor iteration."""
         self._dirty[replica] = None
-        if not self._scheduled and not self._flushing:
-            self._scheduled = True
+        if not self._flush_scheduled and not self._flushing:
+            self._flush_scheduled = True
             self._at_turn_end(self.flush)
 
     def wake(self, replica: Replica) -> None:
@@ -116,7 +117,7 @@ class ReadyBatcher:
 
     def flush(self) -> None:
         """Run all marked replicas, then submit their writes, send their messages and call the callbacks."""
-        self._scheduled = False
+        self._flush_scheduled = False
         if self._flushing or self.failed is not None:
             return
         if self.closed:
@@ -124,13 +125,13 @@ class ReadyBatcher:
             return
         self._flushing = True
         try:
-            self._work()
+            self._run_rounds()
         except Exception as error:  # noqa: BLE001 - an inconsistent core, state machine or log must stop the node
             self.fail(error)
         finally:
             self._flushing = False
 
-    def _work(self) -> None:
+    def _run_rounds(self) -> None:
         for _ in range(ROUNDS_MAX):
             dirty, self._dirty = self._dirty, {}
             for replica in dirty:

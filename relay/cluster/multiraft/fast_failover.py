@@ -21,34 +21,40 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.types import CANDIDATE, FOLLOWER, LEADER, NONE
+from relay.util.node_ids import NodeId
 
 
 class FastFailover:
     """Schedules early campaigns for the Raft groups whose leader was lost."""
 
-    __slots__ = ("_calls", "_clock", "_host", "_last", "started")
+    __slots__ = ("_calls", "_clock", "_host", "_last_lost_tick", "started")
 
     def __init__(self, host: ReplicaHost, clock: IReactorTime) -> None:
         self._host = host
         self._clock = clock
         self._calls: set[IDelayedCall] = set()
-        self._last: dict[int, int] = {}  # the tick at which each node was last lost
+        self._last_lost_tick: dict[int, int] = {}  # the tick at which each node was last lost
         self.started = 0
 
-    def leader_lost(self, node: int, replicas: Iterable[Replica]) -> None:
+    def leader_lost(self, node: NodeId, replicas: Iterable[Replica]) -> None:
         """Start an election in each group of ``replicas`` whose leader was ``node``."""
-        ticks, options = self._host.ticks, self._host.options
-        if ticks - self._last.get(node, -options.election_ticks) < options.election_ticks:
+        ticks = self._host.ticks
+        options = self._host.options
+        if ticks - self._last_lost_tick.get(node, -options.election_ticks) < options.election_ticks:
             return
-        followers = [each for each in replicas if each.raw.raft.lead == node and each.raw.raft.role != LEADER]
+        followers = [
+            replica for replica in replicas if replica.raw.raft.lead == node and replica.raw.raft.role != LEADER
+        ]
         if not followers:
             return
-        self._last[node] = ticks
+
+        self._last_lost_tick[node] = ticks
         for replica in followers:
             replica.wake()
             replica.raw.forget_leader()
             self._host.schedule(replica)
-        self._schedule_campaign({each: each.raw.raft.term for each in followers}, 1, ticks + options.election_ticks)
+        lost_terms = {replica: replica.raw.raft.term for replica in followers}
+        self._schedule_campaign(lost_terms, attempt=1, last_tick=ticks + options.election_ticks)
 
     def stop(self) -> None:
         """Cancel all scheduled campaigns."""
@@ -60,18 +66,20 @@ class FastFailover:
     def _schedule_campaign(self, replicas: dict[Replica, int], attempt: int, last_tick: int) -> None:
         """Schedule a campaign. ``replicas`` maps each replica to the term of its lost leader."""
         options = self._host.options
-        low, high = options.campaign_ms_min, options.campaign_ms_max
+        min_ms = options.campaign_ms_min
+        max_ms = options.campaign_ms_max
         if attempt > 1:
             # Allow time for the votes of the previous attempt to be persisted and returned.
-            low, high = high, 2 * high
-        delay_ms = low + self._host.random_below(high - low)
+            min_ms = max_ms
+            max_ms *= 2
+        delay_ms = min_ms + self._host.random_below(max_ms - min_ms)
         call = self._clock.callLater(delay_ms / 1000, self._campaign, replicas, attempt, last_tick)
-        self._calls = {each for each in self._calls if each.active()}
+        self._calls = {pending for pending in self._calls if pending.active()}
         self._calls.add(call)
 
     def _campaign(self, replicas: dict[Replica, int], attempt: int, last_tick: int) -> None:
-        leaderless = {each: term for each, term in replicas.items() if each.raw.raft.lead == NONE}
-        due = [each for each, term in leaderless.items() if not _awaits_votes(each.raw.raft, term)]
+        leaderless = {replica: term for replica, term in replicas.items() if replica.raw.raft.lead == NONE}
+        due = [replica for replica, term in leaderless.items() if not _awaits_votes(replica.raw.raft, term)]
         try:
             for replica in due:
                 replica.wake()
@@ -81,6 +89,7 @@ class FastFailover:
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             self._host.fail(error)
             return
+
         if due:
             attempt += 1
         if leaderless and attempt <= self._host.options.campaigns and (due or self._host.ticks < last_tick):

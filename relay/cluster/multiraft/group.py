@@ -16,6 +16,7 @@ from relay.cluster.raft.types import ADD_LEARNER_NODE, ADD_NODE, LEADER, NONE, R
 from relay.config.cluster import MEMBERS
 from relay.errors import BadBody, Conflict, Full, RelayError, Unavailable
 from relay.interfaces import IRaftGroup
+from relay.util.node_ids import NodeId
 
 
 @attrs.frozen
@@ -103,13 +104,16 @@ class RaftGroup:
     def propose(self, data: bytes, done: Done) -> None:
         """Propose ``data``, and call ``done`` once it has been committed and applied locally."""
         replica = self._replica
-        host, proposals = replica.host, replica.proposals
+        host = replica.host
+        proposals = replica.proposals
         if not 0 < len(data) <= host.options.proposal_bytes_max:
-            self._refuse(done, BadBody(f"a proposal has 1 to {host.options.proposal_bytes_max} bytes, not {len(data)}"))
+            self._reject_proposal(
+                done, BadBody(f"a proposal has 1 to {host.options.proposal_bytes_max} bytes, not {len(data)}")
+            )
         elif proposals.count >= host.options.proposals_max:
-            self._refuse(done, Full(f"{proposals.count} proposals are pending; try again later"))
+            self._reject_proposal(done, Full(f"{proposals.count} proposals are pending; try again later"))
         elif host.stopped:
-            self._refuse(done, Unavailable("the node is stopping"))
+            self._reject_proposal(done, Unavailable("the node is stopping"))
         else:
             proposals.add(data, done, host.ticks)
             replica.wake()
@@ -153,21 +157,25 @@ class RaftGroup:
             waiting=replica.proposals.count + replica.reads.count,
             progress=tuple(
                 MemberProgress(
-                    node, pr.match, PROGRESS_NAMES[pr.state], node == self.node or pr.recent_active, pr.is_learner
+                    node=node,
+                    match=progress.match,
+                    state=PROGRESS_NAMES[progress.state],
+                    active=node == self.node or progress.recent_active,
+                    learner=progress.is_learner,
                 )
-                for node, pr in members
+                for node, progress in members
             ),
         )
 
-    def transfer(self, node: int, done: Done) -> None:
+    def transfer(self, node: NodeId, done: Done) -> None:
         """Transfer leadership to ``node``, or to the most up-to-date voter if ``node`` is 0."""
         replica = self._replica
         raft = replica.raw.raft
         if raft.role == LEADER:
             target = node or self._best_successor()
             if target not in raft.configuration.incoming or target == self.node:
-                why = f"node {target} is not another voter" if target else "there is no other voter"
-                self._complete(done, Conflict(why))
+                reason = f"node {target} is not another voter" if target else "there is no other voter"
+                self._complete(done, Conflict(reason))
                 return
         elif raft.lead == NONE or not node:
             self._complete(done, Unavailable("no leader is known" if raft.lead == NONE else f"node {raft.lead} leads"))
@@ -177,13 +185,14 @@ class RaftGroup:
             return
         else:
             target = node
+
         host = replica.host
         replica.wake()
         replica.changes.transferring(host.ticks + 2 * host.options.election_ticks, target, done)
         replica.raw.transfer_leadership(target)
         host.schedule(replica)
 
-    def add_learner(self, node: int, done: Done) -> None:
+    def add_learner(self, node: NodeId, done: Done) -> None:
         """Add ``node`` as a learner, which receives the log but does not vote."""
         raft = self._replica.raw.raft
         if node in raft.progress:
@@ -191,33 +200,33 @@ class RaftGroup:
         elif not 0 < node < 1 << 53:
             self._complete(done, BadBody(f"a node's id is a number from 1 to 2^53 - 1, not {node}"))
         else:
-            self._change(ConfChange(ADD_LEARNER_NODE, node), done)
+            self._propose_change(ConfChange(ADD_LEARNER_NODE, node), done)
 
-    def promote(self, node: int, done: Done) -> None:
+    def promote(self, node: NodeId, done: Done) -> None:
         """Make a learner a voter. The learner must have caught up with the leader's log."""
         replica = self._replica
         raft = replica.raw.raft
-        pr = raft.progress.get(node)
-        lag = raft.log.last_index - pr.match if pr is not None else 0
-        if pr is None or not pr.is_learner:
+        progress = raft.progress.get(node)
+        lag = raft.log.last_index - progress.match if progress is not None else 0
+        if progress is None or not progress.is_learner:
             self._complete(done, Conflict(f"node {node} is not a learner"))
         elif node in MEMBERS:
             error = Conflict(f"node {node} is a member that discards its log at each start and cannot vote")
             self._complete(done, error)
         elif raft.role == LEADER and (
-            pr.state != REPLICATE or not pr.recent_active or lag > replica.host.options.catch_up_entries_max
+            progress.state != REPLICATE or not progress.recent_active or lag > replica.host.options.catch_up_entries_max
         ):
-            if pr.state == SNAPSHOT:
-                why = "it is still receiving a snapshot"
+            if progress.state == SNAPSHOT:
+                reason = "it is still receiving a snapshot"
             elif lag > replica.host.options.catch_up_entries_max:
-                why = f"it lacks {lag} entries"
+                reason = f"it lacks {lag} entries"
             else:
-                why = "it has not responded to the leader recently"
-            self._complete(done, Conflict(f"node {node} has not caught up: {why}; try again later", temporary=True))
+                reason = "it has not responded to the leader recently"
+            self._complete(done, Conflict(f"node {node} has not caught up: {reason}; try again later", temporary=True))
         else:
-            self._change(ConfChange(ADD_NODE, node), done)
+            self._propose_change(ConfChange(ADD_NODE, node), done)
 
-    def remove(self, node: int, done: Done) -> None:
+    def remove(self, node: NodeId, done: Done) -> None:
         """Remove ``node`` from the group."""
         raft = self._replica.raw.raft
         if node not in raft.progress:
@@ -225,7 +234,7 @@ class RaftGroup:
         elif raft.configuration.incoming == {node}:
             self._complete(done, Conflict(f"node {node} is the only voter"))
         else:
-            self._change(ConfChange(REMOVE_NODE, node), done)
+            self._propose_change(ConfChange(REMOVE_NODE, node), done)
 
     def take_snapshot(self, done: Done) -> None:
         """Take a snapshot now, and compact the log.
@@ -234,7 +243,7 @@ class RaftGroup:
         """
         self._snapshots.builder.take(done)
 
-    def _change(self, change: ConfChange, done: Done) -> None:
+    def _propose_change(self, change: ConfChange, done: Done) -> None:
         replica = self._replica
         raft = replica.raw.raft
         if not replica.can_append():
@@ -245,6 +254,7 @@ class RaftGroup:
             error = Conflict("another change of membership is not finished yet; try again", temporary=True)
             self._complete(done, error)
             return
+
         replica.wake()
         try:
             replica.raw.propose_conf_change(change)
@@ -259,12 +269,12 @@ class RaftGroup:
     def _best_successor(self) -> int:
         """Return the reachable voter that has replicated the most of this node's log, or 0 if no voter is reachable."""
         raft = self._replica.raw.raft
-        linked = self._replica.host.outbound.linked_to
+        is_linked = self._replica.host.outbound.linked_to
         voters = raft.configuration.incoming
-        found = [(pr.match, -node) for node, pr in raft.peers if node in voters and linked(node)]
-        return -max(found)[1] if found else NONE
+        match_by_node = {node: progress.match for node, progress in raft.peers if node in voters and is_linked(node)}
+        return max(sorted(match_by_node), key=lambda node: match_by_node[node], default=NONE)  # the lowest ID wins ties
 
-    def _refuse(self, done: Done, error: RelayError) -> None:
+    def _reject_proposal(self, done: Done, error: RelayError) -> None:
         """Reject a proposal."""
         self._replica.proposals.not_done += 1
         self._complete(done, error)

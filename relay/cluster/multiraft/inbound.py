@@ -23,6 +23,7 @@ from relay.cluster.raft.types import (
     MSG_TRANSFER_LEADER,
 )
 from relay.errors import RemoteProtocolError
+from relay.util.node_ids import NodeId
 
 NOT_IN_RAFT_FRAMES: Final = LOCAL_MESSAGES | {MSG_FORGET_LEADER, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, MSG_PROP, MSG_SNAP}
 """The message types that are not allowed in a general-purpose ``RAFT`` frame.
@@ -48,7 +49,7 @@ class FrameDispatcher:
         on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
-    __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "on_broadcast", "on_clock", "unknown")
+    __slots__ = ("_handlers", "_host", "_replicas", "_snapshots", "on_broadcast", "on_clock", "unknown")
 
     def __init__(
         self, host: ReplicaHost, replicas: Mapping[int, Replica], snapshots: Mapping[int, GroupSnapshots]
@@ -59,7 +60,7 @@ class FrameDispatcher:
         self.on_broadcast: Callable[[bytes], object] | None = None
         self.on_clock: Callable[[int, int], object] | None = None
         self.unknown = 0
-        self._receive = {
+        self._handlers = {
             frames.RAFT: self._handle_raft,
             frames.HEARTBEATS: self._handle_heartbeats,
             frames.HEARTBEAT_RESPONSES: self._handle_heartbeat_responses,
@@ -69,37 +70,37 @@ class FrameDispatcher:
             frames.CHUNK_RESPONSE: self._handle_chunk_response,
             frames.BROADCAST: self._handle_broadcast,
             frames.REBUILD: self._handle_rebuild,
-            frames.CLOCK: self._clock,
+            frames.CLOCK: self._handle_clock,
         }
 
-    def receive(self, node: int, frame: bytes) -> None:
+    def receive(self, node: NodeId, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is invalid."""
-        receive = self._receive.get(frame[0] if frame else 0)
-        if receive is None:
+        handler = self._handlers.get(frame[0] if frame else 0)
+        if handler is None:
             raise RemoteProtocolError(f"a frame of kind {frame[0]}" if frame else "an empty frame")
-        receive(node, frame)
+        handler(node, frame)
 
-    def _handle_broadcast(self, node: int, frame: bytes) -> None:
+    def _handle_broadcast(self, node: NodeId, frame: bytes) -> None:
         if self.on_broadcast is not None:
             self.on_broadcast(frame[1:])
 
-    def _clock(self, node: int, frame: bytes) -> None:
+    def _handle_clock(self, node: NodeId, frame: bytes) -> None:
         now_ms = frames.decode_clock(frame)
         if self.on_clock is not None:
             self.on_clock(node, now_ms)
 
-    def _handle_rebuild(self, node: int, frame: bytes) -> None:
+    def _handle_rebuild(self, node: NodeId, frame: bytes) -> None:
         request = frames.decode_rebuild(frame)
-        if self._replica(request.group) is not None:
+        if self._find_replica(request.group) is not None:
             self._snapshots[request.group].rebuilding.requested(node, request)
 
-    def _replica(self, group: int) -> Replica | None:
+    def _find_replica(self, group: int) -> Replica | None:
         replica = self._replicas.get(group)
         if replica is None:
             self.unknown += 1
         return replica
 
-    def _handle_raft(self, node: int, frame: bytes) -> None:
+    def _handle_raft(self, node: NodeId, frame: bytes) -> None:
         for group, message in frames.decode_raft(frame):
             sender = node if message.type in SENT_FOR_OTHERS else message.from_
             if sender != node or message.to != self._host.node or message.type in NOT_IN_RAFT_FRAMES:
@@ -108,42 +109,43 @@ class FrameDispatcher:
                 )
             if message.type in READS and len(message.entries) != 1:
                 raise RemoteProtocolError(f"a read with {len(message.entries)} names")
-            replica = self._replica(group)
+            replica = self._find_replica(group)
             if replica is not None:
                 replica.receive(message)
 
-    def _handle_heartbeats(self, node: int, frame: bytes) -> None:
+    def _handle_heartbeats(self, node: NodeId, frame: bytes) -> None:
         for heartbeat in frames.decode_heartbeats(frame):
-            replica = self._replica(heartbeat.group)
+            replica = self._find_replica(heartbeat.group)
             if replica is not None:
                 replica.receive_heartbeat(node, heartbeat)
 
-    def _handle_heartbeat_responses(self, node: int, frame: bytes) -> None:
+    def _handle_heartbeat_responses(self, node: NodeId, frame: bytes) -> None:
         for heartbeat in frames.decode_heartbeat_responses(frame):
-            replica = self._replica(heartbeat.group)
+            replica = self._find_replica(heartbeat.group)
             if replica is not None:
                 replica.receive_heartbeat_response(node, heartbeat)
 
-    def _handle_propose(self, node: int, frame: bytes) -> None:
+    def _handle_propose(self, node: NodeId, frame: bytes) -> None:
         propose = frames.decode_propose(frame)
-        replica = self._replica(propose.group)
+        replica = self._find_replica(propose.group)
         if replica is not None:
             replica.receive_propose(node, propose)
 
-    def _handle_propose_response(self, node: int, frame: bytes) -> None:
+    def _handle_propose_response(self, node: NodeId, frame: bytes) -> None:
         response = frames.decode_propose_response(frame)
-        replica = self._replica(response.group)
+        replica = self._find_replica(response.group)
         if replica is not None and response.boot == self._host.boot:
-            index, applied = response.index, replica.applier.index
+            index = response.index
+            applied = replica.applier.index
             replica.proposals.leader_responded(response.number, index, response.term, applied, self._host.ticks)
             self._host.schedule(replica)
 
-    def _handle_chunk(self, node: int, frame: bytes) -> None:
+    def _handle_chunk(self, node: NodeId, frame: bytes) -> None:
         chunk = frames.decode_chunk(frame)
-        if self._replica(chunk.group) is not None:
+        if self._find_replica(chunk.group) is not None:
             self._snapshots[chunk.group].receiving.receive(node, chunk)
 
-    def _handle_chunk_response(self, node: int, frame: bytes) -> None:
+    def _handle_chunk_response(self, node: NodeId, frame: bytes) -> None:
         response = frames.decode_chunk_response(frame)
-        if self._replica(response.group) is not None:
+        if self._find_replica(response.group) is not None:
             self._snapshots[response.group].sending.acknowledged(node, response)

@@ -8,6 +8,7 @@ disk may be full, so it is chosen last.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -16,6 +17,7 @@ from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.raft.types import LEADER, NONE
 from relay.errors import RelayError
+from relay.util.node_ids import NodeId
 
 TRANSFERS_MAX: Final = 16
 """The maximum number of leadership transfers per check. It is limited because each transfer causes an election."""
@@ -88,9 +90,12 @@ class LeaderBalancer:
 
     def _balance_step(self) -> None:
         for number, node in self._transfer_targets.items():
-            succeeded = self._replicas[number].raw.raft.lead == node
-            (self._failed_targets.discard if succeeded else self._failed_targets.add)(node)
+            if self._replicas[number].raw.raft.lead == node:
+                self._failed_targets.discard(node)
+            else:
+                self._failed_targets.add(node)
         self._transfer_targets.clear()
+
         leader_counts: Counter[int] = Counter({self._host.node: 0})
         led_here = []
         for number, replica in self._replicas.items():
@@ -101,24 +106,30 @@ class LeaderBalancer:
                 led_here.append(number)
                 for node in raft.configuration.incoming:
                     if self._host.outbound.linked_to(node):
-                        leader_counts[node] += 0
-        share = -(-len(self._replicas) // len(leader_counts))
-        for number in led_here[: min(TRANSFERS_MAX, len(led_here) - share)] if len(led_here) > share else ():
-            raft = self._replicas[number].raw.raft
-            last = raft.log.last_index
-            eligible = [
-                (node in self._failed_targets, leader_counts[node], node)
-                for node, pr in raft.peers
-                if node in raft.configuration.incoming
-                and pr.match == last
-                and self._host.outbound.linked_to(node)
-                and leader_counts[node] < share
-                and node not in self._replicas[number].copying_to
-            ]
-            if eligible and raft.lead_transferee == NONE:
-                target = self._transfer_targets[number] = min(eligible)[2]
+                        leader_counts.setdefault(node, 0)
+
+        fair_share = math.ceil(len(self._replicas) / len(leader_counts))
+        excess = max(0, len(led_here) - fair_share)
+        for number in led_here[: min(excess, TRANSFERS_MAX)]:
+            replica = self._replicas[number]
+            eligible = [node for node in self._up_to_date_voters(replica) if leader_counts[node] < fair_share]
+            if eligible and replica.raw.raft.lead_transferee == NONE:
+                target = min(eligible, key=lambda node: (node in self._failed_targets, leader_counts[node], node))
+                self._transfer_targets[number] = target
                 leader_counts[target] += 1
                 self._groups[number].transfer(target, self._transfer_done)
+
+    def _up_to_date_voters(self, replica: Replica) -> list[NodeId]:
+        """Return the reachable voters that have the whole log and are not waiting for a snapshot."""
+        raft = replica.raw.raft
+        return [
+            node
+            for node, progress in raft.peers
+            if node in raft.configuration.incoming
+            and progress.match == raft.log.last_index
+            and self._host.outbound.linked_to(node)
+            and node not in replica.copying_to
+        ]
 
     def _transfer_done(self, _: object, error: RelayError | None) -> None:
         if error is None:

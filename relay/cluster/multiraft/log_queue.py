@@ -79,6 +79,7 @@ class LogQueue:
         ):
             submission = _Submission()
             waiting.append(submission)
+
         if write is not None:
             submission.writes.append(write)
         if exclusive:

@@ -37,6 +37,7 @@ from relay.cluster.multiraft.snapshots.manager import GroupSnapshots
 from relay.cluster.multiraft.startup import audit, begin
 from relay.errors import Conflict, RemoteProtocolError, Unavailable
 from relay.interfaces import INodeTransport, IRaftReceiver, IStateMachine
+from relay.util.node_ids import NodeId
 
 
 @implementer(IRaftReceiver)
@@ -51,7 +52,7 @@ class MultiRaft:
 
     def __init__(
         self,
-        node: int,
+        node: NodeId,
         *,
         stores: RaftStores,
         transport: INodeTransport,
@@ -86,6 +87,7 @@ class MultiRaft:
         """
         if number in self.groups:
             raise Conflict(f"group {number} was already added")
+
         batcher = self.batcher
         start = begin(batcher.stores, number, machine)
         audit(number, batcher.stores.log.group(number), start.conf_state, start.applied, file=voters)
@@ -124,6 +126,7 @@ class MultiRaft:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
         self.campaigns.stop()
+
         for replica in self.replicas.values():
             replica.proposals.end("the node is stopping")
             replica.reads.end(Unavailable("the node is stopping"))
@@ -143,6 +146,7 @@ class MultiRaft:
             return
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
         batcher.ticks += 1
+
         try:
             for replica in list(batcher.active.values()):
                 replica.tick()
@@ -152,12 +156,14 @@ class MultiRaft:
             if batcher.ticks % self.options.election_ticks == 0:
                 for snapshots in self.snapshots.values():
                     snapshots.rebuilding.poll()
+
             if batcher.queue.blocked:
                 batcher.blocked = not batcher.queue.flush()
             if batcher.ticks % self.options.election_ticks == 0 and batcher.stores.log.disk_full is not None:
                 self._free_log_space()
                 if batcher.blocked:
                     self.balancer.transfer_all()
+
             for node in batcher.outbound.live(batcher.ticks, self.options.election_ticks):
                 self._node_lost(node)
             self.balancer.tick()
@@ -175,7 +181,7 @@ class MultiRaft:
 
     # --- IRaftReceiver ----------------------------------------------------------------------------------------------
 
-    def received(self, node: int, frame: bytes) -> None:
+    def received(self, node: NodeId, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises RemoteProtocolError if it is invalid."""
         batcher = self.batcher
         if batcher.closed:
@@ -184,7 +190,8 @@ class MultiRaft:
         outbound.last_received_tick = batcher.ticks
         if outbound.silent:
             outbound.silent = False
-            self._wake(node)
+            self._wake_groups_with(node)
+
         try:
             self.inbound.receive(node, frame)
         except RemoteProtocolError:
@@ -192,15 +199,15 @@ class MultiRaft:
         except Exception as error:  # noqa: BLE001 - as in _tick
             batcher.fail(error)
 
-    def linked(self, node: int) -> None:
+    def linked(self, node: NodeId) -> None:
         """Mark ``node`` as reachable, and wake its groups."""
         outbound = self.batcher.outbound.batch_for(node)
         outbound.linked = True
         outbound.silent = False
         outbound.last_received_tick = self.batcher.ticks
-        self._wake(node)
+        self._wake_groups_with(node)
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Handle the loss of the connection to ``node``. The proposals and snapshot transfers that used it fail."""
         batcher = self.batcher
         batcher.outbound.batch_for(node).linked = False
@@ -210,18 +217,18 @@ class MultiRaft:
             if node in replica.raw.raft.progress:
                 replica.raw.report_unreachable(node)
             batcher.schedule(replica)
-        self._wake(node)
+        self._wake_groups_with(node)
 
-    def unreachable(self, node: int) -> None:
+    def unreachable(self, node: NodeId) -> None:
         """Start failover, because ``node`` no longer accepts connections."""
         self._node_lost(node)
 
-    def _node_lost(self, node: int) -> None:
+    def _node_lost(self, node: NodeId) -> None:
         """Start elections in the groups led by a dead or silent node."""
-        self._wake(node)
+        self._wake_groups_with(node)
         self.campaigns.leader_lost(node, self.replicas.values())
 
-    def _wake(self, node: int) -> None:
+    def _wake_groups_with(self, node: NodeId) -> None:
         """Resume ticking the groups that have ``node`` as a member."""
         for replica in self.replicas.values():
             if replica.quiet and node in replica.raw.raft.progress:

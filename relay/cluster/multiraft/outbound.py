@@ -41,6 +41,7 @@ from relay.cluster.links.frames import (
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, Message, entries_size
 from relay.interfaces import INodeTransport
+from relay.util.node_ids import NodeId
 
 
 def combine(first: Message, second: Message, bytes_max: int) -> Message | None:
@@ -51,7 +52,10 @@ def combine(first: Message, second: Message, bytes_max: int) -> Message | None:
     if first.type != second.type or first.term != second.term:
         return None
     if first.type == MSG_APP_RESP:
-        return None if first.reject or second.reject or second.index < first.index else second
+        if first.reject or second.reject or second.index < first.index:
+            return None
+        return second
+
     if first.type != MSG_APP or second.index != first.index + len(first.entries):
         return None
     if not first.entries:
@@ -78,17 +82,21 @@ class _MessageQueue:
 
     def add(self, group: int, message: Message) -> None:
         """Queue ``message``, combining it with the group's previous message if possible."""
-        at = self.latest.get(group)
-        combined = None if at is None else combine(self.messages[at][1], message, self._bytes_max)
-        if at is None or combined is None:
-            self.latest[group] = len(self.messages)
-            self.messages.append((group, message))
-        else:
-            self.messages[at] = group, combined
+        position = self.latest.get(group)
+        if position is not None:
+            _, previous = self.messages[position]
+            combined = combine(previous, message, self._bytes_max)
+            if combined is not None:
+                self.messages[position] = group, combined
+                return
+
+        self.latest[group] = len(self.messages)
+        self.messages.append((group, message))
 
     def take(self) -> list[bytes]:
         """Empty the queue, and return its messages as the parts of a frame."""
-        messages, self.messages, self.latest = self.messages, [], {}
+        messages, self.messages = self.messages, []
+        self.latest = {}
         return [raft_part(group, encode_message(message)) for group, message in messages]
 
 
@@ -133,7 +141,7 @@ class PeerBatch:
         """Add the last heartbeat of an idle group that is about to stop sending heartbeats."""
         self._heartbeats.append(heartbeat)
 
-    def flush(self, transport: INodeTransport, node: int, frame_bytes_max: int) -> list[int]:
+    def flush(self, transport: INodeTransport, node: NodeId, frame_bytes_max: int) -> list[int]:
         """Send the batch, and return the numbers of the groups whose appends could not be sent."""
         lost: list[int] = []
         send = transport.send
@@ -150,25 +158,29 @@ class PeerBatch:
         self.sent_this_tick = True
         return lost
 
-    def live(self, transport: INodeTransport, node: int) -> None:
+    def live(self, transport: INodeTransport, node: NodeId) -> None:
         """Send a keepalive, unless a frame was sent since the previous call."""
         if not self.sent_this_tick:
             transport.send(node, URGENT, NOTHING)
         self.sent_this_tick = False
 
-    def _flush_appends(self, transport: INodeTransport, node: int, frame_bytes_max: int) -> list[int]:
+    def _flush_appends(self, transport: INodeTransport, node: NodeId, frame_bytes_max: int) -> list[int]:
         groups = self._appends.latest
         parts = self._appends.take()
         if sum(map(len, parts)) <= frame_bytes_max:  # fast path
             return [] if transport.send(node, BULK, encode_raft(parts)) else list(groups)
+
         accepted = True
         start = size = 0
-        for at, part in enumerate(parts):
+        for index, part in enumerate(parts):
             if size and size + len(part) > frame_bytes_max:
-                accepted = transport.send(node, BULK, encode_raft(parts[start:at])) and accepted
-                start, size = at, 0
+                if not transport.send(node, BULK, encode_raft(parts[start:index])):
+                    accepted = False
+                start = index
+                size = 0
             size += len(part)
-        accepted = transport.send(node, BULK, encode_raft(parts[start:])) and accepted
+        if not transport.send(node, BULK, encode_raft(parts[start:])):
+            accepted = False
         return [] if accepted else list(groups)
 
 
@@ -184,43 +196,43 @@ class PeerBatches:
         self._message_bytes_max = message_bytes_max
         self._dirty: dict[int, PeerBatch] = {}
 
-    def batch_for(self, node: int) -> PeerBatch:
+    def batch_for(self, node: NodeId) -> PeerBatch:
         """Return the batch for ``node``, creating it if necessary."""
-        found = self.nodes.get(node)
-        if found is None:
-            found = self.nodes[node] = PeerBatch(self._message_bytes_max)
-        return found
+        batch = self.nodes.get(node)
+        if batch is None:
+            batch = self.nodes[node] = PeerBatch(self._message_bytes_max)
+        return batch
 
-    def linked_to(self, node: int) -> bool:
+    def linked_to(self, node: NodeId) -> bool:
         """Return whether ``node`` is connected and has sent something within the last election timeout."""
-        outbound = self.nodes.get(node)
-        return outbound is not None and outbound.linked and not outbound.silent
+        batch = self.nodes.get(node)
+        return batch is not None and batch.linked and not batch.silent
 
     def send(self, group: int, message: Message) -> None:
         """Queue a message from the Raft core."""
-        self._touch(message.to).add(group, message)
+        self._dirty_batch_for(message.to).add(group, message)
 
-    def send_heartbeat(self, node: int, heartbeat: Heartbeat) -> None:
+    def send_heartbeat(self, node: NodeId, heartbeat: Heartbeat) -> None:
         """Queue the last heartbeat of an idle group that is about to stop sending heartbeats."""
-        self._touch(node).add_heartbeat(heartbeat)
+        self._dirty_batch_for(node).add_heartbeat(heartbeat)
 
-    def send_propose(self, node: int, frame: Propose) -> bool:
+    def send_propose(self, node: NodeId, frame: Propose) -> bool:
         """Forward commands to the leader. Return False if they could not be sent."""
         return self._transport.send(node, BULK, encode_propose(frame))
 
-    def send_propose_response(self, node: int, frame: ProposeResponse) -> None:
+    def send_propose_response(self, node: NodeId, frame: ProposeResponse) -> None:
         """Tell ``node`` where its forwarded commands were appended to the log, or that they were rejected."""
         self._transport.send(node, URGENT, encode_propose_response(frame))
 
-    def send_chunk(self, node: int, frame: SnapshotChunk) -> bool:
+    def send_chunk(self, node: NodeId, frame: SnapshotChunk) -> bool:
         """Send a snapshot chunk. Return False if it could not be sent."""
         return self._transport.send(node, SNAPSHOT, encode_chunk(frame))
 
-    def send_chunk_response(self, node: int, frame: SnapshotChunkResponse) -> None:
+    def send_chunk_response(self, node: NodeId, frame: SnapshotChunkResponse) -> None:
         """Send the response to a snapshot chunk."""
         self._transport.send(node, URGENT, encode_chunk_response(frame))
 
-    def send_rebuild(self, node: int, frame: RebuildRequest) -> None:
+    def send_rebuild(self, node: NodeId, frame: RebuildRequest) -> None:
         """Request a snapshot for a damaged replica."""
         self._transport.send(node, URGENT, encode_rebuild(frame))
 
@@ -233,8 +245,8 @@ class PeerBatches:
         self._broadcast(encode_broadcast(data))
 
     def _broadcast(self, frame: bytes) -> None:
-        for node, outbound in self.nodes.items():
-            if outbound.linked:
+        for node, batch in self.nodes.items():
+            if batch.linked:
                 self._transport.send(node, URGENT, frame)
 
     def flush(self) -> list[tuple[int, int]]:
@@ -246,8 +258,8 @@ class PeerBatches:
             return []
         dirty, self._dirty = self._dirty, {}
         lost = []
-        for node, outbound in dirty.items():
-            lost += [(node, group) for group in outbound.flush(self._transport, node, self._frame_bytes_max)]
+        for node, batch in dirty.items():
+            lost += [(node, group) for group in batch.flush(self._transport, node, self._frame_bytes_max)]
         return lost
 
     def live(self, ticks: int, silent_ticks: int) -> list[int]:
@@ -257,16 +269,16 @@ class PeerBatches:
         and not again unless it sends something and then falls silent a second time.
         """
         silent = []
-        for node, outbound in self.nodes.items():
-            if outbound.linked:
-                outbound.live(self._transport, node)
-                if not outbound.silent and ticks - outbound.last_received_tick > silent_ticks:
-                    outbound.silent = True
+        for node, batch in self.nodes.items():
+            if batch.linked:
+                batch.live(self._transport, node)
+                if not batch.silent and ticks - batch.last_received_tick > silent_ticks:
+                    batch.silent = True
                     silent.append(node)
         return silent
 
-    def _touch(self, node: int) -> PeerBatch:
-        found = self._dirty.get(node)
-        if found is None:
-            found = self._dirty[node] = self.batch_for(node)
-        return found
+    def _dirty_batch_for(self, node: NodeId) -> PeerBatch:
+        batch = self._dirty.get(node)
+        if batch is None:
+            batch = self._dirty[node] = self.batch_for(node)
+        return batch

@@ -62,6 +62,7 @@ from relay.cluster.raft.types import (
 )
 from relay.errors import Unavailable
 from relay.interfaces import IFileReplicaMachine, IStateMachine
+from relay.util.node_ids import NodeId
 
 PADDING_MAX: Final = 10_000
 """The maximum number of empty entries that ``pad_log`` appends at once."""
@@ -116,12 +117,12 @@ class Replica:
 
     __slots__ = (
         "_forwarders",
-        "_idle",
+        "_idle_ticks",
         "_leader",
+        "_persisted_vote",
         "_restored",
         "_term",
         "_throttle",
-        "_voted",
         "applier",
         "changes",
         "copying_to",
@@ -149,7 +150,7 @@ class Replica:
         self.changes = PendingConfChanges(host.outcomes)
         self.on_log_grown: Callable[[], object] | None = None
         self.on_snapshot_needed: Callable[[Message], object] | None = None
-        self._idle = 0
+        self._idle_ticks = 0
         self._throttle = None
         self.file_machine: IFileReplicaMachine | None = None
         self.forked = False
@@ -160,10 +161,11 @@ class Replica:
         self._leader = NONE
         self._term = 0
         # The term and vote last submitted to the log. Only changes to these must be synced, not the commit index.
-        self._voted = (0, NONE)
+        self._persisted_vote = (0, NONE)
         # A received snapshot and its contents, while the core decides whether to accept it.
         self._restored: tuple[Snapshot, Iterable[bytes]] | None = None
         self._forwarders = ForwardedProposalFilter()
+
         options = host.options
         self.raw = RawNode(
             Options(
@@ -200,52 +202,42 @@ class Replica:
             return  # its sender has just been removed
         self.host.schedule(self)
 
-    def receive_heartbeat(self, node: int, heartbeat: Heartbeat) -> None:
+    def receive_heartbeat(self, node: NodeId, heartbeat: Heartbeat) -> None:
         """Handle a heartbeat. Stop ticking if the leader has flagged it as the final heartbeat of an idle group."""
         raft = self.raw.raft
         if self.quiet:
             if heartbeat.quiet and heartbeat.term == raft.term and node == raft.lead:
                 return
             self.wake()
+
         message = Message(
-            MSG_HEARTBEAT,
-            self.host.node,
-            node,
-            heartbeat.term,
-            0,
-            0,
-            (),
-            heartbeat.commit,
-            NONE,
-            False,
-            0,
-            heartbeat.context,
+            MSG_HEARTBEAT, self.host.node, node, heartbeat.term, commit=heartbeat.commit, context=heartbeat.context
         )
         self.raw.step(message)
         self.host.schedule(self)
         if heartbeat.quiet and heartbeat.term == raft.term and node == raft.lead and self._is_idle():
             self._quiesce()
 
-    def receive_heartbeat_response(self, node: int, heartbeat: HeartbeatResponse) -> None:
+    def receive_heartbeat_response(self, node: NodeId, heartbeat: HeartbeatResponse) -> None:
         """Handle a heartbeat response, unless it answers the final heartbeat of an idle group."""
         if self.quiet and heartbeat.term <= self.raw.raft.term:
             return
-        message = Message(
-            MSG_HEARTBEAT_RESP, self.host.node, node, heartbeat.term, 0, 0, (), 0, NONE, False, 0, heartbeat.context
-        )
+        message = Message(MSG_HEARTBEAT_RESP, self.host.node, node, heartbeat.term, context=heartbeat.context)
         self.receive(message)
 
-    def receive_propose(self, node: int, frame: Propose) -> None:
+    def receive_propose(self, node: NodeId, frame: Propose) -> None:
         """Append the commands that another member forwarded to this leader. Duplicates are skipped."""
         if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):
             return
+
         index = 0
-        sizes = [len(each) for each in frame.data]
+        sizes = [len(command) for command in frame.data]
         fits = sizes and min(sizes) > 0 and max(sizes) <= self.host.options.proposal_bytes_max
         if fits and self.can_append() and not self.host.blocked:
             self.wake()
             index = self._append(frame.data)
             self.host.schedule(self)
+
         term = self.raw.raft.term
         self.host.outbound.send_propose_response(
             node, ProposeResponse(self.number, frame.boot, frame.number, len(frame.data), index, term)
@@ -261,7 +253,7 @@ class Replica:
 
     def wake(self) -> None:
         """Reset the idle time, and resume ticking if the group was quiet."""
-        self._idle = 0
+        self._idle_ticks = 0
         if self.quiet:
             self.quiet = False
             self.host.wake(self)
@@ -271,12 +263,13 @@ class Replica:
         if self.raw.raft.role == LEADER and self._maybe_quiesce():
             return
         self.raw.tick()
+
         ticks = self.host.ticks
-        before = ticks - self.host.options.request_ticks
+        cutoff_tick = ticks - self.host.options.request_ticks
         if self.proposals.count:
-            self.proposals.expire(before)
+            self.proposals.expire(cutoff_tick)
         if self.reads.count:
-            self.reads.expire(before)
+            self.reads.expire(cutoff_tick)
         if len(self.changes):
             self.changes.expire(ticks)
         self.host.schedule(self)
@@ -285,11 +278,12 @@ class Replica:
         """Pass queued requests to the Raft core, and process all of its output."""
         raw = self.raw
         if self.proposals.queued:
-            self._push_proposals()
+            self._submit_proposals()
         if self.reads.count:
             self._request_read_index()
         if self._throttle is not None and self._throttle.waiting:
             self._throttle.proceed()
+
         send = self.host.outbound.send
         number = self.number
         while raw.has_ready():
@@ -302,14 +296,17 @@ class Replica:
                 if to == LOCAL_APPEND_THREAD:
                     self._append_to_log(message)
                 elif to == LOCAL_APPLY_THREAD:
-                    (self._apply if self._throttle is None else self._throttle.submit)(message)
+                    if self._throttle is None:
+                        self._apply(message)
+                    else:
+                        self._throttle.submit(message)
                 elif message.snapshot is not None:
                     assert self.on_snapshot_needed is not None
                     self.on_snapshot_needed(message)
                 else:
                     send(number, message)
             if ready.soft_state is not None or (ready.hard_state is not None and ready.hard_state.term != self._term):
-                self._notice_leader()
+                self._check_leader_change()
 
     def appended(self, message: Message) -> None:
         """Handle the completed write of a MsgStorageAppend, by sending the responses that were waiting for it."""
@@ -375,20 +372,22 @@ class Replica:
             return message.log_term != log.term_or_zero(message.index)
         if log.term_or_zero(message.index) not in (0, message.log_term):
             return True
-        theirs = [each for each in message.entries if log.first_index() <= each.index <= log.committed]
-        ours = log.slice(theirs[0].index, theirs[-1].index + 1, NO_LIMIT) if theirs else ()
-        return any((a.term, a.data) != (b.term, b.data) for a, b in zip(ours, theirs, strict=True))
+
+        received = [entry for entry in message.entries if log.first_index() <= entry.index <= log.committed]
+        stored = log.slice(received[0].index, received[-1].index + 1, NO_LIMIT) if received else ()
+        return any((old.term, old.data) != (new.term, new.data) for old, new in zip(stored, received, strict=True))
 
     def _append(self, data: list[bytes]) -> int:
         """Append ``data`` through the Raft core. Return the first index, or 0 if it was dropped."""
         try:
-            self.raw.propose_all(tuple([Entry(data=each) for each in data]))
+            self.raw.propose_all(tuple([Entry(data=command) for command in data]))
         except ProposalDropped:
             return 0
         return self.raw.raft.log.last_index - len(data) + 1
 
-    def _push_proposals(self) -> None:
-        proposals, host = self.proposals, self.host
+    def _submit_proposals(self) -> None:
+        proposals = self.proposals
+        host = self.host
         raft = self.raw.raft
         while proposals.queued:
             if host.blocked and raft.role == LEADER:
@@ -419,24 +418,31 @@ class Replica:
         if context is not None:
             self.raw.read_index(context)
 
-    def _append_to_log(self, m: Message) -> None:
+    def _append_to_log(self, message: Message) -> None:
         """Handle a MsgStorageAppend."""
-        hard_state = HardState(m.term, m.vote, m.commit) if m.term or m.vote or m.commit else None
-        snapshot = m.snapshot
+        hard_state = (
+            HardState(message.term, message.vote, message.commit)
+            if message.term or message.vote or message.commit
+            else None
+        )
+        snapshot = message.snapshot
         if snapshot is not None:
             assert self._restored is not None and self._restored[0] == snapshot, "the core restored an unknown snapshot"
             if self._throttle is not None:
                 self._throttle.finish()
             self.applier.restore(*self._restored)
             self.forked = False
+
         write = None  # there may be only responses, which wait for earlier writes
-        must_sync = bool(m.entries) or snapshot is not None
+        must_sync = bool(message.entries) or snapshot is not None
         if must_sync or hard_state is not None:
-            write = self.host.stores.write(self.number, entries=m.entries, hard_state=hard_state, restore=snapshot)
-        if hard_state is not None and (hard_state.term, hard_state.vote) != self._voted:
-            self._voted = (hard_state.term, hard_state.vote)
+            write = self.host.stores.write(
+                self.number, entries=message.entries, hard_state=hard_state, restore=snapshot
+            )
+        if hard_state is not None and (hard_state.term, hard_state.vote) != self._persisted_vote:
+            self._persisted_vote = (hard_state.term, hard_state.vote)
             must_sync = True
-        self.host.write(self, write, m, must_sync=must_sync)
+        self.host.write(self, write, message, must_sync=must_sync)
 
     def _apply(self, message: Message) -> None:
         """Handle a MsgStorageApply."""
@@ -447,16 +453,18 @@ class Replica:
             self.applier.bytes_since = 0
             self.on_log_grown()
 
-    def _notice_leader(self) -> None:
+    def _check_leader_change(self) -> None:
         raft = self.raw.raft
         if (raft.lead, raft.term) == (self._leader, self._term):
             return
-        before = self._leader
-        self._leader, self._term = raft.lead, raft.term
+
+        previous_leader = self._leader
+        self._leader = raft.lead
+        self._term = raft.term
         self.wake()
         if raft.role == CANDIDATE:
             self.host.counters.elections += 1
-        if raft.lead != before:
+        if raft.lead != previous_leader:
             self.reads.requeue()
             if raft.lead != NONE:
                 self.host.counters.leader_changes += 1
@@ -480,22 +488,25 @@ class Replica:
         Return whether they were stopped.
         """
         if not self._is_idle():
-            self._idle = 0
+            self._idle_ticks = 0
             return False
-        self._idle += 1
-        if self._idle < self.host.options.quiet_ticks:
+        self._idle_ticks += 1
+        if self._idle_ticks < self.host.options.quiet_ticks:
             return False
-        raft, host = self.raw.raft, self.host
+
+        raft = self.raw.raft
+        host = self.host
         last = raft.log.last_index
         if raft.lead_transferee != NONE or raft.configuration.outgoing:
             return False
-        reached = [(node, pr) for node, pr in raft.peers if host.outbound.linked_to(node)]
-        if any(pr.match != last or pr.state != REPLICATE for _, pr in reached):
+        reachable = [(node, progress) for node, progress in raft.peers if host.outbound.linked_to(node)]
+        if any(progress.match != last or progress.state != REPLICATE for _, progress in reachable):
             return False
         voters = raft.configuration.incoming
-        if sum(node in voters for node, _ in reached) + 1 <= len(voters) // 2:
+        if sum(node in voters for node, _ in reachable) + 1 <= len(voters) // 2:
             return False  # keep ticking, so that check-quorum detects the lost quorum
-        for node, _ in reached:
+
+        for node, _ in reachable:
             host.outbound.send_heartbeat(node, Heartbeat(self.number, raft.term, last, b"", True))
         self._quiesce()
         host.schedule(self)
@@ -503,7 +514,7 @@ class Replica:
 
     def _quiesce(self) -> None:
         self.quiet = True
-        self._idle = 0
+        self._idle_ticks = 0
         # Restart the election timeout, so that a follower does not campaign as soon as it wakes.
         self.raw.raft.election_elapsed = 0
         self.host.stop_ticking(self)

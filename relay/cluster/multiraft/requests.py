@@ -29,10 +29,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import repeat
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from relay.cluster.raft.types import ConfState, Entry
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
+from relay.util.node_ids import NodeId
 
 Done = Callable[[Any, RelayError | None], object]
 Outcome = tuple[Done, Any, RelayError | None]
@@ -72,7 +73,7 @@ class Proposals:
     __slots__ = (
         "_appended",
         "_forwarded",
-        "_number",
+        "_last_number",
         "_outcomes",
         "_queued_tick",
         "count",
@@ -96,7 +97,7 @@ class Proposals:
         self._appended: deque[ProposalBlock] = deque()
         # The target node, callbacks and tick of each forwarded batch, by the number of its first proposal.
         self._forwarded: dict[int, tuple[int, Sequence[Done], int]] = {}
-        self._number = 0
+        self._last_number = 0
 
     def add(self, data: bytes, done: Done, tick: int) -> None:
         """Queue a proposal."""
@@ -108,14 +109,18 @@ class Proposals:
 
     def pop_batch(self, bytes_max: int) -> tuple[list[bytes], list[Done]]:
         """Remove and return as many of the oldest queued proposals as fit in ``bytes_max``, but at least one."""
-        queued, callbacks = self.queued, self.queued_callbacks
+        queued = self.queued
+        callbacks = self.queued_callbacks
         size = 0
-        for at, data in enumerate(queued):
+        for count, data in enumerate(queued):
             size += len(data)
-            if size > bytes_max and at:
-                self.queued, self.queued_callbacks = queued[at:], callbacks[at:]
-                return queued[:at], callbacks[:at]
-        self.queued, self.queued_callbacks = [], []
+            if size > bytes_max and count:
+                self.queued = queued[count:]
+                self.queued_callbacks = callbacks[count:]
+                return queued[:count], callbacks[:count]
+
+        self.queued = []
+        self.queued_callbacks = []
         return queued, callbacks
 
     def appended(self, first: int, term: int, callbacks: Sequence[Done], tick: int) -> None:
@@ -125,21 +130,21 @@ class Proposals:
         if not blocks or blocks[-1].first <= first:
             blocks.append(block)
             return
-        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))
+        self._appended = deque(sorted((*blocks, block), key=lambda block: block.first))
 
-    def forwarded(self, node: int, callbacks: Sequence[Done], tick: int) -> int:
+    def forwarded(self, node: NodeId, callbacks: Sequence[Done], tick: int) -> int:
         """Record that proposals are being forwarded to ``node``. Return the sequence number of the first."""
-        number = self._number + 1
-        self._number += len(callbacks)
+        number = self._last_number + 1
+        self._last_number += len(callbacks)
         self._forwarded[number] = (node, callbacks, tick)
         return number
 
     def leader_responded(self, number: int, index: int, term: int, applied: int, tick: int) -> None:
         """Handle the leader's response to forwarded proposals. An ``index`` of 0 means that it rejected them."""
-        waiting = self._forwarded.pop(number, None)
-        if waiting is None:
+        batch = self._forwarded.pop(number, None)
+        if batch is None:
             return
-        callbacks = waiting[1]
+        _, callbacks, _ = batch
         if not index:
             self.fail(callbacks, Unavailable("the node is no longer the leader, or its log is full"))
         elif index <= applied:
@@ -164,28 +169,34 @@ class Proposals:
         blocks = self._appended
         if not blocks:
             return
-        first, last = entries[0].index, entries[-1].index
+
+        first = entries[0].index
+        last = entries[-1].index
         remaining: list[ProposalBlock] = []
         while blocks and blocks[0].first <= last:
             block = blocks.popleft()
-            at = block.first - first
-            count = min(len(block.callbacks), len(entries) - at)
+            offset = block.first - first
+            count = min(len(block.callbacks), len(entries) - offset)
             rest = block.callbacks[count:]
             if rest:
                 remaining.append(ProposalBlock(last + 1, block.term, rest, block.tick))
+
             term = block.term
-            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match
-                self._outcomes.extend(zip(block.callbacks[:count], results[at : at + count], repeat(None)))
+            if entries[offset].term == term and entries[offset + count - 1].term == term:  # fast path: all match
+                self._outcomes.extend(zip(block.callbacks[:count], results[offset : offset + count], repeat(None)))
                 self.count -= count
                 self.done += count
                 continue
-            for done, entry, result in zip(block.callbacks, entries[at : at + count], results[at:], strict=False):
+            for done, entry, result in zip(
+                block.callbacks, entries[offset : offset + count], results[offset:], strict=False
+            ):
                 if entry.term == term:
                     self._outcomes.append((done, result, None))
                     self.count -= 1
                     self.done += 1
                 else:
                     self.fail((done,), Unavailable(OVERWRITTEN))
+
         blocks.extendleft(reversed(remaining))
         while blocks and blocks[0].term < entries[-1].term:  # an idle group would never reach their indexes
             self.fail(blocks.popleft().callbacks, Unavailable(OVERWRITTEN))
@@ -202,34 +213,36 @@ class Proposals:
             if count < len(block.callbacks):
                 self._appended.appendleft(ProposalBlock(index + 1, block.term, block.callbacks[count:], block.tick))
 
-    def link_lost(self, node: int) -> None:
+    def link_lost(self, node: NodeId) -> None:
         """Handle the loss of the link to ``node``: proposals forwarded on it fail with an unknown outcome."""
-        for number in [each for each, (to, _, _) in self._forwarded.items() if to == node]:
-            callbacks = self._forwarded.pop(number)[1]
+        for number in [number for number, (to, _, _) in self._forwarded.items() if to == node]:
+            _, callbacks, _ = self._forwarded.pop(number)
             self.fail(callbacks, Unavailable("the connection to the leader was lost", outcome="unknown"))
 
-    def leader_changed(self, leader: int) -> None:
+    def leader_changed(self, leader: NodeId) -> None:
         """Fail the proposals that were forwarded to an earlier leader.
 
         Their outcome is unknown, because that leader may have appended them without responding.
         """
-        for number in [each for each, (to, _, _) in self._forwarded.items() if to != leader]:
-            callbacks = self._forwarded.pop(number)[1]
+        for number in [number for number, (to, _, _) in self._forwarded.items() if to != leader]:
+            _, callbacks, _ = self._forwarded.pop(number)
             self.fail(callbacks, Unavailable("the leader was replaced before it answered", outcome="unknown"))
 
     def expire(self, before: int) -> None:
         """Time out the proposals that have been waiting since before the tick ``before``."""
         if self.queued and self._queued_tick < before:
-            callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
+            callbacks, self.queued_callbacks = self.queued_callbacks, []
+            self.queued = []
             self.fail(callbacks, DeadlineExceeded("no leader was found in time", outcome="not_done"))
-        for number in [each for each, (_, _, tick) in self._forwarded.items() if tick < before]:
+        for number in [number for number, (_, _, tick) in self._forwarded.items() if tick < before]:
             self.fail(self._forwarded.pop(number)[1], DeadlineExceeded("the leader did not answer"))
         while self._appended and self._appended[0].tick < before:
             self.fail(self._appended.popleft().callbacks, DeadlineExceeded("no majority confirmed it in time"))
 
     def end(self, reason: str) -> None:
         """Fail all proposals, because the group is stopping on this node."""
-        callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
+        callbacks, self.queued_callbacks = self.queued_callbacks, []
+        self.queued = []
         self.fail(callbacks, Unavailable(reason))
         for _, forwarded, _ in self._forwarded.values():
             self.fail(forwarded, Unavailable(reason, outcome="unknown"))
@@ -243,12 +256,12 @@ class PendingReads:
 
     __slots__ = (
         "_boot",
-        "_count",
         "_in_flight",
+        "_in_flight_tick",
         "_outcomes",
         "_ready",
+        "_request_count",
         "_requested_tick",
-        "_since",
         "_waiting",
         "_waiting_tick",
         "count",
@@ -258,11 +271,11 @@ class PendingReads:
         self._outcomes = outcomes
         self._boot = boot.to_bytes(8, "little")
         self.count = 0  # pending reads
-        self._count = 0  # ReadIndex requests made
+        self._request_count = 0  # ReadIndex requests made
         self._waiting: list[Done] = []  # waiting for the next request
         self._waiting_tick = 0
         self._in_flight: list[Done] = []  # waiting for the response to the latest request
-        self._since = 0  # when the oldest of those arrived
+        self._in_flight_tick = 0  # when the oldest of those arrived
         self._requested_tick = 0
         self._ready: deque[tuple[int, list[Done], int]] = deque()  # waiting for an index to be applied; sorted
 
@@ -283,20 +296,21 @@ class PendingReads:
             if tick - self._requested_tick < retry_ticks:
                 return None
         elif self._waiting:
-            self._since = self._waiting_tick
+            self._in_flight_tick = self._waiting_tick
         else:
             return None
+
         self._in_flight += self._waiting
         self._waiting = []
         self._requested_tick = tick
-        self._count += 1
+        self._request_count += 1
         return self._context()
 
     def requeue(self) -> None:
         """Requeue the reads in flight, because the leader has changed."""
         if self._in_flight:
             self._waiting = self._in_flight + self._waiting
-            self._waiting_tick = self._since
+            self._waiting_tick = self._in_flight_tick
             self._in_flight = []
 
     def index_received(self, context: bytes, index: int, tick: int) -> None:
@@ -309,34 +323,49 @@ class PendingReads:
         """Complete the reads that were waiting for an index up to ``index``."""
         ready = self._ready
         while ready and ready[0][0] <= index:
-            self._end(ready.popleft()[1], None)
+            self._complete(ready.popleft()[1], None)
 
     def expire(self, before: int) -> None:
         """Time out the reads that have been waiting since before the tick ``before``."""
         error = DeadlineExceeded("no leader confirmed the read", outcome="not_done")
-        if self._in_flight and self._since < before:
+        if self._in_flight and self._in_flight_tick < before:
             callbacks, self._in_flight = self._in_flight, []
-            self._end(callbacks, error)
+            self._complete(callbacks, error)
         if self._waiting and self._waiting_tick < before:
             callbacks, self._waiting = self._waiting, []
-            self._end(callbacks, error)
+            self._complete(callbacks, error)
         while self._ready and self._ready[0][2] < before:
-            self._end(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))
+            self._complete(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))
 
     def end(self, error: RelayError) -> None:
         """Fail all reads with ``error``."""
-        self._end(
-            [*self._in_flight, *self._waiting, *(done for _, callbacks, _ in self._ready for done in callbacks)], error
-        )
-        self._in_flight, self._waiting = [], []
+        pending = self._in_flight + self._waiting
+        for _, callbacks, _ in self._ready:
+            pending += callbacks
+        self._complete(pending, error)
+
+        self._in_flight = []
+        self._waiting = []
         self._ready.clear()
 
-    def _end(self, callbacks: Sequence[Done], error: RelayError | None) -> None:
+    def _complete(self, callbacks: Sequence[Done], error: RelayError | None) -> None:
         self.count -= len(callbacks)
         self._outcomes.extend(zip(callbacks, repeat(None), repeat(error)))
 
     def _context(self) -> bytes:
-        return self._boot + self._count.to_bytes(8, "little")
+        return self._boot + self._request_count.to_bytes(8, "little")
+
+
+class _PendingChange(NamedTuple):
+    log_index: int
+    term: int
+    done: Done
+
+
+class _PendingTransfer(NamedTuple):
+    deadline_tick: int
+    target: NodeId
+    done: Done
 
 
 class PendingConfChanges:
@@ -346,26 +375,27 @@ class PendingConfChanges:
 
     def __init__(self, outcomes: list[Outcome]) -> None:
         self._outcomes = outcomes
-        self._changes: list[tuple[int, int, Done]] = []  # index, term, callback
-        self._transfers: list[tuple[int, int, Done]] = []  # deadline tick, new leader, callback
+        self._changes: list[_PendingChange] = []
+        self._transfers: list[_PendingTransfer] = []
 
     def __len__(self) -> int:
         return len(self._changes) + len(self._transfers)
 
     def proposed(self, index: int, term: int, done: Done) -> None:
         """Track a membership change that was appended at ``(index, term)``."""
-        self._changes.append((index, term, done))
+        self._changes.append(_PendingChange(index, term, done))
 
-    def transferring(self, until: int, node: int, done: Done) -> None:
+    def transferring(self, until: int, node: NodeId, done: Done) -> None:
         """Track a leadership transfer to ``node``, which times out at the tick ``until``."""
-        self._transfers.append((until, node, done))
+        self._transfers.append(_PendingTransfer(until, node, done))
 
     def applied(self, entry: Entry, members: ConfState | None) -> None:
         """Handle a newly applied ``entry``, by completing the membership changes whose outcome it decides.
 
         ``members`` is the new configuration, if it changed.
         """
-        for change in [each for each in self._changes if each[0] <= entry.index]:
+        decided = [change for change in self._changes if change.log_index <= entry.index]
+        for change in decided:
             self._changes.remove(change)
             index, term, done = change
             if (index, term) == (entry.index, entry.term) and members is not None:
@@ -379,25 +409,27 @@ class PendingConfChanges:
         for _, _, done in changes:
             self._outcomes.append((done, None, Unavailable("replaced by a snapshot", outcome="unknown")))
 
-    def leader_changed(self, leader: int) -> None:
+    def leader_changed(self, leader: NodeId) -> None:
         """Complete the transfers whose target is the new ``leader``."""
-        for transfer in [each for each in self._transfers if each[1] == leader]:
+        completed = [transfer for transfer in self._transfers if transfer.target == leader]
+        for transfer in completed:
             self._transfers.remove(transfer)
-            self._outcomes.append((transfer[2], None, None))
+            self._outcomes.append((transfer.done, None, None))
 
     def expire(self, tick: int) -> None:
         """Fail the transfers that have timed out."""
-        for transfer in [each for each in self._transfers if each[0] <= tick]:
+        expired = [transfer for transfer in self._transfers if transfer.deadline_tick <= tick]
+        for transfer in expired:
             self._transfers.remove(transfer)
-            self._outcomes.append(
-                (transfer[2], None, DeadlineExceeded("the other node did not take over the leadership in time"))
-            )
+            error = DeadlineExceeded("the other node did not take over the leadership in time")
+            self._outcomes.append((transfer.done, None, error))
 
     def end(self, reason: str) -> None:
         """Fail all requests, because the group is stopping on this node."""
         for _, _, done in (*self._changes, *self._transfers):
             self._outcomes.append((done, None, Unavailable(reason, outcome="unknown")))
-        self._changes, self._transfers = [], []
+        self._changes = []
+        self._transfers = []
 
 
 class ForwardedProposalFilter:
@@ -409,7 +441,7 @@ class ForwardedProposalFilter:
         # The last proposal number seen, by node and process lifetime.
         self._boots: dict[int, dict[int, int]] = {}
 
-    def is_new(self, node: int, boot: int, first: int, count: int) -> bool:
+    def is_new(self, node: NodeId, boot: int, first: int, count: int) -> bool:
         """Record ``count`` proposals from ``node``, numbered from ``first``, and return whether they are new."""
         boots = self._boots.setdefault(node, {})
         if first <= boots.get(boot, 0):

@@ -52,6 +52,7 @@ from relay.cluster.raft.types import (
 )
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
+from relay.util.node_ids import NodeId
 
 FOUNDING_INDEX: Final = 1
 FOUNDING_TERM: Final = 1
@@ -71,7 +72,7 @@ class GroupStartState:
     available: Snapshot | None  # the snapshot that was restored
 
 
-def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> list[Any]:
+def mark_log(stores: RaftStores, node: NodeId, incarnation: int, *, used: bool) -> list[Any]:
     """Return the write that records the data directory's ID in the log, unless the log already contains it.
 
     Args:
@@ -82,8 +83,8 @@ def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> 
         ConfigError: The log belongs to another directory, or has been deleted.
     """
     log = stores.log.group(MARKER)
-    recorded = log.initial_state()[1]
-    expected = ConfState((node,), (incarnation >> 64, incarnation & (1 << 64) - 1))
+    _, recorded = log.initial_state()
+    expected = ConfState(voters=(node,), learners=divmod(incarnation, 1 << 64))  # the ID's high and low halves
     if recorded == expected:
         return []
     if recorded != ConfState():
@@ -102,8 +103,9 @@ def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[An
     The write must be durable before :func:`begin` is called.
     """
     log = stores.log.group(number)
-    hard_state = log.initial_state()[0]
-    first, last = log.first_index(), log.last_index()
+    hard_state, _ = log.initial_state()
+    first = log.first_index()
+    last = log.last_index()
     info, damaged = stores.snapshots.newest(number)
     if info is None:
         if damaged and first > FOUNDING_INDEX + 1:
@@ -114,12 +116,14 @@ def prepare(stores: RaftStores, number: int, founders: Sequence[int]) -> list[An
             return []
         founded = Snapshot(b"", FOUNDING_INDEX, FOUNDING_TERM, ConfState(tuple(sorted(founders))))
         return [stores.write(number, restore=founded, hard_state=HardState(FOUNDING_TERM, 0, FOUNDING_INDEX))]
+
     snapshot = info.as_raft()
     if snapshot.index < first - 1:
-        why = f" ({damaged[0]})" if damaged else ""
+        detail = f" ({damaged[0]})" if damaged else ""
         raise ConfigError(
-            f"group {number}: the log begins at {first}, the newest whole snapshot ends at {snapshot.index}{why}"
+            f"group {number}: the log begins at {first}, the newest whole snapshot ends at {snapshot.index}{detail}"
         )
+
     replaced = snapshot.index > last or (
         snapshot.index > hard_state.commit and log.term(snapshot.index) != snapshot.term
     )
@@ -140,8 +144,9 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
     log = stores.log.group(number)
     info, _ = stores.snapshots.newest(number)
     if info is None:
-        state = log.initial_state()[1]
+        _, state = log.initial_state()
         return GroupStartState(ReplicaStorage(log, state), state, log.first_index() - 1, None)
+
     snapshot = info.as_raft()
     reader = stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term))
     try:
@@ -160,30 +165,32 @@ def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *
     """
     expected = set(file)
     voters = set(conf_state.voters)
-    agreed = not expected or not voters or expected == voters
+    has_matched = not expected or not voters or expected == voters
+
     last = log.last_index()
-    low = max(applied + 1, log.first_index())
-    while low <= last:
+    index = max(applied + 1, log.first_index())
+    while index <= last:
         try:
-            entries = log.entries(low, min(last, low + AUDIT_ENTRIES) + 1, NO_LIMIT)
+            entries = log.entries(index, min(last, index + AUDIT_ENTRIES) + 1, NO_LIMIT)
         except StorageError as error:
             raise ConfigError(f"group {number}: the log cannot be read: {error}") from None
         for entry in entries:
             if entry.type == ENTRY_NORMAL:
                 continue
-            for single in as_v2(decode_conf_change(entry)).changes:
-                if single.type == ADD_NODE:
-                    voters.add(single.node_id)
-                elif single.type in (REMOVE_NODE, ADD_LEARNER_NODE):
-                    voters.discard(single.node_id)
-            agreed = agreed or expected == voters
-        low += len(entries)
-    if not agreed:
+            for change in as_v2(decode_conf_change(entry)).changes:
+                if change.type == ADD_NODE:
+                    voters.add(change.node_id)
+                elif change.type in (REMOVE_NODE, ADD_LEARNER_NODE):
+                    voters.discard(change.node_id)
+            has_matched = has_matched or expected == voters
+        index += len(entries)
+
+    if not has_matched:
         raise ConfigError(
-            f"cluster.peers: the file names the voters {_join(expected)}, the log of group {number} has "
-            f"{_join(voters)}; the log decides: correct the file"
+            f"cluster.peers: the file names the voters {_format_nodes(expected)}, the log of group {number} has "
+            f"{_format_nodes(voters)}; the log decides: correct the file"
         )
 
 
-def _join(nodes: Iterable[int]) -> str:
+def _format_nodes(nodes: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(nodes))) or "none"

@@ -21,7 +21,7 @@ paper by Ongaro and Ousterhout, and "thesis 6.4" is section 6.4 of Ongaro's diss
     confchange        computes and validates configurations
     reads, read_only  linearizable reads
     log, unstable     the log; the newest entries, which are not yet on disk
-    storage           the storage interface, and an in-memory implementation
+    storage           the storage interface
     storage_messages  asynchronous storage writes
     describe, status  text descriptions and status reports
     logger            the logging interface

@@ -59,9 +59,11 @@ def decode_message(data: bytes | memoryview) -> Message:
         message = _decode_message(data)
     except (msgspec.DecodeError, RecursionError) as error:
         raise CodecError(f"no raft message: {error}") from None
+
     kind = message.type
     if kind >= len(MESSAGE_NAMES) or kind in _NEVER_ON_THE_WIRE or message.responses:
         raise CodecError(f"no raft message: kind {kind} does not cross the network")
+
     entries = message.entries
     if entries:
         if kind == MSG_APP and (
@@ -88,17 +90,18 @@ def encode_conf_change(change: ConfChange | ConfChangeV2 | None) -> tuple[int, b
 
 def decode_conf_change(entry: Entry) -> ConfChange | ConfChangeV2:
     """Decode the membership change in ``entry``. Raises :class:`CodecError` if it is malformed."""
-    first_format = entry.type == ENTRY_CONF_CHANGE
+    is_v1 = entry.type == ENTRY_CONF_CHANGE
     if not entry.data:
-        return ConfChange() if first_format else ConfChangeV2()
+        return ConfChange() if is_v1 else ConfChangeV2()
     try:
-        change = _decode_conf_change(entry.data) if first_format else _decode_conf_change_v2(entry.data)
+        change = _decode_conf_change(entry.data) if is_v1 else _decode_conf_change_v2(entry.data)
     except (msgspec.DecodeError, RecursionError) as error:
         raise CodecError(f"no membership change: {error}") from None
+
     if isinstance(change, ConfChange):
         kinds = [change.type]
     else:
-        kinds = [single.type for single in change.changes]
+        kinds = [step.type for step in change.changes]
         if change.transition >= len(TRANSITION_NAMES):
             raise CodecError(f"no membership change: transition {change.transition}")
     if any(kind >= len(CONF_CHANGE_NAMES) for kind in kinds):

@@ -152,10 +152,12 @@ class Changer:
         self._begin()
         if not self._outgoing:
             raise BadConfChange("can't leave a non-joint config")
+
         for node in self._learners_next:
             self._learners.add(node)
             self._progress[node].is_learner = True
         self._learners_next.clear()
+
         for node in self._outgoing:
             if node not in self._incoming and node not in self._learners:
                 del self._progress[node]
@@ -219,6 +221,7 @@ class Changer:
             return
         if progress.is_learner:
             return
+
         self._remove(node)
         self._progress[node] = progress
         if node in self._outgoing:
@@ -237,7 +240,11 @@ class Changer:
             del self._progress[node]
 
     def _add(self, node: int, is_learner: bool) -> None:
-        (self._learners if is_learner else self._incoming).add(node)
+        if is_learner:
+            self._learners.add(node)
+        else:
+            self._incoming.add(node)
+
         # Probe from the end of our log. Count the node as active, so that an immediate quorum check does not depose us
         # before it has had a chance to respond.
         self._progress[node] = Progress(
@@ -250,40 +257,44 @@ class Changer:
 
 def check_invariants(configuration: Configuration, progress: Members) -> None:
     """Raise :class:`BadConfChange` if the configuration and the progress map are inconsistent."""
-    joint = configuration.outgoing
-    for node in sorted(configuration.incoming | joint | configuration.learners | configuration.learners_next):
+    outgoing = configuration.outgoing
+    for node in sorted(configuration.incoming | outgoing | configuration.learners | configuration.learners_next):
         if node not in progress:
             raise BadConfChange(f"no progress for {node}")
+
     for node in sorted(configuration.learners_next):
-        if node not in joint:
+        if node not in outgoing:
             raise BadConfChange(f"{node} is in LearnersNext, but not Voters[1]")
         if progress[node].is_learner:
             raise BadConfChange(f"{node} is in LearnersNext, but is already marked as learner")
+
     for node in sorted(configuration.learners):
-        if node in joint:
+        if node in outgoing:
             raise BadConfChange(f"{node} is in Learners and Voters[1]")
         if node in configuration.incoming:
             raise BadConfChange(f"{node} is in Learners and Voters[0]")
         if not progress[node].is_learner:
             raise BadConfChange(f"{node} is in Learners, but is not marked as learner")
-    if not joint and configuration.auto_leave:
+
+    if not outgoing and configuration.auto_leave:
         raise BadConfChange("AutoLeave must be false when not joint")
 
 
 def restore(changer: Changer, state: ConfState) -> tuple[Configuration, Members]:
     """Rebuild the configuration that ``state`` describes, by applying changes to an empty ``changer``."""
-    incoming = [ConfChangeSingle(REMOVE_NODE, node) for node in state.voters_outgoing]
-    incoming += [ConfChangeSingle(ADD_NODE, node) for node in state.voters]
-    incoming += [ConfChangeSingle(ADD_LEARNER_NODE, node) for node in state.learners]
-    incoming += [ConfChangeSingle(ADD_LEARNER_NODE, node) for node in state.learners_next]
+    changes = [ConfChangeSingle(REMOVE_NODE, node) for node in state.voters_outgoing]
+    changes += [ConfChangeSingle(ADD_NODE, node) for node in state.voters]
+    changes += [ConfChangeSingle(ADD_LEARNER_NODE, node) for node in state.learners]
+    changes += [ConfChangeSingle(ADD_LEARNER_NODE, node) for node in state.learners_next]
+
     if not state.voters_outgoing:
-        for change in incoming:
+        for change in changes:
             changer.adopt(changer.simple((change,)))
     else:
         # Build the outgoing half as a simple configuration, then enter the joint one with all other changes.
         for node in state.voters_outgoing:
             changer.adopt(changer.simple((ConfChangeSingle(ADD_NODE, node),)))
-        changer.adopt(changer.enter_joint(state.auto_leave, incoming))
+        changer.adopt(changer.enter_joint(state.auto_leave, changes))
     return changer.configuration, changer.progress
 
 

@@ -90,8 +90,9 @@ def describe_soft_state(state: SoftState) -> str:
 def describe_conf_state(state: ConfState) -> str:
     """Format as ``Voters:[1 2] VotersOutgoing:[] Learners:[] LearnersNext:[] AutoLeave:false``."""
     return (
-        f"Voters:{_ids(state.voters)} VotersOutgoing:{_ids(state.voters_outgoing)} "
-        f"Learners:{_ids(state.learners)} LearnersNext:{_ids(state.learners_next)} AutoLeave:{_bool(state.auto_leave)}"
+        f"Voters:{_format_ids(state.voters)} VotersOutgoing:{_format_ids(state.voters_outgoing)} "
+        f"Learners:{_format_ids(state.learners)} LearnersNext:{_format_ids(state.learners_next)} "
+        f"AutoLeave:{_format_bool(state.auto_leave)}"
     )
 
 
@@ -102,19 +103,17 @@ def describe_snapshot(snapshot: Snapshot) -> str:
 
 def describe_conf_change(change: ConfChange | ConfChangeV2) -> str:
     """Format as ``transition:ConfChangeTransitionAuto changes:{type:ConfChangeAddNode node_id:3}``."""
-    second = as_v2(change)
-    parts = [f"transition:{TRANSITION_NAMES[second.transition]}"]
-    parts += [
-        f"changes:{{type:{CONF_CHANGE_NAMES[single.type]} node_id:{single.node_id}}}" for single in second.changes
-    ]
-    if second.context:
-        parts.append(f"context:{quote(second.context)}")
+    change_v2 = as_v2(change)
+    parts = [f"transition:{TRANSITION_NAMES[change_v2.transition]}"]
+    parts += [f"changes:{{type:{CONF_CHANGE_NAMES[step.type]} node_id:{step.node_id}}}" for step in change_v2.changes]
+    if change_v2.context:
+        parts.append(f"context:{quote(change_v2.context)}")
     return " ".join(parts)
 
 
 def describe_read_states(states: Iterable[ReadState]) -> str:
     """Format as ``[{4 [97 98]}]``: the index of each read, followed by the bytes that identify it."""
-    return "[" + " ".join(f"{{{state.index} {_ids(state.request_ctx)}}}" for state in states) + "]"
+    return "[" + " ".join(f"{{{state.index} {_format_ids(state.request_ctx)}}}" for state in states) + "]"
 
 
 def describe_entry(entry: Entry, formatter: EntryFormatter | None = None) -> str:
@@ -159,7 +158,7 @@ def describe_ready(ready: Ready, formatter: EntryFormatter | None = None) -> str
         parts += [describe_message(message, formatter) + "\n" for message in ready.messages]
     if not parts:
         return "<empty Ready>"
-    return f"Ready MustSync={_bool(ready.must_sync)}:\n" + "".join(parts)
+    return f"Ready MustSync={_format_bool(ready.must_sync)}:\n" + "".join(parts)
 
 
 def describe_status(status: Status) -> str:
@@ -173,40 +172,41 @@ def describe_status(status: Status) -> str:
         "raftState": ROLE_NAMES[status.soft_state.role],
         "applied": status.applied,
         "progress": {
-            f"{node:x}": {"match": pr.match, "next": pr.next, "state": PROGRESS_NAMES[pr.state]}
-            for node, pr in status.progress.items()
+            f"{node:x}": {"match": progress.match, "next": progress.next, "state": PROGRESS_NAMES[progress.state]}
+            for node, progress in status.progress.items()
         },
         "leadtransferee": f"{status.lead_transferee:x}",
     }
     return json.dumps(value, separators=(",", ":"))
 
 
-def _describe_message(indent: str, m: Message, formatter: EntryFormatter | None) -> str:
+def _describe_message(indent: str, message: Message, formatter: EntryFormatter | None) -> str:
     parts = [
-        f"{indent}{_target(m.from_)}->{_target(m.to)} {MESSAGE_NAMES[m.type]} Term:{m.term} Log:{m.log_term}/{m.index}"
+        f"{indent}{_describe_node(message.from_)}->{_describe_node(message.to)} {MESSAGE_NAMES[message.type]} "
+        f"Term:{message.term} Log:{message.log_term}/{message.index}"
     ]
-    if m.reject:
-        parts.append(f" Rejected (Hint: {m.reject_hint})")
-    if m.commit:
-        parts.append(f" Commit:{m.commit}")
-    if m.vote != NONE:
-        parts.append(f" Vote:{m.vote}")
-    if len(m.entries) == 1:
-        parts.append(f" Entries:[{describe_entry(m.entries[0], formatter)}]")
-    elif m.entries:
+    if message.reject:
+        parts.append(f" Rejected (Hint: {message.reject_hint})")
+    if message.commit:
+        parts.append(f" Commit:{message.commit}")
+    if message.vote != NONE:
+        parts.append(f" Vote:{message.vote}")
+    if len(message.entries) == 1:
+        parts.append(f" Entries:[{describe_entry(message.entries[0], formatter)}]")
+    elif message.entries:
         parts.append(" Entries:[")
-        parts += [f"\n{indent}  {describe_entry(entry, formatter)}" for entry in m.entries]
+        parts += [f"\n{indent}  {describe_entry(entry, formatter)}" for entry in message.entries]
         parts.append(f"\n{indent}]")
-    if m.snapshot is not None and m.snapshot.index:
-        parts.append(f"\n{indent}  Snapshot: {describe_snapshot(m.snapshot)}")
-    if m.responses:
+    if message.snapshot is not None and message.snapshot.index:
+        parts.append(f"\n{indent}  Snapshot: {describe_snapshot(message.snapshot)}")
+    if message.responses:
         parts.append(" Responses:[")
-        parts += ["\n" + _describe_message(indent + "  ", response, formatter) for response in m.responses]
+        parts += ["\n" + _describe_message(indent + "  ", response, formatter) for response in message.responses]
         parts.append(f"\n{indent}]")
     return "".join(parts)
 
 
-def _target(node: int) -> str:
+def _describe_node(node: int) -> str:
     if node == NONE:
         return "None"
     if node == LOCAL_APPEND_THREAD:
@@ -214,9 +214,9 @@ def _target(node: int) -> str:
     return "ApplyThread" if node == LOCAL_APPLY_THREAD else f"{node:x}"
 
 
-def _ids(values: Iterable[int]) -> str:
+def _format_ids(values: Iterable[int]) -> str:
     return "[" + " ".join(str(value) for value in values) + "]"
 
 
-def _bool(value: bool) -> str:
+def _format_bool(value: bool) -> str:
     return "true" if value else "false"

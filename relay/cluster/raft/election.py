@@ -45,221 +45,241 @@ CAMPAIGN_TRANSFER: Final = "CampaignTransfer"
 TRANSFER_CONTEXT: Final = CAMPAIGN_TRANSFER.encode()
 
 
-def reset(r: RaftState, term: int) -> None:
+def reset(raft: RaftState, term: int) -> None:
     """Reset the timers, reads and progress for a change of role. A new term also clears the vote."""
-    if r.term != term:
-        r.term = term
-        r.vote = NONE
-    r.lead = NONE
-    r.election_elapsed = 0
-    r.heartbeat_elapsed = 0
-    r.randomized_election_timeout = r.options.election_tick + r.options.random_below(r.options.election_tick)
-    r.lead_transferee = NONE
-    r.votes = {}
-    last = r.log.last_index
-    for node, pr in r.progress.items():
-        pr.forget(last if node == r.id else 0, last + 1)
-    r.pending_conf_index = 0
-    r.uncommitted_size = 0
-    r.read_only = ReadOnly(r.options.waiting_reads_max)
+    if raft.term != term:
+        raft.term = term
+        raft.vote = NONE
+    raft.lead = NONE
+    raft.election_elapsed = 0
+    raft.heartbeat_elapsed = 0
+    raft.randomized_election_timeout = raft.options.election_tick + raft.options.random_below(
+        raft.options.election_tick
+    )
+    raft.lead_transferee = NONE
+    raft.votes = {}
+
+    last = raft.log.last_index
+    for node, progress in raft.progress.items():
+        progress.forget(last if node == raft.id else 0, last + 1)
+    raft.pending_conf_index = 0
+    raft.uncommitted_size = 0
+    raft.read_only = ReadOnly(raft.options.waiting_reads_max)
 
 
-def become_follower(r: RaftState, term: int, lead: int) -> None:
+def become_follower(raft: RaftState, term: int, lead: int) -> None:
     """Become a follower in ``term``. ``lead`` is the leader's ID, or NONE if the leader is unknown."""
-    reset(r, term)
-    r.lead = lead
-    r.role = FOLLOWER
-    emit(r.logger, INFO, "%x became follower at term %d", r.id, r.term)
+    reset(raft, term)
+    raft.lead = lead
+    raft.role = FOLLOWER
+    emit(raft.logger, INFO, "%x became follower at term %d", raft.id, raft.term)
 
 
-def become_candidate(r: RaftState) -> None:
+def become_candidate(raft: RaftState) -> None:
     """Enter the next term and vote for this node (paper 5.2)."""
-    if r.role == LEADER:
+    if raft.role == LEADER:
         raise RaftInvariantError("invalid transition [leader -> candidate]")
-    reset(r, r.term + 1)
-    r.vote = r.id
-    r.role = CANDIDATE
-    emit(r.logger, INFO, "%x became candidate at term %d", r.id, r.term)
+    reset(raft, raft.term + 1)
+    raft.vote = raft.id
+    raft.role = CANDIDATE
+    emit(raft.logger, INFO, "%x became candidate at term %d", raft.id, raft.term)
 
 
-def become_pre_candidate(r: RaftState) -> None:
+def become_pre_candidate(raft: RaftState) -> None:
     """Start a pre-vote, without changing the term or vote (thesis 9.6)."""
-    if r.role == LEADER:
+    if raft.role == LEADER:
         raise RaftInvariantError("invalid transition [leader -> pre-candidate]")
-    r.votes = {}
-    r.lead = NONE
-    r.role = PRE_CANDIDATE
-    emit(r.logger, INFO, "%x became pre-candidate at term %d", r.id, r.term)
+    raft.votes = {}
+    raft.lead = NONE
+    raft.role = PRE_CANDIDATE
+    emit(raft.logger, INFO, "%x became pre-candidate at term %d", raft.id, raft.term)
 
 
-def become_leader(r: RaftState) -> None:
+def become_leader(raft: RaftState) -> None:
     """Become the leader, and append an empty entry.
 
     Committing that entry also commits all entries from earlier terms (paper 5.4.2, 8).
     """
-    if r.role == FOLLOWER:
+    if raft.role == FOLLOWER:
         raise RaftInvariantError("invalid transition [follower -> leader]")
-    reset(r, r.term)
-    r.lead = r.id
-    r.role = LEADER
-    own = r.progress[r.id]
+
+    reset(raft, raft.term)
+    raft.lead = raft.id
+    raft.role = LEADER
+    own = raft.progress[raft.id]
     own.become_replicate()
     own.recent_active = True
+
     # The uncommitted tail may contain a membership change, so allow no new one until all of it is applied.
-    r.pending_conf_index = r.log.last_index
-    if not append_entries(r, (Entry(ENTRY_NORMAL),)):
-        raise fail(r.logger, "empty entry was dropped")
-    emit(r.logger, INFO, "%x became leader at term %d", r.id, r.term)
+    raft.pending_conf_index = raft.log.last_index
+    if not append_entries(raft, (Entry(ENTRY_NORMAL),)):
+        raise fail(raft.logger, "empty entry was dropped")
+    emit(raft.logger, INFO, "%x became leader at term %d", raft.id, raft.term)
 
 
-def tick_election(r: RaftState) -> None:
+def tick_election(raft: RaftState) -> None:
     """Advance the election timer of a node that is not the leader."""
-    r.election_elapsed += 1
-    if r.election_elapsed >= r.randomized_election_timeout and r.promotable():
-        r.election_elapsed = 0
-        start_election(r)
+    raft.election_elapsed += 1
+    if raft.election_elapsed >= raft.randomized_election_timeout and raft.promotable():
+        raft.election_elapsed = 0
+        start_election(raft)
 
 
-def start_election(r: RaftState) -> None:
+def start_election(raft: RaftState) -> None:
     """Start an election, after a timeout or at the application's request."""
-    hup(r, CAMPAIGN_PRE_ELECTION if r.options.pre_vote else CAMPAIGN_ELECTION)
+    hup(raft, CAMPAIGN_PRE_ELECTION if raft.options.pre_vote else CAMPAIGN_ELECTION)
 
 
-def hup(r: RaftState, campaign_type: str) -> None:
+def hup(raft: RaftState, campaign_type: str) -> None:
     """Start a campaign if this node is eligible.
 
     In this implementation, a membership change takes effect when it is applied. (In section 4.1 of the Raft thesis, it
     takes effect when it is appended.) A node must therefore not campaign until it has applied every committed
     membership change. Otherwise it would count votes using an outdated set of voters.
     """
-    if r.role == LEADER:
-        emit(r.logger, DEBUG, "%x ignoring MsgHup because already leader", r.id)
+    if raft.role == LEADER:
+        emit(raft.logger, DEBUG, "%x ignoring MsgHup because already leader", raft.id)
         return
-    if not r.promotable():
-        emit(r.logger, WARNING, "%x is unpromotable and can not campaign", r.id)
+    if not raft.promotable():
+        emit(raft.logger, WARNING, "%x is unpromotable and can not campaign", raft.id)
         return
-    log = r.log
+
+    log = raft.log
     if scan(log, log.applied + 1, log.committed + 1, log.applying_size_max, _changes_membership):
         emit(
-            r.logger,
+            raft.logger,
             WARNING,
             "%x cannot campaign at term %d since there are still pending configuration changes to apply",
-            r.id,
-            r.term,
+            raft.id,
+            raft.term,
         )
         return
-    emit(r.logger, INFO, "%x is starting a new election at term %d", r.id, r.term)
-    campaign(r, campaign_type)
+
+    emit(raft.logger, INFO, "%x is starting a new election at term %d", raft.id, raft.term)
+    campaign(raft, campaign_type)
 
 
-def campaign(r: RaftState, campaign_type: str) -> None:
+def campaign(raft: RaftState, campaign_type: str) -> None:
     """Request votes or pre-votes from the other voters.
 
     This node's vote for itself is counted only once it has been written to disk (paper 5.2).
     """
     if campaign_type == CAMPAIGN_PRE_ELECTION:
-        become_pre_candidate(r)
-        request, response, term = MSG_PRE_VOTE, MSG_PRE_VOTE_RESP, r.term + 1
+        become_pre_candidate(raft)
+        request_type = MSG_PRE_VOTE
+        response_type = MSG_PRE_VOTE_RESP
+        term = raft.term + 1
     else:
-        become_candidate(r)
-        request, response, term = MSG_VOTE, MSG_VOTE_RESP, r.term
-    last_term, last_index = r.log.last_term, r.log.last_index
+        become_candidate(raft)
+        request_type = MSG_VOTE
+        response_type = MSG_VOTE_RESP
+        term = raft.term
+
+    last_term = raft.log.last_term
+    last_index = raft.log.last_index
     context = TRANSFER_CONTEXT if campaign_type == CAMPAIGN_TRANSFER else b""
-    for node in r.configuration.voters():
-        if node == r.id:
-            r.messages_after_append.append(Message(response, r.id, r.id, term))
+    for node in raft.configuration.voters():
+        if node == raft.id:
+            raft.messages_after_append.append(Message(response_type, raft.id, raft.id, term))
             continue
         emit(
-            r.logger,
+            raft.logger,
             INFO,
             "%x [logterm: %d, index: %d] sent %s request to %x at term %d",
-            r.id,
+            raft.id,
             last_term,
             last_index,
-            MESSAGE_NAMES[request],
+            MESSAGE_NAMES[request_type],
             node,
-            r.term,
+            raft.term,
         )
-        r.messages.append(Message(request, node, r.id, term, last_term, last_index, context=context))
+        raft.messages.append(Message(request_type, node, raft.id, term, last_term, last_index, context=context))
 
 
-def handle_vote_request(r: RaftState, m: Message) -> None:
+def handle_vote_request(raft: RaftState, message: Message) -> None:
     """Answer MsgVote or MsgPreVote (paper 5.2, 5.4.1).
 
     A node grants one vote per term, and only to a candidate whose log is up to date. Learners vote too: a learner may
     have been promoted without knowing it yet, and its vote may be needed.
     """
-    pre_vote = m.type == MSG_PRE_VOTE
+    pre_vote = message.type == MSG_PRE_VOTE
     may_vote = (
         # A repeated request,
-        r.vote == m.from_
+        raft.vote == message.from_
         # the first in a term whose leader is not known,
-        or (r.vote == NONE and r.lead == NONE)
+        or (raft.vote == NONE and raft.lead == NONE)
         # or a pre-vote for a later term, which is not binding.
-        or (pre_vote and m.term > r.term)
+        or (pre_vote and message.term > raft.term)
     )
-    granted = may_vote and r.log.is_up_to_date(m.log_term, m.index)
-    if r.logger.level <= INFO:
+    granted = may_vote and raft.log.is_up_to_date(message.log_term, message.index)
+    if raft.logger.level <= INFO:
         emit(
-            r.logger,
+            raft.logger,
             INFO,
             "%x [logterm: %d, index: %d, vote: %x] "
             + ("cast %s for" if granted else "rejected %s from")
             + " %x [logterm: %d, index: %d] at term %d",
-            r.id,
-            r.log.last_term,
-            r.log.last_index,
-            r.vote,
-            MESSAGE_NAMES[m.type],
-            m.from_,
-            m.log_term,
-            m.index,
-            r.term,
+            raft.id,
+            raft.log.last_term,
+            raft.log.last_index,
+            raft.vote,
+            MESSAGE_NAMES[message.type],
+            message.from_,
+            message.log_term,
+            message.index,
+            raft.term,
         )
-    response = MSG_PRE_VOTE_RESP if pre_vote else MSG_VOTE_RESP
+
+    response_type = MSG_PRE_VOTE_RESP if pre_vote else MSG_VOTE_RESP
     if not granted:
-        r.messages_after_append.append(Message(response, m.from_, r.id, r.term, reject=True))
+        raft.messages_after_append.append(Message(response_type, message.from_, raft.id, raft.term, reject=True))
         return
     # Respond with the requested term, because a pre-candidate ignores responses from earlier terms.
-    r.messages_after_append.append(Message(response, m.from_, r.id, m.term))
+    raft.messages_after_append.append(Message(response_type, message.from_, raft.id, message.term))
     if not pre_vote:
-        r.election_elapsed = 0
-        r.vote = m.from_
+        raft.election_elapsed = 0
+        raft.vote = message.from_
 
 
-def handle_vote_response(r: RaftState, m: Message) -> None:
+def handle_vote_response(raft: RaftState, message: Message) -> None:
     """Count a vote in the current campaign, and change role if the campaign is now won or lost (paper 5.2)."""
     emit(
-        r.logger,
+        raft.logger,
         INFO,
-        "%x received %s" + (" rejection" if m.reject else "") + " from %x at term %d",
-        r.id,
-        MESSAGE_NAMES[m.type],
-        m.from_,
-        r.term,
+        "%x received %s" + (" rejection" if message.reject else "") + " from %x at term %d",
+        raft.id,
+        MESSAGE_NAMES[message.type],
+        message.from_,
+        raft.term,
     )
-    r.votes.setdefault(m.from_, not m.reject)
-    if r.logger.level <= INFO:
-        counted = [r.votes[node] for node, pr in r.progress.items() if not pr.is_learner and node in r.votes]
+
+    raft.votes.setdefault(message.from_, not message.reject)
+    if raft.logger.level <= INFO:
+        counted = [
+            raft.votes[node]
+            for node, progress in raft.progress.items()
+            if not progress.is_learner and node in raft.votes
+        ]
         emit(
-            r.logger,
+            raft.logger,
             INFO,
             "%x has received %d %s votes and %d vote rejections",
-            r.id,
+            raft.id,
             counted.count(True),
-            MESSAGE_NAMES[m.type],
+            MESSAGE_NAMES[message.type],
             counted.count(False),
         )
-    result = joint_vote_result(r.configuration.incoming, r.configuration.outgoing, r.votes)
+
+    result = joint_vote_result(raft.configuration.incoming, raft.configuration.outgoing, raft.votes)
     if result == VOTE_WON:
-        if r.role == PRE_CANDIDATE:
-            campaign(r, CAMPAIGN_ELECTION)
+        if raft.role == PRE_CANDIDATE:
+            campaign(raft, CAMPAIGN_ELECTION)
         else:
-            become_leader(r)
-            broadcast_append(r)
+            become_leader(raft)
+            broadcast_append(raft)
     elif result == VOTE_LOST:
         # Keep the term. A higher term in a rejected pre-vote has already been handled by ``step``.
-        become_follower(r, r.term, NONE)
+        become_follower(raft, raft.term, NONE)
 
 
 def _changes_membership(entry: Entry) -> bool:

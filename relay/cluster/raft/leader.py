@@ -20,187 +20,207 @@ from relay.cluster.raft.tracker import PROBE, REPLICATE, SNAPSHOT, Progress
 from relay.cluster.raft.types import LEADER, MSG_TIMEOUT_NOW, NONE, READ_ONLY_SAFE, Message
 
 
-def tick_heartbeat(r: RaftState) -> None:
+def tick_heartbeat(raft: RaftState) -> None:
     """Advance the leader's timers, checking the quorum and sending heartbeats when they are due."""
-    r.heartbeat_elapsed += 1
-    r.election_elapsed += 1
-    if r.election_elapsed >= r.options.election_tick:
-        r.election_elapsed = 0
-        if r.options.check_quorum:
-            check_quorum(r)
+    raft.heartbeat_elapsed += 1
+    raft.election_elapsed += 1
+    if raft.election_elapsed >= raft.options.election_tick:
+        raft.election_elapsed = 0
+        if raft.options.check_quorum:
+            check_quorum(raft)
         # Abort a transfer that has not finished within an election timeout (thesis 3.10).
-        if r.role == LEADER:
-            r.lead_transferee = NONE
-    if r.role == LEADER and r.heartbeat_elapsed >= r.options.heartbeat_tick:
-        r.heartbeat_elapsed = 0
-        broadcast_heartbeat(r)
+        if raft.role == LEADER:
+            raft.lead_transferee = NONE
+
+    if raft.role == LEADER and raft.heartbeat_elapsed >= raft.options.heartbeat_tick:
+        raft.heartbeat_elapsed = 0
+        broadcast_heartbeat(raft)
 
 
-def check_quorum(r: RaftState) -> None:
+def check_quorum(raft: RaftState) -> None:
     """Step down unless a quorum has been active since the last check (thesis 6.2)."""
-    active = {node: pr.recent_active for node, pr in r.progress.items()}
-    if joint_vote_result(r.configuration.incoming, r.configuration.outgoing, active) != VOTE_WON:
-        emit(r.logger, WARNING, "%x stepped down to follower since quorum is not active", r.id)
-        become_follower(r, r.term, NONE)
-    for _node, pr in r.peers:
-        pr.recent_active = False
+    active = {node: progress.recent_active for node, progress in raft.progress.items()}
+    if joint_vote_result(raft.configuration.incoming, raft.configuration.outgoing, active) != VOTE_WON:
+        emit(raft.logger, WARNING, "%x stepped down to follower since quorum is not active", raft.id)
+        become_follower(raft, raft.term, NONE)
+    for _node, progress in raft.peers:
+        progress.recent_active = False
 
 
-def handle_proposal(r: RaftState, m: Message) -> None:
+def handle_proposal(raft: RaftState, message: Message) -> None:
     """Handle MsgProp."""
-    propose(r, m.entries)
+    propose(raft, message.entries)
 
 
-def handle_append_response(r: RaftState, m: Message) -> None:
+def handle_append_response(raft: RaftState, message: Message) -> None:
     """Handle MsgAppResp, the response to an append.
 
     The leader also sends this message to itself once its own copy of the entries is on disk.
     """
-    pr = r.progress.get(m.from_)
-    if pr is None:
-        note_no_progress(r, m)
+    progress = raft.progress.get(message.from_)
+    if progress is None:
+        note_no_progress(raft, message)
         return
-    pr.recent_active = True
-    if m.reject:
-        _handle_rejection(r, m, pr)
+    progress.recent_active = True
+    if message.reject:
+        _handle_rejection(raft, message, progress)
         return
-    index = m.index
+
+    index = message.index
     # An acknowledgement of nothing new still ends an empty probe.
-    if not (pr.maybe_update(index) or (pr.match == index and pr.state == PROBE)):
+    has_advanced = progress.maybe_update(index)
+    if not (has_advanced or (progress.match == index and progress.state == PROBE)):
         return
-    if pr.state == REPLICATE:
-        pr.inflights.free_le(index)
-    elif pr.state == PROBE:
-        pr.become_replicate()
-    elif pr.match + 1 >= r.log.first_index():
+    if progress.state == REPLICATE:
+        progress.inflights.free_le(index)
+    elif progress.state == PROBE:
+        progress.become_replicate()
+    elif progress.match + 1 >= raft.log.first_index():
         # Whichever snapshot the follower received, our log can continue from it.
         emit(
-            r.logger,
+            raft.logger,
             DEBUG,
             "%x recovered from needing snapshot, resumed sending replication messages to %x [%s]",
-            r.id,
-            m.from_,
-            pr,
+            raft.id,
+            message.from_,
+            progress,
         )
-        pr.become_probe()
-        pr.become_replicate()
-    if maybe_commit(r):
-        release_pending(r)
-        broadcast_append(r)
-    elif m.from_ != r.id and pr.can_bump_commit(r.log.committed):
+        progress.become_probe()
+        progress.become_replicate()
+
+    if maybe_commit(raft):
+        release_pending(raft)
+        broadcast_append(raft)
+    elif message.from_ != raft.id and progress.can_bump_commit(raft.log.committed):
         # Optional, but faster than waiting for the next heartbeat.
-        send_append(r, m.from_, pr)
-    if m.from_ != r.id:
+        send_append(raft, message.from_, progress)
+
+    if message.from_ != raft.id:
         # The window may have room for several messages now.
-        while pr.next <= r.log.last_index and maybe_send_append(r, m.from_, pr, if_empty=False):
+        while progress.next <= raft.log.last_index and maybe_send_append(raft, message.from_, progress, if_empty=False):
             pass
-        if m.from_ == r.lead_transferee and pr.match == r.log.last_index:
-            emit(r.logger, INFO, "%x sent MsgTimeoutNow to %x after received MsgAppResp", r.id, m.from_)
-            _send_timeout_now(r, m.from_)
+        if message.from_ == raft.lead_transferee and progress.match == raft.log.last_index:
+            emit(raft.logger, INFO, "%x sent MsgTimeoutNow to %x after received MsgAppResp", raft.id, message.from_)
+            _send_timeout_now(raft, message.from_)
 
 
-def handle_heartbeat_response(r: RaftState, m: Message) -> None:
+def handle_heartbeat_response(raft: RaftState, message: Message) -> None:
     """Handle MsgHeartbeatResp: resume paused appends and confirm pending reads."""
-    pr = _progress(r, m)
-    if pr is None:
+    progress = _sender_progress(raft, message)
+    if progress is None:
         return
-    pr.recent_active = True
-    pr.flow_paused = False
+    progress.recent_active = True
+    progress.flow_paused = False
     # If the whole window was lost, an empty append detects it. The probe state needs an append even when there is
     # nothing to send, in order to return to the replicate state.
-    if pr.match < r.log.last_index or pr.state == PROBE:
-        send_append(r, m.from_, pr)
-    if m.context and r.options.read_only == READ_ONLY_SAFE:
-        handle_heartbeat_context(r, m)
+    if progress.match < raft.log.last_index or progress.state == PROBE:
+        send_append(raft, message.from_, progress)
+    if message.context and raft.options.read_only == READ_ONLY_SAFE:
+        handle_heartbeat_context(raft, message)
 
 
-def handle_snapshot_status(r: RaftState, m: Message) -> None:
+def handle_snapshot_status(raft: RaftState, message: Message) -> None:
     """Handle MsgSnapStatus, the application's report on a snapshot transfer."""
-    pr = _progress(r, m)
-    if pr is None or pr.state != SNAPSHOT:
+    progress = _sender_progress(raft, message)
+    if progress is None or progress.state != SNAPSHOT:
         return
-    if m.reject:
+
+    if message.reject:
         # Otherwise probing would start after a snapshot that the follower does not have.
-        pr.pending_snapshot = 0
-    pr.become_probe()
+        progress.pending_snapshot = 0
+    progress.become_probe()
     emit(
-        r.logger,
+        raft.logger,
         DEBUG,
-        "%x snapshot " + ("failed" if m.reject else "succeeded") + ", resumed sending replication messages to %x [%s]",
-        r.id,
-        m.from_,
-        pr,
+        "%x snapshot "
+        + ("failed" if message.reject else "succeeded")
+        + ", resumed sending replication messages to %x [%s]",
+        raft.id,
+        message.from_,
+        progress,
     )
     # After a success, wait for the acknowledgement. After a failure, wait for a heartbeat response.
-    pr.flow_paused = True
+    progress.flow_paused = True
 
 
-def handle_unreachable(r: RaftState, m: Message) -> None:
+def handle_unreachable(raft: RaftState, message: Message) -> None:
     """Handle MsgUnreachable, which reports that a message to a follower could not be delivered.
 
     The appends in flight were probably lost, so the leader goes back to probing for the end of that follower's log.
     """
-    pr = _progress(r, m)
-    if pr is None:
+    progress = _sender_progress(raft, message)
+    if progress is None:
         return
-    if pr.state == REPLICATE:
-        pr.become_probe()
-    emit(r.logger, DEBUG, "%x failed to send message to %x because it is unreachable [%s]", r.id, m.from_, pr)
+    if progress.state == REPLICATE:
+        progress.become_probe()
+    emit(
+        raft.logger,
+        DEBUG,
+        "%x failed to send message to %x because it is unreachable [%s]",
+        raft.id,
+        message.from_,
+        progress,
+    )
 
 
-def handle_transfer(r: RaftState, m: Message) -> None:
+def handle_transfer(raft: RaftState, message: Message) -> None:
     """Handle MsgTransferLeader (thesis 3.10).
 
     The message's ``from_`` field names the next leader. That node is brought up to date, and then asked to campaign.
     """
-    pr = _progress(r, m)
-    if pr is None:
+    progress = _sender_progress(raft, message)
+    if progress is None:
         return
-    if pr.is_learner:
-        emit(r.logger, DEBUG, "%x is learner. Ignored transferring leadership", r.id)
+    if progress.is_learner:
+        emit(raft.logger, DEBUG, "%x is learner. Ignored transferring leadership", raft.id)
         return
-    target, previous = m.from_, r.lead_transferee
+
+    target = message.from_
+    previous = raft.lead_transferee
     if previous != NONE:
         if previous == target:
             emit(
-                r.logger,
+                raft.logger,
                 INFO,
                 "%x [term %d] transfer leadership to %x is in progress, ignores request to same node %x",
-                r.id,
-                r.term,
+                raft.id,
+                raft.term,
                 target,
                 target,
             )
             return
-        r.lead_transferee = NONE
-        emit(r.logger, INFO, "%x [term %d] abort previous transferring leadership to %x", r.id, r.term, previous)
-    if target == r.id:
-        emit(r.logger, DEBUG, "%x is already leader. Ignored transferring leadership to self", r.id)
-        return
-    emit(r.logger, INFO, "%x [term %d] starts to transfer leadership to %x", r.id, r.term, target)
-    # The transfer must finish within one election timeout.
-    r.election_elapsed = 0
-    r.lead_transferee = target
-    if pr.match == r.log.last_index:
-        _send_timeout_now(r, target)
+        raft.lead_transferee = NONE
         emit(
-            r.logger,
+            raft.logger, INFO, "%x [term %d] abort previous transferring leadership to %x", raft.id, raft.term, previous
+        )
+    if target == raft.id:
+        emit(raft.logger, DEBUG, "%x is already leader. Ignored transferring leadership to self", raft.id)
+        return
+
+    emit(raft.logger, INFO, "%x [term %d] starts to transfer leadership to %x", raft.id, raft.term, target)
+    # The transfer must finish within one election timeout.
+    raft.election_elapsed = 0
+    raft.lead_transferee = target
+    if progress.match == raft.log.last_index:
+        _send_timeout_now(raft, target)
+        emit(
+            raft.logger,
             INFO,
             "%x sends MsgTimeoutNow to %x immediately as %x already has up-to-date log",
-            r.id,
+            raft.id,
             target,
             target,
         )
     else:
-        send_append(r, target, pr)
+        send_append(raft, target, progress)
 
 
-def note_no_progress(r: RaftState, m: Message) -> None:
+def note_no_progress(raft: RaftState, message: Message) -> None:
     """Ignore a message that a leader does not handle, and log it if the sender is unknown."""
-    _progress(r, m)
+    _sender_progress(raft, message)
 
 
-def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
+def _handle_rejection(raft: RaftState, message: Message, progress: Progress) -> None:
     """Handle a rejected append by retrying from an earlier index, skipping whole terms (end of paper 5.3).
 
     The rejection states that the follower's entry at ``reject_hint`` has the term ``log_term``. Terms never decrease
@@ -208,31 +228,32 @@ def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
     entries with a higher term, because they cannot match.
     """
     emit(
-        r.logger,
+        raft.logger,
         DEBUG,
         "%x received MsgAppResp(rejected, hint: (index %d, term %d)) from %x for index %d",
-        r.id,
-        m.reject_hint,
-        m.log_term,
-        m.from_,
-        m.index,
+        raft.id,
+        message.reject_hint,
+        message.log_term,
+        message.from_,
+        message.index,
     )
-    probe = m.reject_hint
-    if m.log_term > 0:
-        probe, _term = find_conflict_by_term(r.log, m.reject_hint, m.log_term)
-    if pr.maybe_decrease_to(m.index, probe):
-        emit(r.logger, DEBUG, "%x decreased progress of %x to [%s]", r.id, m.from_, pr)
-        if pr.state == REPLICATE:
-            pr.become_probe()
-        send_append(r, m.from_, pr)
+
+    probe = message.reject_hint
+    if message.log_term > 0:
+        probe, _term = find_conflict_by_term(raft.log, message.reject_hint, message.log_term)
+    if progress.maybe_decrease_to(message.index, probe):
+        emit(raft.logger, DEBUG, "%x decreased progress of %x to [%s]", raft.id, message.from_, progress)
+        if progress.state == REPLICATE:
+            progress.become_probe()
+        send_append(raft, message.from_, progress)
 
 
-def _progress(r: RaftState, m: Message) -> Progress | None:
-    pr = r.progress.get(m.from_)
-    if pr is None:
-        emit(r.logger, DEBUG, "%x no progress available for %x", r.id, m.from_)
-    return pr
+def _sender_progress(raft: RaftState, message: Message) -> Progress | None:
+    progress = raft.progress.get(message.from_)
+    if progress is None:
+        emit(raft.logger, DEBUG, "%x no progress available for %x", raft.id, message.from_)
+    return progress
 
 
-def _send_timeout_now(r: RaftState, to: int) -> None:
-    r.messages.append(Message(MSG_TIMEOUT_NOW, to, r.id, r.term))
+def _send_timeout_now(raft: RaftState, to: int) -> None:
+    raft.messages.append(Message(MSG_TIMEOUT_NOW, to, raft.id, raft.term))

@@ -93,6 +93,7 @@ class RaftLog:
                         self.committed,
                     )
                 self.append(entries[conflict - index - 1 :])
+
         if committed > self.committed:
             self.commit_to(min(committed, last_new))
         return last_new
@@ -102,6 +103,7 @@ class RaftLog:
         after = entries[0].index - 1
         if after < self.committed:
             raise fail(self._logger, "after(%d) is out of range [committed(%d)]", after, self.committed)
+
         unstable = self.unstable
         if after == self.last_index:  # fast path: appending at the end
             unstable.entries.extend(entries)
@@ -116,14 +118,14 @@ class RaftLog:
         """Return the next entries to apply. Entries not yet on disk are included only if ``allow_unstable`` is set."""
         if not self.has_next_committed_entries(allow_unstable):
             return ()
-        high = self.committed if allow_unstable else self._appliable(allow_unstable)
+        high = self.committed if allow_unstable else self._last_appliable_index(allow_unstable)
         return self.slice(self.applying + 1, high + 1, self.applying_size_max - self._applying_size)
 
     def has_next_committed_entries(self, allow_unstable: bool) -> bool:
         """Return whether there are entries to apply. The result is False while a snapshot is waiting to be applied."""
         if self.applying >= self.committed or self._applying_paused or self.unstable.snapshot is not None:
             return False
-        return allow_unstable or self.applying < self._appliable(allow_unstable)
+        return allow_unstable or self.applying < self._last_appliable_index(allow_unstable)
 
     def accept_applying(self, index: int, size: int, allow_unstable: bool) -> None:
         """Record that the entries up to ``index``, totalling ``size`` bytes, were handed to the state machine."""
@@ -139,9 +141,8 @@ class RaftLog:
         if self.applying_size_max != NO_LIMIT:
             self._applying_size += size
             # If some entries were held back, the next one would have exceeded the limit.
-            self._applying_paused = self._applying_size >= self.applying_size_max or index < self._appliable(
-                allow_unstable
-            )
+            is_at_limit = self._applying_size >= self.applying_size_max
+            self._applying_paused = is_at_limit or index < self._last_appliable_index(allow_unstable)
 
     def applied_to(self, index: int, size: int) -> None:
         """Record that the state machine has applied the entries up to ``index``, totalling ``size`` bytes."""
@@ -205,6 +206,7 @@ class RaftLog:
             return self.last_term
         if index > self.last_index:
             raise Unavailable
+
         unstable = self.unstable
         if index >= unstable.offset:
             return unstable.entries[index - unstable.offset].term
@@ -243,24 +245,26 @@ class RaftLog:
             if low + 1 == high <= self.last_index + 1:  # fast path: one entry, not yet durable
                 return (unstable.entries[low - offset],)
             return limit_size(unstable.slice(low, high), size_max)
+
         if low < self.first_index():
             raise Compacted
         if high > self.last_index + 1 or low > high:
             raise fail(
                 self._logger, "slice[%d,%d) out of bound [%d,%d]", low, high, self.first_index(), self.last_index
             )
-        cut = min(high, offset)
-        if low == cut:
+
+        stored_high = min(high, offset)
+        if low == stored_high:
             return ()
         try:
-            stored = tuple(self._storage.entries(low, cut, size_max))
+            stored = tuple(self._storage.entries(low, stored_high, size_max))
         except Unavailable:
-            raise fail(self._logger, "entries[%d:%d) is unavailable from storage", low, cut) from None
-        if high <= offset or len(stored) < cut - low:
+            raise fail(self._logger, "entries[%d:%d) is unavailable from storage", low, stored_high) from None
+        if high <= offset or len(stored) < stored_high - low:
             return stored
         return limit_size(stored + unstable.slice(offset, high), size_max)
 
-    def _appliable(self, allow_unstable: bool) -> int:
+    def _last_appliable_index(self, allow_unstable: bool) -> int:
         return self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
 
 
@@ -272,17 +276,17 @@ def find_conflict_by_term(log: RaftLog, index: int, term: int) -> tuple[int, int
     """
     while index > 0:
         try:
-            ours = log.term(index)
+            local_term = log.term(index)
         except StorageError:
             return index, 0
-        if ours <= term:
-            return index, ours
+        if local_term <= term:
+            return index, local_term
         index -= 1
     return 0, 0
 
 
-def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entry], bool]) -> bool:
-    """Return whether the predicate ``found`` is true for any entry from ``low`` to ``high - 1``.
+def scan(log: RaftLog, low: int, high: int, size_max: int, predicate: Callable[[Entry], bool]) -> bool:
+    """Return whether ``predicate`` is true for any entry from ``low`` to ``high - 1``.
 
     The entries are read in batches of at most ``size_max`` bytes.
     """
@@ -290,7 +294,7 @@ def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entr
         page = log.slice(low, high, size_max)
         if not page:
             raise RaftInvariantError(f"got 0 entries in [{low}, {high})")
-        if any(found(entry) for entry in page):
+        if any(predicate(entry) for entry in page):
             return True
         low += len(page)
     return False

@@ -57,212 +57,219 @@ def new_raft(options: Options) -> RaftState:
     """Validate ``options``, and restore a node from its storage as a follower without a leader."""
     options = options.checked()
     log = RaftLog(options.storage, options.logger, options.committed_size_max)
-    r = RaftState(options, log)
+    raft = RaftState(options, log)
     hard_state, conf_state = options.storage.initial_state()
-    last_index, last_term = log.last_index, log.last_term
-    restore_configuration(r, conf_state)
+    last_index = log.last_index
+    last_term = log.last_term
+    restore_configuration(raft, conf_state)
+
     if hard_state != HardState():
         if not log.committed <= hard_state.commit <= last_index:
             raise fail(
-                r.logger,
+                raft.logger,
                 "%x state.commit %d is out of range [%d, %d]",
-                r.id,
+                raft.id,
                 hard_state.commit,
                 log.committed,
                 last_index,
             )
         log.committed = hard_state.commit
-        r.term = hard_state.term
-        r.vote = hard_state.vote
+        raft.term = hard_state.term
+        raft.vote = hard_state.vote
     if options.applied > 0:
         # Applied entries were committed, even if a crash lost the commit index, which need not be durable.
         log.commit_to(options.applied)
         log.applied_to(options.applied, 0)
-    election.become_follower(r, r.term, NONE)
+
+    election.become_follower(raft, raft.term, NONE)
     emit(
-        r.logger,
+        raft.logger,
         INFO,
         "newRaft %x [peers: [%s], term: %d, commit: %d, applied: %d, lastindex: %d, lastterm: %d]",
-        r.id,
-        ",".join(f"{node:x}" for node in r.configuration.voters()),
-        r.term,
+        raft.id,
+        ",".join(f"{node:x}" for node in raft.configuration.voters()),
+        raft.term,
         log.committed,
         log.applied,
         last_index,
         last_term,
     )
-    return r
+    return raft
 
 
-def tick(r: RaftState) -> None:
+def tick(raft: RaftState) -> None:
     """Advance the node's clock by one tick."""
-    if r.role == LEADER:
-        leader.tick_heartbeat(r)
+    if raft.role == LEADER:
+        leader.tick_heartbeat(raft)
     else:
-        election.tick_election(r)
+        election.tick_election(raft)
 
 
-def step(r: RaftState, m: Message) -> None:
+def step(raft: RaftState, message: Message) -> None:
     """Handle one message. Raises :class:`ProposalDropped` if a proposal is neither appended nor forwarded."""
-    term = m.term
-    if term != r.term and term != 0 and _judge_term(r, m):
+    term = message.term
+    if term != raft.term and term != 0 and _handle_other_term(raft, message):
         return
-    handler = _HANDLERS[r.role][m.type]
+    handler = _HANDLERS[raft.role][message.type]
     if handler is not None:
-        handler(r, m)
+        handler(raft, message)
 
 
-def storage_appended(r: RaftState, term: int, log_term: int, index: int, snapshot: Snapshot | None) -> None:
+def storage_appended(raft: RaftState, term: int, log_term: int, index: int, snapshot: Snapshot | None) -> None:
     """Record that a write has reached the disk.
 
     The write was submitted in ``term``. It covers the log up to ``index``, and ``snapshot`` if that is not None.
     """
     if index:
-        if 0 < term < r.term:
+        if 0 < term < raft.term:
             # A pending write from a later term may replace these entries. They must stay unstable until it completes,
             # or a read of the storage would see neither version. That write's response frees them.
             emit(
-                r.logger,
+                raft.logger,
                 INFO,
                 "%x [term: %d] ignored entry appends from a %s message with lower term [term: %d]",
-                r.id,
-                r.term,
+                raft.id,
+                raft.term,
                 MESSAGE_NAMES[MSG_STORAGE_APPEND_RESP],
                 term,
             )
         else:
-            r.log.unstable.stable_to(log_term, index)
+            raft.log.unstable.stable_to(log_term, index)
     if snapshot is not None:
         # Committed state, valid in every term.
-        applied_snapshot(r, snapshot)
+        applied_snapshot(raft, snapshot)
 
 
-def storage_applied(r: RaftState, index: int, count: int, size: int) -> None:
+def storage_applied(raft: RaftState, index: int, count: int, size: int) -> None:
     """Record that the entries up to ``index`` have been applied.
 
     ``count`` is the number of newly applied entries, and ``size`` is their total size in bytes.
     """
-    applied_to(r, index, size)
-    if r.uncommitted_size:
-        count_applied(r, size - count * ENTRY_OVERHEAD_BYTES)
+    applied_to(raft, index, size)
+    if raft.uncommitted_size:
+        count_applied(raft, size - count * ENTRY_OVERHEAD_BYTES)
 
 
-def _judge_term(r: RaftState, m: Message) -> bool:
+def _handle_other_term(raft: RaftState, message: Message) -> bool:
     """Compare a message's term with this node's. Return True if the message needs no more handling.
 
     If the message has a later term, the node normally moves to that term. If it has an earlier term, it is rejected.
     """
-    if m.term < r.term:
-        _refuse_past(r, m)
+    if message.term < raft.term:
+        _handle_earlier_term(raft, message)
         return True
-    kind = m.type
+
+    kind = message.type
     if kind in (MSG_VOTE, MSG_PRE_VOTE):
-        options = r.options
-        in_lease = options.check_quorum and r.lead != NONE and r.election_elapsed < options.election_tick
-        if in_lease and m.context != election.TRANSFER_CONTEXT:
+        options = raft.options
+        in_lease = options.check_quorum and raft.lead != NONE and raft.election_elapsed < options.election_tick
+        if in_lease and message.context != election.TRANSFER_CONTEXT:
             # A node with an active leader does not help to depose it (thesis 4.2.3).
             emit(
-                r.logger,
+                raft.logger,
                 INFO,
                 "%x [logterm: %d, index: %d, vote: %x] ignored %s from %x [logterm: %d, index: %d] at term %d: "
                 "lease is not expired (remaining ticks: %d)",
-                r.id,
-                r.log.last_term,
-                r.log.last_index,
-                r.vote,
+                raft.id,
+                raft.log.last_term,
+                raft.log.last_index,
+                raft.vote,
                 MESSAGE_NAMES[kind],
-                m.from_,
-                m.log_term,
-                m.index,
-                r.term,
-                options.election_tick - r.election_elapsed,
+                message.from_,
+                message.log_term,
+                message.index,
+                raft.term,
+                options.election_tick - raft.election_elapsed,
             )
             return True
-    if kind == MSG_PRE_VOTE or (kind == MSG_PRE_VOTE_RESP and not m.reject):
+
+    if kind == MSG_PRE_VOTE or (kind == MSG_PRE_VOTE_RESP and not message.reject):
         # No node has entered this term yet. A rejection, however, carries the rejecting node's real term.
         return False
+
     emit(
-        r.logger,
+        raft.logger,
         INFO,
         "%x [term: %d] received a %s message with higher term from %x [term: %d]",
-        r.id,
-        r.term,
+        raft.id,
+        raft.term,
         MESSAGE_NAMES[kind],
-        m.from_,
-        m.term,
+        message.from_,
+        message.term,
     )
-    election.become_follower(r, m.term, m.from_ if kind in (MSG_APP, MSG_HEARTBEAT, MSG_SNAP) else NONE)
+    is_from_leader = kind in (MSG_APP, MSG_HEARTBEAT, MSG_SNAP)
+    election.become_follower(raft, message.term, message.from_ if is_from_leader else NONE)
     return False
 
 
-def _refuse_past(r: RaftState, m: Message) -> None:
+def _handle_earlier_term(raft: RaftState, message: Message) -> None:
     """Handle a message from an earlier term (paper 5.1)."""
-    kind = m.type
-    if kind in (MSG_HEARTBEAT, MSG_APP) and (r.options.check_quorum or r.options.pre_vote):
+    kind = message.type
+    if kind in (MSG_HEARTBEAT, MSG_APP) and (raft.options.check_quorum or raft.options.pre_vote):
         # A stale leader ignores our vote requests (leases, pre-votes). Without this response it would never learn our
         # term, and we could neither win an election nor follow it.
-        r.messages_after_append.append(Message(MSG_APP_RESP, m.from_, r.id, r.term))
+        raft.messages_after_append.append(Message(MSG_APP_RESP, message.from_, raft.id, raft.term))
     elif kind == MSG_PRE_VOTE:
         # Without a response, nodes with and without pre-vote could deadlock.
         emit(
-            r.logger,
+            raft.logger,
             INFO,
             "%x [logterm: %d, index: %d, vote: %x] rejected %s from %x [logterm: %d, index: %d] at term %d",
-            r.id,
-            r.log.last_term,
-            r.log.last_index,
-            r.vote,
+            raft.id,
+            raft.log.last_term,
+            raft.log.last_index,
+            raft.vote,
             MESSAGE_NAMES[kind],
-            m.from_,
-            m.log_term,
-            m.index,
-            r.term,
+            message.from_,
+            message.log_term,
+            message.index,
+            raft.term,
         )
-        r.messages_after_append.append(Message(MSG_PRE_VOTE_RESP, m.from_, r.id, r.term, reject=True))
+        raft.messages_after_append.append(Message(MSG_PRE_VOTE_RESP, message.from_, raft.id, raft.term, reject=True))
     elif kind == MSG_STORAGE_APPEND_RESP:
-        _handle_storage_append_response(r, m)
+        _handle_storage_append_response(raft, message)
     else:
         emit(
-            r.logger,
+            raft.logger,
             INFO,
             "%x [term: %d] ignored a %s message with lower term from %x [term: %d]",
-            r.id,
-            r.term,
+            raft.id,
+            raft.term,
             MESSAGE_NAMES[kind],
-            m.from_,
-            m.term,
+            message.from_,
+            message.term,
         )
 
 
-def _handle_hup(r: RaftState, m: Message) -> None:
-    election.start_election(r)
+def _handle_hup(raft: RaftState, message: Message) -> None:
+    election.start_election(raft)
 
 
-def _handle_beat(r: RaftState, m: Message) -> None:
-    broadcast_heartbeat(r)
+def _handle_beat(raft: RaftState, message: Message) -> None:
+    broadcast_heartbeat(raft)
 
 
-def _handle_check_quorum(r: RaftState, m: Message) -> None:
-    leader.check_quorum(r)
+def _handle_check_quorum(raft: RaftState, message: Message) -> None:
+    leader.check_quorum(raft)
 
 
-def _handle_storage_append_response(r: RaftState, m: Message) -> None:
-    storage_appended(r, m.term, m.log_term, m.index, m.snapshot)
+def _handle_storage_append_response(raft: RaftState, message: Message) -> None:
+    storage_appended(raft, message.term, message.log_term, message.index, message.snapshot)
 
 
-def _handle_storage_apply_response(r: RaftState, m: Message) -> None:
-    if m.entries:
-        storage_applied(r, m.entries[-1].index, len(m.entries), entries_size(m.entries))
+def _handle_storage_apply_response(raft: RaftState, message: Message) -> None:
+    if message.entries:
+        storage_applied(raft, message.entries[-1].index, len(message.entries), entries_size(message.entries))
 
 
-def _table(*parts: dict[int, Handler]) -> tuple[Handler | None, ...]:
+def _handler_table(*parts: dict[int, Handler]) -> tuple[Handler | None, ...]:
     handlers: dict[int, Handler] = {}
     for part in parts:
         handlers.update(part)
     return tuple(handlers.get(kind) for kind in range(len(MESSAGE_NAMES)))
 
 
-_EVERYBODY: dict[int, Handler] = {
+_ALL_ROLES: dict[int, Handler] = {
     MSG_HUP: _handle_hup,
     MSG_STORAGE_APPEND_RESP: _handle_storage_append_response,
     MSG_STORAGE_APPLY_RESP: _handle_storage_apply_response,
@@ -299,14 +306,14 @@ _LEADING: dict[int, Handler] = {
     MSG_UNREACHABLE: leader.handle_unreachable,
     MSG_TRANSFER_LEADER: leader.handle_transfer,
 }
-_NO_USE: dict[int, Handler] = {
+_IGNORED_BY_LEADER: dict[int, Handler] = {
     kind: leader.note_no_progress for kind in range(len(MESSAGE_NAMES)) if kind != MSG_FORGET_LEADER
 }
 
 _HANDLERS = (
-    _table(_EVERYBODY, _NOT_LEADING, _FOLLOWING),
-    _table(_EVERYBODY, _NOT_LEADING, _CAMPAIGNING),
-    _table(_NO_USE, _EVERYBODY, _LEADING),
-    _table(_EVERYBODY, _NOT_LEADING, _CAMPAIGNING),
+    _handler_table(_ALL_ROLES, _NOT_LEADING, _FOLLOWING),
+    _handler_table(_ALL_ROLES, _NOT_LEADING, _CAMPAIGNING),
+    _handler_table(_IGNORED_BY_LEADER, _ALL_ROLES, _LEADING),
+    _handler_table(_ALL_ROLES, _NOT_LEADING, _CAMPAIGNING),
 )
 """The handlers, indexed by role and then by message type."""

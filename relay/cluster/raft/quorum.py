@@ -53,6 +53,7 @@ def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> int:
     if not voters:
         # By convention, so that the empty half of a joint configuration never holds an election up.
         return VOTE_WON
+
     granted = missing = 0
     for voter in voters:
         vote = votes.get(voter)
@@ -60,6 +61,7 @@ def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> int:
             missing += 1
         elif vote:
             granted += 1
+
     needed = len(voters) // 2 + 1
     if granted >= needed:
         return VOTE_WON
@@ -71,11 +73,11 @@ def joint_vote_result(incoming: Collection[int], outgoing: Collection[int], vote
 
     It is VOTE_WON if the vote is won in both halves, VOTE_LOST if it is lost in either, and otherwise VOTE_PENDING.
     """
-    first = vote_result(incoming, votes)
-    second = vote_result(outgoing, votes)
-    if first == second:
-        return first
-    return VOTE_LOST if VOTE_LOST in (first, second) else VOTE_PENDING
+    incoming_result = vote_result(incoming, votes)
+    outgoing_result = vote_result(outgoing, votes)
+    if incoming_result == outgoing_result:
+        return incoming_result
+    return VOTE_LOST if VOTE_LOST in (incoming_result, outgoing_result) else VOTE_PENDING
 
 
 def describe_voters(voters: Iterable[int]) -> str:
@@ -102,9 +104,10 @@ def describe_acknowledged(voters: Collection[int], acknowledged: Acknowledged) -
     width = len(voters)
     ranked = sorted((acknowledged(voter) or 0, voter) for voter in voters)
     bars: dict[int, int] = {}
-    for rank, (known, _voter) in enumerate(ranked):
+    for rank, (acknowledged_index, _voter) in enumerate(ranked):
         # Equal indexes get equal bars: that of the lowest rank among them.
-        bars.setdefault(known, rank)
+        bars.setdefault(acknowledged_index, rank)
+
     lines = [" " * width + "    idx\n"]
     for voter in sorted(voters):
         index = acknowledged(voter)

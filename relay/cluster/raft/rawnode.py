@@ -57,7 +57,9 @@ from relay.cluster.raft.types import (
     entries_size,
 )
 
-_GUARDED = tuple(kind in LOCAL_MESSAGES or kind in RESPONSE_MESSAGES for kind in range(len(MESSAGE_NAMES)))
+_HAS_RESTRICTED_SENDER = tuple(
+    kind in LOCAL_MESSAGES or kind in RESPONSE_MESSAGES for kind in range(len(MESSAGE_NAMES))
+)
 """For each message type, whether ``RawNode.step`` accepts it only from certain senders.
 
 A local message must come from a storage thread. A response must come from a storage thread or a member of the group.
@@ -128,11 +130,11 @@ class RawNode:
 
     def propose_all(self, entries: tuple[Entry, ...]) -> None:
         """Propose several entries at once: they are appended together or not at all."""
-        r = self.raft
-        if r.role == LEADER:  # fast path
-            propose(r, entries)
+        raft = self.raft
+        if raft.role == LEADER:  # fast path
+            propose(raft, entries)
         else:
-            step(r, Message(MSG_PROP, from_=r.id, entries=entries))
+            step(raft, Message(MSG_PROP, from_=raft.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2 | None) -> None:
         """Propose a membership change.
@@ -156,7 +158,7 @@ class RawNode:
         the message is a forwarded proposal, this can also raise :class:`ProposalDropped`.
         """
         kind = message.type
-        if _GUARDED[kind] and message.from_ not in LOCAL_TARGETS:
+        if _HAS_RESTRICTED_SENDER[kind] and message.from_ not in LOCAL_TARGETS:
             if kind in LOCAL_MESSAGES:
                 raise CannotStepLocal
             if message.from_ not in self.raft.progress:
@@ -165,18 +167,19 @@ class RawNode:
 
     def has_ready(self) -> bool:
         """Return whether :meth:`ready` has any work to return."""
-        r = self.raft
-        if r.messages or r.messages_after_append or r.read_states:
+        raft = self.raft
+        if raft.messages or raft.messages_after_append or raft.read_states:
             return True
-        log = r.log
+
+        log = raft.log
         unstable = log.unstable
         previous = self._hard_state
         return (
             log.committed != previous.commit
-            or r.lead != self._lead
-            or r.role != self._role
-            or r.term != previous.term
-            or r.vote != previous.vote
+            or raft.lead != self._lead
+            or raft.role != self._role
+            or raft.term != previous.term
+            or raft.vote != previous.vote
             or unstable.offset_in_progress != unstable.offset + len(unstable.entries)
             or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
             or log.has_next_committed_entries(not self._async)
@@ -189,34 +192,37 @@ class RawNode:
         """
         if self._pending is not None:
             raise RaftInvariantError("two accepted Ready structs without call to Advance")
-        r = self.raft
-        log = r.log
+
+        raft = self.raft
+        log = raft.log
         unstable = log.unstable
         previous = self._hard_state
-        ready = Ready(messages=r.messages)
-        r.messages = []
-        if r.lead != self._lead or r.role != self._role:
-            ready.soft_state = r.soft_state()
-            self._lead = r.lead
-            self._role = r.role
+        ready = Ready(messages=raft.messages)
+        raft.messages = []
+
+        if raft.lead != self._lead or raft.role != self._role:
+            ready.soft_state = raft.soft_state()
+            self._lead = raft.lead
+            self._role = raft.role
         if unstable.offset_in_progress != unstable.offset + len(unstable.entries):
             ready.entries = unstable.next_entries()
             ready.must_sync = True
-        if log.committed != previous.commit or r.term != previous.term or r.vote != previous.vote:
-            self._hard_state = ready.hard_state = r.hard_state()
-            if r.term != previous.term or r.vote != previous.vote:
+        if log.committed != previous.commit or raft.term != previous.term or raft.vote != previous.vote:
+            self._hard_state = ready.hard_state = raft.hard_state()
+            if raft.term != previous.term or raft.vote != previous.vote:
                 ready.must_sync = True
-        if r.read_states:
-            ready.read_states = tuple(r.read_states)
-            r.read_states = []
+        if raft.read_states:
+            ready.read_states = tuple(raft.read_states)
+            raft.read_states = []
         if unstable.snapshot is not None:
             ready.snapshot = unstable.next_snapshot()
         if log.applying < log.committed:
             ready.committed_entries = log.next_committed_entries(not self._async)
+
         if self._async:
-            self._write_by_messages(ready)
+            self._add_storage_messages(ready)
         else:
-            self._hold_back(ready)
+            self._prepare_advance(ready)
         if ready.must_sync or ready.snapshot is not None:
             unstable.accept_in_progress()
         return ready
@@ -229,17 +235,19 @@ class RawNode:
         if pending is None:
             return
         self._pending = None
-        r = self.raft
+
+        raft = self.raft
         if self._own_messages:
             own = self._own_messages
             self._own_messages = []
             for message in own:
-                step(r, message)
+                step(raft, message)
+
         term, last_term, last_index, snapshot, applied_index, applied_count, applied_size = pending
         if last_index or snapshot is not None:
-            storage_appended(r, term, last_term, last_index, snapshot)
+            storage_appended(raft, term, last_term, last_index, snapshot)
         if applied_index:
-            storage_applied(r, applied_index, applied_count, applied_size)
+            storage_applied(raft, applied_index, applied_count, applied_size)
 
     def status(self) -> Status:
         """Return the node's current status. On a leader it includes a copy of each member's progress."""
@@ -269,34 +277,40 @@ class RawNode:
         """
         step(self.raft, Message(MSG_READ_INDEX, entries=(Entry(data=request_ctx),)))
 
-    def _write_by_messages(self, ready: Ready) -> None:
+    def _add_storage_messages(self, ready: Ready) -> None:
         """Add the messages for the storage threads, including the responses that must wait for durability."""
-        r = self.raft
-        write = storage_append(r, ready.entries, ready.hard_state, ready.snapshot)
+        raft = self.raft
+        write = storage_append(raft, ready.entries, ready.hard_state, ready.snapshot)
         if write is not None:
             ready.messages.append(write)
-            r.messages_after_append = []
+            raft.messages_after_append = []
         if ready.committed_entries:
-            ready.messages.append(storage_apply(r, ready.committed_entries))
-            r.log.accept_applying(ready.committed_entries[-1].index, entries_size(ready.committed_entries), False)
+            ready.messages.append(storage_apply(raft, ready.committed_entries))
+            raft.log.accept_applying(ready.committed_entries[-1].index, entries_size(ready.committed_entries), False)
 
-    def _hold_back(self, ready: Ready) -> None:
+    def _prepare_advance(self, ready: Ready) -> None:
         """Add the responses for other nodes to the Ready, when storage writes are synchronous.
 
         Responses that this node addressed to itself are saved until ``advance`` is called.
         """
-        r = self.raft
-        log = r.log
-        if r.messages_after_append:
-            for message in r.messages_after_append:
-                (self._own_messages if message.to == r.id else ready.messages).append(message)
-            r.messages_after_append = []
+        raft = self.raft
+        log = raft.log
+        if raft.messages_after_append:
+            for message in raft.messages_after_append:
+                if message.to == raft.id:
+                    self._own_messages.append(message)
+                else:
+                    ready.messages.append(message)
+            raft.messages_after_append = []
+
         committed = ready.committed_entries
         index = count = size = 0
         if committed:
-            index, count, size = committed[-1].index, len(committed), entries_size(committed)
-            log.accept_applying(index, size, True)
+            index = committed[-1].index
+            count = len(committed)
+            size = entries_size(committed)
+            log.accept_applying(index, size, allow_unstable=True)
         if log.unstable.entries:
-            self._pending = (r.term, log.last_term, log.last_index, ready.snapshot, index, count, size)
+            self._pending = (raft.term, log.last_term, log.last_index, ready.snapshot, index, count, size)
         else:
-            self._pending = (r.term, 0, 0, ready.snapshot, index, count, size)
+            self._pending = (raft.term, 0, 0, ready.snapshot, index, count, size)

@@ -8,53 +8,53 @@ from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.types import MSG_READ_INDEX_RESP, NONE, READ_ONLY_SAFE, Message, ReadState
 
 
-def handle_read_index(r: RaftState, m: Message) -> None:
+def handle_read_index(raft: RaftState, message: Message) -> None:
     """Handle MsgReadIndex on the leader. The read waits until an entry of the current term is committed.
 
     Until then, this leader's commit index may be behind writes that an earlier leader has acknowledged (thesis 6.4,
     step 1). The leader must wait even if it is the only voter. The group may have had other voters earlier, and one
     of them, as leader, may have committed entries that this node does not yet know to be committed.
     """
-    if committed_in_term(r):
-        _confirm(r, m)
-    elif len(r.pending_reads) < r.options.waiting_reads_max:
-        r.pending_reads.append(m)
+    if committed_in_term(raft):
+        _confirm_read(raft, message)
+    elif len(raft.pending_reads) < raft.options.waiting_reads_max:
+        raft.pending_reads.append(message)
 
 
-def release_pending(r: RaftState) -> None:
+def release_pending(raft: RaftState) -> None:
     """Process the reads that were waiting for the first commit of this term."""
-    if not r.pending_reads:
+    if not raft.pending_reads:
         return
-    if not committed_in_term(r):
+    if not committed_in_term(raft):
         raise RaftInvariantError("pending MsgReadIndex should be released only after first commit in current term")
-    waiting = r.pending_reads
-    r.pending_reads = []
-    for m in waiting:
-        _confirm(r, m)
+    waiting = raft.pending_reads
+    raft.pending_reads = []
+    for message in waiting:
+        _confirm_read(raft, message)
 
 
-def handle_heartbeat_context(r: RaftState, m: Message) -> None:
+def handle_heartbeat_context(raft: RaftState, message: Message) -> None:
     """Handle a heartbeat response that acknowledges reads."""
-    r.read_only.acknowledge(m.from_, m.context)
-    for request, index in r.read_only.advance(r.configuration.incoming, r.configuration.outgoing):
-        respond(r, request, index)
+    raft.read_only.acknowledge(message.from_, message.context)
+    for request, index in raft.read_only.advance(raft.configuration.incoming, raft.configuration.outgoing):
+        respond(raft, request, index)
 
 
-def respond(r: RaftState, request: Message, index: int) -> None:
+def respond(raft: RaftState, request: Message, index: int) -> None:
     """Report to the requester that its read may be served at ``index``."""
-    if request.from_ in (NONE, r.id):
-        r.read_states.append(ReadState(index, request.entries[0].data))
+    if request.from_ in (NONE, raft.id):
+        raft.read_states.append(ReadState(index, request.entries[0].data))
     else:
-        r.messages.append(Message(MSG_READ_INDEX_RESP, request.from_, r.id, r.term, 0, index, request.entries))
+        raft.messages.append(Message(MSG_READ_INDEX_RESP, request.from_, raft.id, raft.term, 0, index, request.entries))
 
 
-def _confirm(r: RaftState, m: Message) -> None:
+def _confirm_read(raft: RaftState, message: Message) -> None:
     """Ask a quorum to confirm that this node still leads, so that the read can be answered.
 
     The read is answered immediately if this node is the only voter, or if reads are lease-based (thesis 6.4.1).
     """
-    if r.is_singleton() or r.options.read_only != READ_ONLY_SAFE:
-        respond(r, m, r.log.committed)
-    elif r.read_only.add(m, r.log.committed):
-        r.read_only.acknowledge(r.id, r.read_only.context())
-        broadcast_heartbeat(r)
+    if raft.is_singleton() or raft.options.read_only != READ_ONLY_SAFE:
+        respond(raft, message, raft.log.committed)
+    elif raft.read_only.add(message, raft.log.committed):
+        raft.read_only.acknowledge(raft.id, raft.read_only.context())
+        broadcast_heartbeat(raft)

@@ -132,7 +132,7 @@ class RaftState:
         """Store a configuration without acting on it (see ``membership.switch_to``)."""
         self.configuration = configuration
         self.progress = progress
-        self.peers = tuple((node, pr) for node, pr in progress.items() if node != self.id)
+        self.peers = tuple((node, peer) for node, peer in progress.items() if node != self.id)
         self._incoming_progress = tuple(progress[node] for node in sorted(configuration.incoming))
         self._outgoing_progress = tuple(progress[node] for node in sorted(configuration.outgoing))
         own = progress.get(self.id)

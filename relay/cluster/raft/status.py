@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from relay.cluster.raft.confchange import Configuration, Members
-from relay.cluster.raft.describe import describe_status
 from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.types import LEADER, HardState, SoftState
 
@@ -22,18 +21,15 @@ class Status(msgspec.Struct, frozen=True):
     progress: Members
     """Copies of each member's progress, ordered by ID. Empty except on a leader."""
 
-    def __str__(self) -> str:
-        return describe_status(self)
 
-
-def status_of(r: RaftState) -> Status:
-    """Return the current status of ``r``."""
+def status_of(raft: RaftState) -> Status:
+    """Return the current status of ``raft``."""
     return Status(
-        r.id,
-        r.hard_state(),
-        r.soft_state(),
-        r.log.applied,
-        r.lead_transferee,
-        r.configuration,
-        {node: pr.clone() for node, pr in r.progress.items()} if r.role == LEADER else {},
+        raft.id,
+        raft.hard_state(),
+        raft.soft_state(),
+        raft.log.applied,
+        raft.lead_transferee,
+        raft.configuration,
+        {node: progress.clone() for node, progress in raft.progress.items()} if raft.role == LEADER else {},
     )

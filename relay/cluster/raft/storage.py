@@ -1,4 +1,4 @@
-"""The storage interface of the Raft core, and an in-memory implementation.
+"""The storage interface of the Raft core.
 
 The core only reads from the storage. The caller writes the entries, snapshots and hard state (the term, vote and commit
 index) that it receives in a :class:`Ready` or a MsgStorageAppend. It reports a write to the core only once the write is
@@ -48,7 +48,7 @@ class Storage(Protocol):
 
 
 class MemoryStorage:
-    """A :class:`Storage` that keeps everything in memory: for tests, simulations, and as a cache of a durable log."""
+    """A :class:`relay.cluster.raft.storage.Storage` that keeps everything in memory."""
 
     __slots__ = ("_entries", "_hard_state", "_offset", "_snapshot", "_term")
 

@@ -39,51 +39,51 @@ from relay.cluster.raft.types import (
 
 
 def storage_append(
-    r: RaftState, entries: tuple[Entry, ...], hard_state: HardState | None, snapshot: Snapshot | None
+    raft: RaftState, entries: tuple[Entry, ...], hard_state: HardState | None, snapshot: Snapshot | None
 ) -> Message | None:
     """Build the MsgStorageAppend for a Ready, or return None if none is needed.
 
     The write has to be synced to disk only if the message's ``responses`` field is not empty.
     """
-    waiting = tuple(r.messages_after_append)
-    if not (entries or hard_state or snapshot or waiting):
+    responses = tuple(raft.messages_after_append)
+    if not (entries or hard_state or snapshot or responses):
         return None
-    if r.log.unstable.entries or snapshot:
-        waiting = (*waiting, storage_append_response(r, snapshot))
+    if raft.log.unstable.entries or snapshot:
+        responses = (*responses, storage_append_response(raft, snapshot))
     return Message(
         MSG_STORAGE_APPEND,
         LOCAL_APPEND_THREAD,
-        r.id,
+        raft.id,
         # All zero if the hard state is unchanged and need not be written.
         term=hard_state.term if hard_state else 0,
         vote=hard_state.vote if hard_state else NONE,
         commit=hard_state.commit if hard_state else 0,
         entries=entries,
         snapshot=snapshot,
-        responses=waiting,
+        responses=responses,
     )
 
 
-def storage_append_response(r: RaftState, snapshot: Snapshot | None) -> Message:
+def storage_append_response(raft: RaftState, snapshot: Snapshot | None) -> Message:
     """Build the MsgStorageAppendResp for a write.
 
     It tells this node that the pending entries and ``snapshot`` are on disk. The append thread delivers it after the
     write has been synced.
     """
-    log = r.log
-    tail = bool(log.unstable.entries)
+    log = raft.log
+    has_unstable_entries = bool(log.unstable.entries)
     return Message(
         MSG_STORAGE_APPEND_RESP,
-        r.id,
+        raft.id,
         LOCAL_APPEND_THREAD,
-        r.term,
-        log.last_term if tail else 0,
-        log.last_index if tail else 0,
+        raft.term,
+        log.last_term if has_unstable_entries else 0,
+        log.last_index if has_unstable_entries else 0,
         snapshot=snapshot,
     )
 
 
-def storage_apply(r: RaftState, entries: tuple[Entry, ...]) -> Message:
+def storage_apply(raft: RaftState, entries: tuple[Entry, ...]) -> Message:
     """Build the MsgStorageApply for ``entries``. It has no term, because committed entries never change."""
-    response = Message(MSG_STORAGE_APPLY_RESP, r.id, LOCAL_APPLY_THREAD, entries=entries)
-    return Message(MSG_STORAGE_APPLY, LOCAL_APPLY_THREAD, r.id, entries=entries, responses=(response,))
+    response = Message(MSG_STORAGE_APPLY_RESP, raft.id, LOCAL_APPLY_THREAD, entries=entries)
+    return Message(MSG_STORAGE_APPLY, LOCAL_APPLY_THREAD, raft.id, entries=entries, responses=(response,))

@@ -38,10 +38,10 @@ class Unstable:
 
     def next_entries(self) -> tuple[Entry, ...]:
         """Return the entries that have not been submitted for writing."""
-        handed_out = self.offset_in_progress - self.offset
-        if handed_out == len(self.entries):
+        submitted_count = self.offset_in_progress - self.offset
+        if submitted_count == len(self.entries):
             return ()
-        return tuple(self.entries[handed_out:] if handed_out else self.entries)
+        return tuple(self.entries[submitted_count:] if submitted_count else self.entries)
 
     def next_snapshot(self) -> Snapshot | None:
         """Return the snapshot, unless it has been submitted for writing."""
@@ -64,12 +64,13 @@ class Unstable:
             else:
                 emit(self._logger, DEBUG, "entry at index %d missing from unstable log; ignoring", index)
             return
+
         position = index - self.offset
         if position >= len(self.entries):
             emit(self._logger, DEBUG, "entry at index %d missing from unstable log; ignoring", index)
             return
-        ours = self.entries[position].term
-        if ours != term:
+        local_term = self.entries[position].term
+        if local_term != term:
             # Another leader's entries have replaced the ones that were written.
             emit(
                 self._logger,
@@ -78,9 +79,10 @@ class Unstable:
                 index,
                 term,
                 index,
-                ours,
+                local_term,
             )
             return
+
         if position + 1 == len(self.entries):
             self.entries.clear()
         else:

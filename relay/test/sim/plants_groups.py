@@ -4,20 +4,20 @@ PLANTS = (
     (
         "vote-written-without-sync",
         "multiraft.replica",
-        "        if hard_state is not None and (hard_state.term, hard_state.vote) != self._voted:\n",
-        "        if hard_state is not None and hard_state.term > self._voted[0] + 1:\n",
+        "        if hard_state is not None and (hard_state.term, hard_state.vote) != self._persisted_vote:\n",
+        "        if hard_state is not None and hard_state.term > self._persisted_vote[0] + 1:\n",
     ),
     (
         "vote-of-same-term-without-sync",
         "multiraft.replica",
-        "        if hard_state is not None and (hard_state.term, hard_state.vote) != self._voted:\n",
-        "        if hard_state is not None and hard_state.term != self._voted[0]:\n",
+        "        if hard_state is not None and (hard_state.term, hard_state.vote) != self._persisted_vote:\n",
+        "        if hard_state is not None and hard_state.term != self._persisted_vote[0]:\n",
     ),
     (
         "snapshot-written-without-sync",
         "multiraft.replica",
-        "        must_sync = bool(m.entries) or snapshot is not None\n",
-        "        must_sync = bool(m.entries)\n",
+        "        must_sync = bool(message.entries) or snapshot is not None\n",
+        "        must_sync = bool(message.entries)\n",
     ),
     (
         "answers-pass-the-log",
@@ -62,11 +62,11 @@ PLANTS = (
         "run-after-change-is-lost",
         "multiraft.applier",
         "            if run:\n"
-        "                results += self._commands(run)\n"
+        "                results += self._apply_commands(run)\n"
         "                run = []\n"
         "            members",
         "            if run:\n"
-        "                results += self._commands(run[:1]) + [None] * (len(run) - 1)\n"
+        "                results += self._apply_commands(run[:1]) + [None] * (len(run) - 1)\n"
         "                run = []\n"
         "            members",
     ),
@@ -120,59 +120,43 @@ PLANTS = (
     (
         "nothing-to-write-nothing-to-wait-for",
         "multiraft.replica",
-        "        self.host.write(self, write, m, must_sync=must_sync)\n",
+        "        self.host.write(self, write, message, must_sync=must_sync)\n",
         "        if write is None:\n"
-        "            return self.appended(m)\n"
-        "        self.host.write(self, write, m, must_sync=must_sync)\n",
+        "            return self.appended(message)\n"
+        "        self.host.write(self, write, message, must_sync=must_sync)\n",
     ),
     (
         "term-alone-is-not-written",
         "multiraft.replica",
-        "            write = self.host.stores.write(self.number, entries=m.entries, "
-        "hard_state=hard_state, restore=snapshot)\n",
-        "            kept = hard_state if m.entries or m.vote else None\n"
-        "            write = self.host.stores.write(self.number, entries=m.entries, "
-        "hard_state=kept, restore=snapshot)\n",
+        "hard_state=hard_state,",
+        "hard_state=hard_state if message.entries or message.vote else None,",
     ),
     (
         "restore-without-hard-state",
         "multiraft.replica",
-        "            write = self.host.stores.write(self.number, entries=m.entries, "
-        "hard_state=hard_state, restore=snapshot)\n",
-        "            kept = hard_state if snapshot is None else None\n"
-        "            write = self.host.stores.write(self.number, entries=m.entries, "
-        "hard_state=kept, restore=snapshot)\n",
+        "hard_state=hard_state,",
+        "hard_state=hard_state if snapshot is None else None,",
     ),
     (
         "entries-without-hard-state",
         "multiraft.replica",
-        "            write = self.host.stores.write(self.number, entries=m.entries, "
-        "hard_state=hard_state, restore=snapshot)\n",
-        "            kept = None if m.entries else hard_state\n"
-        "            write = self.host.stores.write(self.number, entries=m.entries, "
-        "hard_state=kept, restore=snapshot)\n",
+        "hard_state=hard_state,",
+        "hard_state=None if message.entries else hard_state,",
     ),
     (
         "beat-commits-own-tail",
         "multiraft.replica",
-        "NONE, False, 0, heartbeat.context\n"
-        "        )  # fmt: skip\n"
-        "        self.raw.step(message)\n"
-        "        self.host.schedule(self)\n"
-        "        if heartbeat",
-        "NONE, False, 0, heartbeat.context\n"
-        "        )  # fmt: skip\n"
-        "        self.raw.step(message)\n"
+        "        self.host.schedule(self)\n        if heartbeat",
         "        if heartbeat.commit:\n"
-        "            self.raw.raft.log.commit_to(raft.log.last_index)\n"
+        "            raft.log.commit_to(raft.log.last_index)\n"
         "        self.host.schedule(self)\n"
         "        if heartbeat",
     ),
     (
         "beat-of-any-term",
         "multiraft.replica",
-        "MSG_HEARTBEAT, self.host.node, node, heartbeat.term, 0, 0, (), heartbeat.commit,",
-        "MSG_HEARTBEAT, self.host.node, node, max(heartbeat.term, raft.term), 0, 0, (), heartbeat.commit,",
+        "heartbeat.term, commit=",
+        "max(heartbeat.term, raft.term), commit=",
     ),
     (
         "beat-back-of-any-term",
@@ -183,8 +167,8 @@ PLANTS = (
     (
         "read-asked-again-under-the-same-name",
         "multiraft.requests",
-        "        self._count += 1\n        return self._context()\n",
-        "        self._count += len(self._in_flight) == 1\n        return self._context()\n",
+        "        self._request_count += 1\n        return self._context()\n",
+        "        self._request_count += len(self._in_flight) == 1\n        return self._context()\n",
     ),
     (
         "snapshot-labelled-later",
@@ -202,27 +186,26 @@ PLANTS = (
     (
         "snapshot-with-newest-members",
         "multiraft.snapshots.builder",
-        "            if known.issuperset(members):\n",
+        "            if snapshot_members.issuperset(members):\n",
         "            if True:\n",
     ),
     (
         "snapshot-of-old-members",
         "multiraft.snapshots.builder",
-        "        term, state = raft.log.term(index), raft.configuration.conf_state()\n",
-        "        term, state = raft.log.term(index), self.available.conf_state if self.available "
-        "else raft.configuration.conf_state()\n",
+        "state = raft.configuration.conf_state()\n",
+        "state = self.available.conf_state if self.available else raft.configuration.conf_state()\n",
     ),
     (
         "snapshot-of-newest-term",
         "multiraft.snapshots.builder",
-        "        term, state = raft.log.term(index), raft.configuration.conf_state()\n",
-        "        term, state = raft.term, raft.configuration.conf_state()\n",
+        "term = raft.log.term(index)",
+        "term = raft.term",
     ),
     (
         "chunks-in-any-order",
         "multiraft.snapshots.receiver",
-        "        if frame.number != receiving.expected:\n",
-        "        if frame.number < receiving.expected:\n",
+        "        if frame.number != transfer.next_chunk:\n",
+        "        if frame.number < transfer.next_chunk:\n",
     ),
     (
         "chunks-of-any-snapshot",
@@ -264,16 +247,14 @@ PLANTS = (
         # A burst of proposals does not fit into one message.
         "rest-of-a-burst-has-the-first-outcomes",
         "multiraft.requests",
-        "                self.queued, self.queued_callbacks = queued[at:], callbacks[at:]\n",
-        "                self.queued, self.queued_callbacks = queued[at:], callbacks[:-at]\n",
+        "self.queued_callbacks = callbacks[count:]",
+        "self.queued_callbacks = callbacks[:-count]",
     ),
     (
         "block-of-two-terms-has-the-first-results",
         "multiraft.requests",
-        "            for done, entry, result in zip(block.callbacks, entries[at : at + count], "
-        "results[at:], strict=False):\n",
-        "            for done, entry, result in zip(block.callbacks, entries[at : at + count], results, "
-        "strict=False):\n",
+        "results[offset:]",
+        "results",
     ),
     (
         "forwards-are-new-in-a-second-life",
@@ -291,9 +272,9 @@ PLANTS = (
     (
         "reads-that-wait-are-served-together",
         "multiraft.requests",
-        "        while ready and ready[0][0] <= index:\n            self._end(ready.popleft()[1], None)\n",
+        "        while ready and ready[0][0] <= index:\n            self._complete(ready.popleft()[1], None)\n",
         "        if ready and ready[0][0] <= index:\n"
-        "            self._end([done for _, dones, _ in ready for done in dones], None)\n"
+        "            self._complete([done for _, dones, _ in ready for done in dones], None)\n"
         "            ready.clear()\n",
     ),
     (
@@ -324,29 +305,29 @@ PLANTS = (
     (
         "reads-after-a-change-of-leader-at-once",
         "multiraft.replica",
-        "        if raft.lead != before:\n            self.reads.requeue()\n",
-        "        if raft.lead != before:\n"
-        "            self.reads.leader_responded(self.reads._context(), raft.log.committed, self.host.ticks)\n",
+        "        if raft.lead != previous_leader:\n            self.reads.requeue()\n",
+        "        if raft.lead != previous_leader:\n"
+        "            self.reads.index_received(self.reads._context(), raft.log.committed, self.host.ticks)\n",
     ),
     (
         "vote-for-oneself-without-sync",
         "multiraft.replica",
-        "            self._voted = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
-        "            self._voted = (hard_state.term, hard_state.vote)\n"
+        "            self._persisted_vote = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
+        "            self._persisted_vote = (hard_state.term, hard_state.vote)\n"
         "            must_sync = must_sync or hard_state.vote != self.host.node\n",
     ),
     (
         "vote-for-the-known-leader-without-sync",
         "multiraft.replica",
-        "            self._voted = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
-        "            must_sync = must_sync or hard_state.vote != self._voted[1]\n"
-        "            self._voted = (hard_state.term, hard_state.vote)\n",
+        "            self._persisted_vote = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
+        "            must_sync = must_sync or hard_state.vote != self._persisted_vote[1]\n"
+        "            self._persisted_vote = (hard_state.term, hard_state.vote)\n",
     ),
     (
         "vote-after-entries-of-its-term-without-sync",
         "multiraft.replica",
-        "            self._voted = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
-        "            self._voted = (hard_state.term, hard_state.vote)\n"
+        "            self._persisted_vote = (hard_state.term, hard_state.vote)\n            must_sync = True\n",
+        "            self._persisted_vote = (hard_state.term, hard_state.vote)\n"
         "            must_sync = must_sync or self.raw.raft.log.last_term < hard_state.term - 1\n",
     ),
     (
@@ -362,8 +343,8 @@ PLANTS = (
     (
         "results-of-a-run-after-a-change-come-first",
         "multiraft.applier",
-        "        if run:\n            results += self._commands(run)\n        self._proposals",
-        "        if run:\n            results[:0] = self._commands(run)\n        self._proposals",
+        "        if run:\n            results += self._apply_commands(run)\n        self._proposals",
+        "        if run:\n            results[:0] = self._apply_commands(run)\n        self._proposals",
     ),
     (
         "empty-entry-of-a-leader-has-a-result",
@@ -375,8 +356,8 @@ PLANTS = (
         # A member is installing a snapshot, or has a slow disk, while the group is otherwise idle.
         "quiet-with-a-member-that-lags",
         "multiraft.replica",
-        "        if any(pr.match != last or pr.state != REPLICATE for _, pr in reached):\n",
-        "        if any(pr.match != last and pr.state == REPLICATE for _, pr in reached):\n",
+        "        if any(progress.match != last or progress.state != REPLICATE for _, progress in reachable):\n",
+        "        if any(progress.match != last and progress.state == REPLICATE for _, progress in reachable):\n",
     ),
     (
         "reads-of-the-leader-at-once-while-it-commits",
@@ -391,19 +372,14 @@ PLANTS = (
         # One reply is lost or late.
         "answers-are-taken-in-order",
         "multiraft.requests",
-        "        waiting = self._forwarded.pop(number, None)\n",
-        "        waiting = self._forwarded.pop(next(iter(self._forwarded), number), None)\n",
+        "        batch = self._forwarded.pop(number, None)\n",
+        "        batch = self._forwarded.pop(next(iter(self._forwarded), number), None)\n",
     ),
     (
         "lost-forwards-are-not-done-when-there-are-more",
         "multiraft.requests",
-        "            callbacks = self._forwarded.pop(number)[1]\n"
-        '            self.fail(callbacks, Unavailable("the connection to the leader was lost", '
-        'outcome="unknown"))\n',
-        "            callbacks = self._forwarded.pop(number)[1]\n"
-        '            known = "not_done" if self._forwarded else "unknown"\n'
-        '            self.fail(callbacks, Unavailable("the connection to the leader was link_lost", '
-        "outcome=known))\n",
+        'was lost", outcome="unknown"',
+        'was lost", outcome="not_done" if self._forwarded else "unknown"',
     ),
     (
         "expired-proposals-are-not-done-without-a-leader",
@@ -416,17 +392,17 @@ PLANTS = (
     (
         "overwritten-in-the-middle-is-done",
         "multiraft.requests",
-        "            if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match\n",
-        "            if entries[at].term == term and (count < 3 or entries[at + 1].term == term):\n",
+        "            if entries[offset].term == term and entries[offset + count - 1].term == term:  # fast path: all match\n",
+        "            if entries[offset].term == term and (count < 3 or entries[offset + 1].term == term):\n",
     ),
     (
         "run-before-a-change-is-applied-again",
         "multiraft.applier",
         "            if run:\n"
-        "                results += self._commands(run)\n"
+        "                results += self._apply_commands(run)\n"
         "                run = []\n"
         "            members",
-        "            if run:\n                results += self._commands(run)\n            members",
+        "            if run:\n                results += self._apply_commands(run)\n            members",
     ),
     (
         "reads-of-the-next-entry-are-served",
@@ -437,34 +413,30 @@ PLANTS = (
     (
         "passed-blocks-are-told-by-the-newest",
         "multiraft.inbound",
-        "            index, applied = response.index, replica.applier.index\n",
-        "            shown = replica.raw.raft.log.unstable.offset - 2\n"
-        "            index, applied = response.index, min(replica.applier.index, shown)\n",
+        "applied = replica.applier.index",
+        "applied = min(replica.applier.index, replica.raw.raft.log.unstable.offset - 2)",
     ),
     (
         "reads-that-wait-too-long-are-served",
         "multiraft.requests",
-        '            self._end(self._ready.popleft()[1], DeadlineExceeded("not applied in time", '
-        'outcome="not_done"))\n',
-        "            self._end(self._ready.popleft()[1], None)\n",
+        '            self._complete(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))\n',
+        "            self._complete(self._ready.popleft()[1], None)\n",
     ),
     (
         "expired-proposals-stay-in-the-queue",
         "multiraft.requests",
-        "            callbacks, self.queued, self.queued_callbacks = self.queued_callbacks, [], []\n"
-        '            self.fail(callbacks, DeadlineExceeded("no leader',
-        "            callbacks, self._queued_tick = self.queued_callbacks[:], before\n"
-        '            self.fail(callbacks, DeadlineExceeded("no leader',
+        "            callbacks, self.queued_callbacks = self.queued_callbacks, []\n            self.queued = []\n",
+        "            callbacks = self.queued_callbacks[:]\n            self._queued_tick = before\n",
     ),
     (
         "results-of-a-run-between-changes-are-lost",
         "multiraft.applier",
         "            if run:\n"
-        "                results += self._commands(run)\n"
+        "                results += self._apply_commands(run)\n"
         "                run = []\n"
         "            members",
         "            if run:\n"
-        "                results = [*self._commands(run)]\n"
+        "                results = [*self._apply_commands(run)]\n"
         "                run = []\n"
         "            members",
     ),
@@ -483,8 +455,8 @@ PLANTS = (
     (
         "snapshot-without-those-who-learn",
         "multiraft.snapshots.builder",
-        "            if known.issuperset(members):\n",
-        "            if known.issuperset(self._replica.raw.raft.configuration.incoming):\n",
+        "            if snapshot_members.issuperset(members):\n",
+        "            if snapshot_members.issuperset(self._replica.raw.raft.configuration.incoming):\n",
     ),
     (
         "blocks-of-a-former-term-are-not-done",
@@ -519,7 +491,7 @@ PLANTS = (
     (
         "quiet-leader-tells-those-that-are-silent",
         "multiraft.replica",
-        "        for node, _ in reached:\n",
+        "        for node, _ in reachable:\n",
         "        for node, _ in raft.peers:\n",
     ),
     (
@@ -534,7 +506,7 @@ PLANTS = (
         # A later reply from the same leader arrives first.
         "blocks-behind-a-new-one-are-not-done",
         "multiraft.requests",
-        "        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
+        "        self._appended = deque(sorted((*blocks, block), key=lambda block: block.first))\n",
         "        while blocks and blocks[-1].first > first:\n"
         "            self.fail(blocks.pop().callbacks, Unavailable(OVERWRITTEN))\n"
         "        blocks.append(block)\n",
@@ -560,9 +532,9 @@ PLANTS = (
         # The incarnations of members that joined later are not remembered.
         "incarnations-of-founders-are-remembered",
         "identity",
-        "        known = self.peer_incarnations.get(node)\n        if known is not None and",
-        "        known = self.peer_incarnations.get(node) if node in self.founders or not self.founders else None\n"
-        "        if known is not None and",
+        "        recorded = self.peer_incarnations.get(node)\n        if recorded is not None and",
+        "        recorded = self.peer_incarnations.get(node) if node in self.founders or not self.founders else None\n"
+        "        if recorded is not None and",
     ),
     (
         "snapshot-is-compacted-to-what-is-applied",
@@ -601,9 +573,8 @@ PLANTS = (
         # The leader's reply is from an earlier term.
         "late-place-is-not-done",
         "multiraft.inbound",
-        "            index, applied = response.index, replica.applier.index\n",
-        "            late = response.term < replica.raw.raft.term\n"
-        "            index, applied = 0 if late else response.index, replica.applier.index\n",
+        "index = response.index",
+        "index = 0 if response.term < replica.raw.raft.term else response.index",
     ),
     (
         "place-is-one-of-the-present-term",
@@ -624,15 +595,15 @@ PLANTS = (
         # Two replies from a leader arrive in a different order from its log entries.
         "proposals-wait-for-the-place-after-the-last",
         "multiraft.requests",
-        "        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
+        "        self._appended = deque(sorted((*blocks, block), key=lambda block: block.first))\n",
         "        block.first = blocks[-1].first + len(blocks[-1].callbacks)\n        blocks.append(block)\n",
     ),
     (
         # After a follower forwards several proposals in one frame, its next frame looks like a duplicate.
         "forwards-are-numbered-by-frames",
         "multiraft.requests",
-        "        self._number += len(callbacks)\n",
-        "        self._number += 1\n",
+        "        self._last_number += len(callbacks)\n",
+        "        self._last_number += 1\n",
     ),
     (
         # A follower is partitioned from the others but has not noticed yet.
@@ -670,9 +641,9 @@ PLANTS = (
         # A snapshot is taken in the middle of a joint change.
         "snapshot-of-members-that-will-be",
         "multiraft.snapshots.builder",
-        "        term, state = raft.log.term(index), raft.configuration.conf_state()\n",
-        "        term, now = raft.log.term(index), raft.configuration.conf_state()\n"
-        "        state = ConfState(now.voters, (*now.learners, *now.learners_next))\n",
+        "state = raft.configuration.conf_state()\n",
+        "state = raft.configuration.conf_state()\n"
+        "        state = ConfState(state.voters, (*state.learners, *state.learners_next))\n",
     ),
     (
         "snapshot-keeps-its-first-members",

@@ -4,15 +4,19 @@ PLANTS = (
     (
         "dedup-late-in-snapshot",
         "kv.snapshot",
-        "    sessions = [_Session(each.id, each.used, each.floor, sorted(each.results.items())) for "
-        "each in state.sessions.all()]\n",
-        "    sessions: Any = (_Session(each.id, each.used, each.floor, sorted(each.results.items()))\n"
-        "                     for each in state.sessions.all())\n",
+        "    sessions = [\n"
+        "        _Session(session.id, session.used, session.floor, sorted(session.results.items()))\n"
+        "        for session in state.sessions.all()\n"
+        "    ]\n",
+        "    sessions = (\n"
+        "        _Session(session.id, session.used, session.floor, sorted(session.results.items()))\n"
+        "        for session in state.sessions.all()\n"
+        "    )\n",
     ),
     (
         "session-use-is-not-kept",
         "kv.sessions",
-        "            found.used = index\n",
+        "            session.used = index\n",
         "",
     ),
     (
@@ -67,28 +71,26 @@ PLANTS = (
         # This affects a node whose writes stay pending for a long time.
         "snapshot-keeps-the-newest-results",
         "kv.snapshot",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())[-8:]) for each in "
-        "state.sessions.all()]",
+        "sorted(session.results.items())",
+        "sorted(session.results.items())[-8:]",
     ),
     (
         "snapshot-keeps-the-newest-sessions",
         "kv.snapshot",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]",
-        "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
-        "state.sessions.all()[-16:]]",
+        "state.sessions.all()",
+        "state.sessions.all()[-16:]",
     ),
     (
         "results-of-nodes-lost-in-snapshot",
         "kv.snapshot",
-        "sorted(each.results.items())) for each in state.sessions.all()]",
-        "sorted(each.results.items()) if each.id > 0 else []) for each in state.sessions.all()]",
+        "sorted(session.results.items())",
+        "sorted(session.results.items()) if session.id > 0 else []",
     ),
     (
         "failed-results-lost-in-snapshot",
         "kv.snapshot",
-        "sorted(each.results.items())) for each in state.sessions.all()]",
-        "[(k, v) for k, v in sorted(each.results.items()) if v.succeeded]) for each in state.sessions.all()]",
+        "sorted(session.results.items())",
+        "[(seq, result) for seq, result in sorted(session.results.items()) if result.succeeded]",
     ),
     (
         # The clocks of two nodes have different origins.

@@ -88,14 +88,14 @@ class ReplicaStorage:
 class SnapshotBuilder:
     """Takes the snapshots of one group. ``available`` describes the newest complete snapshot on disk."""
 
-    __slots__ = ("_file_machine", "_grown", "_host", "_replica", "_stores", "_waiters", "available")
+    __slots__ = ("_file_machine", "_grown_bytes", "_host", "_replica", "_stores", "_waiters", "available")
 
     def __init__(self, replica: Replica, host: SnapshotHost, available: Snapshot | None) -> None:
         self.available = available
         self._replica = replica
         self._host = host
         self._stores = host.stores
-        self._grown = 0  # log growth since the last snapshot
+        self._grown_bytes = 0  # log growth since the last snapshot
         self._file_machine = replica.file_machine
         # The callbacks waiting for the snapshot in progress, or None if there is none.
         self._waiters: list[Done] | None = None
@@ -122,8 +122,8 @@ class SnapshotBuilder:
         members = self._replica.raw.raft.progress
         if available is not None:
             state = available.conf_state
-            known = {*state.voters, *state.learners, *state.voters_outgoing, *state.learners_next}
-            if known.issuperset(members):
+            snapshot_members = {*state.voters, *state.learners, *state.voters_outgoing, *state.learners_next}
+            if snapshot_members.issuperset(members):
                 return available
         self.take()
         raise SnapshotUnavailable
@@ -135,8 +135,8 @@ class SnapshotBuilder:
         a member is catching up from the log. Otherwise the log might be compacted while that member is receiving a copy
         of the file, and the member would immediately need another copy.
         """
-        self._grown += self._host.options.snapshot_log_bytes
-        if self._file_machine is None or self._grown >= self.interval_bytes():
+        self._grown_bytes += self._host.options.snapshot_log_bytes
+        if self._file_machine is None or self._grown_bytes >= self.interval_bytes():
             self.take()
 
     def interval_bytes(self) -> int:
@@ -146,13 +146,17 @@ class SnapshotBuilder:
         """
         if self._file_machine is None:
             return 0
-        return self._file_machine.size_bytes // (1 if self._is_needed() else LOG_SHARE)
+        if self._has_lagging_member():
+            return self._file_machine.size_bytes
+        return self._file_machine.size_bytes // LOG_SHARE
 
-    def _is_needed(self) -> bool:
+    def _has_lagging_member(self) -> bool:
         """Return whether a connected member lacks entries that the next snapshot would discard."""
         replica = self._replica
         peers = replica.raw.raft.peers if replica.can_append() else ()
-        return any(pr.match < self.newest_index and self._host.outbound.linked_to(node) for node, pr in peers)
+        return any(
+            progress.match < self.newest_index and self._host.outbound.linked_to(node) for node, progress in peers
+        )
 
     def take(self, done: Done | None = None) -> None:
         """Take a snapshot, or wait for the one that is already in progress. ``done`` receives the snapshot's index."""
@@ -160,15 +164,18 @@ class SnapshotBuilder:
             if done is not None:
                 self._waiters.append(done)
             return
+
         replica = self._replica
         raft = replica.raw.raft
         index = replica.applier.index
         self._waiters = [done] if done is not None else []
         if index == self.newest_index:
-            self._taken(index, None)
+            self._finish(index, None)
             return
-        replica.applier.bytes_since = self._grown = 0
-        term, state = raft.log.term(index), raft.configuration.conf_state()
+
+        replica.applier.bytes_since = self._grown_bytes = 0
+        term = raft.log.term(index)
+        state = raft.configuration.conf_state()
         file_machine = self._file_machine
         if file_machine is None:
             self._create(index, term, state)
@@ -176,7 +183,7 @@ class SnapshotBuilder:
 
         def synced(_: object, error: BaseException | None) -> None:
             if error is not None:
-                self._taken(0, error)
+                self._finish(0, error)
             else:
                 self._create(index, term, state)
 
@@ -190,7 +197,7 @@ class SnapshotBuilder:
 
         def created(writer: Any, error: BaseException | None) -> None:
             if error is not None:
-                self._taken(0, error)
+                self._finish(0, error)
             else:
                 self._write_next(writer, chunks)
 
@@ -210,29 +217,31 @@ class SnapshotBuilder:
         def written(_: object, error: BaseException | None) -> None:
             if error is not None:
                 self._stores.background(writer.abort, _ignore)
-                self._taken(0, error)
+                self._finish(0, error)
             else:
                 self._write_next(writer, chunks)
 
         self._stores.background(lambda: writer.write(chunk), written)
 
     def _commit(self, writer: SnapshotWriter) -> None:
-        snapshots, number = self._stores.snapshots, self._replica.number
+        snapshots = self._stores.snapshots
+        number = self._replica.number
 
         def committed(result: Any, error: BaseException | None) -> None:
             if error is not None:
-                self._taken(0, error)
+                self._finish(0, error)
                 return
+
             info, oldest = result
             snapshot = info.as_raft()
             if not self.offer(snapshot):
-                self._taken(self.newest_index, None)  # the leader sent a later one meanwhile
+                self._finish(self.newest_index, None)  # the leader sent a later one meanwhile
                 return
             write = self._stores.write(number, snapshot=snapshot, compact=oldest)
             try:
-                self._stores.log.submit([write], lambda: self._taken(snapshot.index, None))
+                self._stores.log.submit([write], lambda: self._finish(snapshot.index, None))
             except RelayError as refused:
-                self._taken(0, refused)  # the file is valid; the log catches up with the next snapshot
+                self._finish(0, refused)  # the file is valid; the log catches up with the next snapshot
             else:
                 self._host.counters.snapshots_taken += 1
 
@@ -241,17 +250,19 @@ class SnapshotBuilder:
 
         self._stores.background(work, committed)
 
-    def _taken(self, index: int, error: BaseException | None) -> None:
-        waiting, self._waiters = self._waiters or [], None
-        outcome: RelayError | None = None
+    def _finish(self, index: int, error: BaseException | None) -> None:
+        waiters = self._waiters or []
+        self._waiters = None
+        reported_error: RelayError | None = None
         if error is not None:
             self._host.counters.snapshots_untaken += 1
             self._host.warn(
                 "group {group}: taking a snapshot failed: {error}", group=self._replica.number, error=str(error)
             )
-            outcome = error if isinstance(error, RelayError) else Unavailable(f"no snapshot: {error}")
-        for done in waiting:
-            self._host.outcomes.append((done, index if outcome is None else None, outcome))
+            reported_error = error if isinstance(error, RelayError) else Unavailable(f"no snapshot: {error}")
+
+        for done in waiters:
+            self._host.outcomes.append((done, index if reported_error is None else None, reported_error))
         self._host.schedule(self._replica)
 
 
@@ -261,8 +272,8 @@ def _split(chunks: Iterator[bytes], size: int) -> Iterator[bytes]:
         if len(chunk) <= size:
             yield chunk
         else:
-            for at in range(0, len(chunk), size):
-                yield chunk[at : at + size]
+            for offset in range(0, len(chunk), size):
+                yield chunk[offset : offset + size]
 
 
 def _ignore(_: object, error: BaseException | None) -> None:

@@ -8,6 +8,7 @@ from relay.cluster.multiraft.snapshots.rebuild import Rebuilder
 from relay.cluster.multiraft.snapshots.receiver import SnapshotReceiver
 from relay.cluster.multiraft.snapshots.sender import SnapshotSender
 from relay.cluster.raft.types import Snapshot
+from relay.util.node_ids import NodeId
 
 
 class GroupSnapshots:
@@ -26,7 +27,7 @@ class GroupSnapshots:
         replica.on_snapshot_needed = self.sending.send
         replica.on_log_grown = self.builder.log_grown
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Abort the transfers to and from ``node``, whose link was lost."""
         self.sending.unlinked(node)
         self.receiving.unlinked(node)

@@ -19,6 +19,7 @@ from relay.cluster.multiraft.snapshots.builder import SnapshotHost
 from relay.cluster.multiraft.snapshots.receiver import SnapshotReceiver
 from relay.cluster.multiraft.snapshots.sender import SnapshotSender
 from relay.cluster.raft.types import LEADER, MSG_SNAP, Message, Snapshot
+from relay.util.node_ids import NodeId
 
 
 class Rebuilder:
@@ -40,15 +41,18 @@ class Rebuilder:
 
         Call this once per election timeout.
         """
-        replica, host = self._replica, self._host
+        replica = self._replica
+        host = self._host
         if replica.file_machine is None or not (replica.file_machine.needed_index or replica.forked):
             self._attempts = 0
             return
+
         raft = replica.raw.raft
         voters = [node for node in sorted(raft.configuration.incoming) if node != host.node]
         voters = [node for node in voters if host.outbound.linked_to(node)]
         if not voters or self._receiver.busy:
             return
+
         # The first choice may be damaged too, or busy. It gets several chances, because a large copy takes a while.
         node = voters[self._attempts // host.options.rebuild_attempts % len(voters)]
         self._attempts += 1
@@ -59,18 +63,21 @@ class Rebuilder:
             host.schedule(replica)
         elif host.level.allows(LEVEL_1):
             if replica.forked:
-                node, index = raft.lead, raft.log.last_index + 1
+                node = raft.lead
+                index = raft.log.last_index + 1
             host.outbound.send_rebuild(node, RebuildRequest(replica.number, index, replica.forked))
 
-    def requested(self, node: int, request: RebuildRequest) -> None:
+    def requested(self, node: NodeId, request: RebuildRequest) -> None:
         """Send ``node`` a copy of the state, if this replica is healthy and has applied enough of the log.
 
         Otherwise no response is sent, and ``node`` will repeat its request.
         """
         replica = self._replica
-        raft, index = replica.raw.raft, replica.applier.index
+        raft = replica.raw.raft
+        index = replica.applier.index
         if replica.file_machine is None or replica.file_machine.needed_index or node not in raft.progress:
             return
+
         if index >= request.index and not self._sender.is_sending_to(node):
             snapshot = Snapshot(b"", index, raft.log.term(index), raft.configuration.conf_state())
             state_only = not (request.forked and raft.role == LEADER)

@@ -26,19 +26,20 @@ from relay.cluster.multiraft.snapshots.builder import SnapshotHost
 from relay.cluster.raft.codec import decode_message
 from relay.cluster.raft.types import MSG_SNAP, Message, Snapshot
 from relay.errors import RemoteProtocolError
+from relay.util.node_ids import NodeId
 
 
-class _Receiving:
+class _IncomingTransfer:
     """The state of an incoming transfer from ``node``."""
 
-    __slots__ = ("ended", "expected", "for_raft", "message", "node", "stored", "tick", "writer")
+    __slots__ = ("ended", "for_raft", "message", "next_chunk", "node", "stored", "tick", "writer")
 
-    def __init__(self, node: int, message: Message, tick: int, *, for_raft: bool) -> None:
+    def __init__(self, node: NodeId, message: Message, tick: int, *, for_raft: bool) -> None:
         self.for_raft = for_raft  # otherwise it replaces only the state machine
         self.node = node
         self.message = message
         self.tick = tick
-        self.expected = 0
+        self.next_chunk = 0
         self.stored = 0  # the number of chunks written
         self.writer: Any = None
         self.ended = False
@@ -47,42 +48,44 @@ class _Receiving:
 class SnapshotReceiver:
     """Receives the snapshots of one group. ``stored`` is called with each snapshot once it is on disk."""
 
-    __slots__ = ("_host", "_on_stored", "_receiving", "_replica", "_stores")
+    __slots__ = ("_host", "_on_stored", "_replica", "_stores", "_transfer")
 
     def __init__(self, replica: Replica, host: SnapshotHost, stored: Callable[[Snapshot], object]) -> None:
         self._replica = replica
         self._host = host
         self._stores = host.stores
         self._on_stored = stored
-        self._receiving: _Receiving | None = None
+        self._transfer: _IncomingTransfer | None = None
 
     @property
     def busy(self) -> bool:
         """Whether a transfer is in progress."""
-        return self._receiving is not None
+        return self._transfer is not None
 
-    def receive(self, node: int, frame: SnapshotChunk) -> None:
+    def receive(self, node: NodeId, frame: SnapshotChunk) -> None:
         """Handle a snapshot chunk. Raises RemoteProtocolError if a first chunk lacks a valid MsgSnap."""
-        receiving = self._receiving
+        transfer = self._transfer
         if frame.number == 0:
-            if receiving is not None:
-                self._abort(receiving)
-            receiving = self._begin(node, frame)
-        if receiving is None or receiving.ended or receiving.node != node:
+            if transfer is not None:
+                self._abort(transfer)
+            transfer = self._start_transfer(node, frame)
+        if transfer is None or transfer.ended or transfer.node != node:
             return
-        snapshot = receiving.message.snapshot
+
+        snapshot = transfer.message.snapshot
         assert snapshot is not None
         if (frame.index, frame.term) != (snapshot.index, snapshot.term):
             return
-        if frame.number != receiving.expected:
-            if frame.number > receiving.expected:  # a chunk was lost, so the transfer must restart
-                self._refuse(receiving)
+        if frame.number != transfer.next_chunk:
+            if frame.number > transfer.next_chunk:  # a chunk was lost, so the transfer must restart
+                self._refuse(transfer)
             return
-        receiving.expected += 1
-        receiving.tick = self._host.ticks
-        self._store(receiving, frame)
 
-    def _begin(self, node: int, frame: SnapshotChunk) -> _Receiving | None:
+        transfer.next_chunk += 1
+        transfer.tick = self._host.ticks
+        self._store_chunk(transfer, frame)
+
+    def _start_transfer(self, node: NodeId, frame: SnapshotChunk) -> _IncomingTransfer | None:
         message = decode_message(frame.message)
         snapshot = message.snapshot
         if (
@@ -93,8 +96,9 @@ class SnapshotReceiver:
             or (snapshot.index, snapshot.term) != (frame.index, frame.term)
         ):
             raise RemoteProtocolError("the first chunk of a snapshot has no valid message")
+
         raft = self._replica.raw.raft
-        refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)
+        refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, number=0, accepted=False)
         # A copy that serves only to rebuild the state machine has ``reject`` set, and may come from a follower.
         unneeded = snapshot.index <= raft.log.committed or message.term < raft.term or message.reject
         file_machine = self._replica.file_machine
@@ -107,126 +111,129 @@ class SnapshotReceiver:
         if self._host.receiving >= self._host.options.snapshots_receiving_max:
             self._host.outbound.send_chunk_response(node, refused)
             return None
+
         self._host.receiving += 1
         self._replica.wake()
-        self._receiving = _Receiving(node, message, self._host.ticks, for_raft=not unneeded)
-        return self._receiving
+        self._transfer = _IncomingTransfer(node, message, self._host.ticks, for_raft=not unneeded)
+        return self._transfer
 
-    def _store(self, receiving: _Receiving, frame: SnapshotChunk) -> None:
+    def _store_chunk(self, transfer: _IncomingTransfer, frame: SnapshotChunk) -> None:
         """Write a chunk in the background. The first chunk creates the file, and the last chunk commits it."""
-        stores, number, file_machine = self._stores, self._replica.number, self._replica.file_machine
-        snapshot = receiving.message.snapshot
+        stores = self._stores
+        number = self._replica.number
+        file_machine = self._replica.file_machine
+        snapshot = transfer.message.snapshot
         assert snapshot is not None
 
         def work() -> object:
-            if receiving.ended:
+            if transfer.ended:
                 return None
-            if receiving.writer is None and file_machine is not None:
-                receiving.writer = file_machine.receive()
-            elif receiving.writer is None:
-                receiving.writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
+            if transfer.writer is None and file_machine is not None:
+                transfer.writer = file_machine.receive()
+            elif transfer.writer is None:
+                transfer.writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
             if frame.data:
-                receiving.writer.write(frame.data)
+                transfer.writer.write(frame.data)
             if not frame.last:
                 return None
+
             if file_machine is not None:
-                reference = receiving.writer.commit()
-                if receiving.for_raft:
+                reference = transfer.writer.commit()
+                if transfer.for_raft:
                     writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
                     writer.write(reference)
                     writer.commit()
                 return [reference]
-            receiving.writer.commit()
+            transfer.writer.commit()
             identity = stores.find(number, snapshot.index, snapshot.term)
-            return list(_chunks(stores.snapshots, identity))
+            return list(_read_chunks(stores.snapshots, identity))
 
         def stored(chunks: Any, error: BaseException | None) -> None:
-            if receiving.ended:
+            if transfer.ended:
                 return
             if error is not None:
                 self._host.warn("group {group}: storing a snapshot failed: {error}", group=number, error=str(error))
-                self._refuse(receiving)
+                self._refuse(transfer)
                 return
-            receiving.tick = self._host.ticks
-            receiving.stored += 1
+
+            transfer.tick = self._host.ticks
+            transfer.stored += 1
             response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, True)
-            self._host.outbound.send_chunk_response(receiving.node, response)
+            self._host.outbound.send_chunk_response(transfer.node, response)
             if frame.last:
-                receiving.writer = None
-                self._stop_receiving(receiving)
+                transfer.writer = None
+                self._stop_receiving(transfer)
                 if chunks is not None:
                     self._host.counters.snapshots_received += 1
-                    self._install(receiving, snapshot, chunks)
+                    self._install(transfer, snapshot, chunks)
 
         stores.background(work, stored)
 
-    def _install(self, receiving: _Receiving, snapshot: Snapshot, chunks: list[bytes]) -> None:
+    def _install(self, transfer: _IncomingTransfer, snapshot: Snapshot, chunks: list[bytes]) -> None:
         replica = self._replica
-        if receiving.for_raft:
+        if transfer.for_raft:
             self._on_stored(snapshot)
-            replica.receive_snapshot(receiving.message, chunks)
+            replica.receive_snapshot(transfer.message, chunks)
         if replica.file_machine is not None:
             replica.file_machine.restore(chunks)  # does nothing if the Raft core has just restored it
             self._host.schedule(replica)
 
-    def _refuse(self, receiving: _Receiving) -> None:
-        snapshot = receiving.message.snapshot
+    def _refuse(self, transfer: _IncomingTransfer) -> None:
+        snapshot = transfer.message.snapshot
         assert snapshot is not None
         number = self._replica.number
-        self._host.outbound.send_chunk_response(
-            receiving.node, SnapshotChunkResponse(number, snapshot.index, snapshot.term, 0, False)
-        )
-        self._abort(receiving)
+        response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, number=0, accepted=False)
+        self._host.outbound.send_chunk_response(transfer.node, response)
+        self._abort(transfer)
 
-    def _abort(self, receiving: _Receiving) -> None:
+    def _abort(self, transfer: _IncomingTransfer) -> None:
         self._host.counters.snapshots_unreceived += 1
-        self._stop_receiving(receiving)
+        self._stop_receiving(transfer)
 
-    def _stop_receiving(self, receiving: _Receiving) -> None:
-        receiving.ended = True
+    def _stop_receiving(self, transfer: _IncomingTransfer) -> None:
+        transfer.ended = True
         self._host.receiving -= 1
-        if self._receiving is receiving:
-            self._receiving = None
+        if self._transfer is transfer:
+            self._transfer = None
 
         def work() -> None:
-            if receiving.writer is not None:
-                receiving.writer.abort()
+            if transfer.writer is not None:
+                transfer.writer.abort()
 
         self._stores.background(work, _ignore)
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Abort the transfer from ``node``, whose link was lost."""
-        if self._receiving is not None and self._receiving.node == node:
-            self._abort(self._receiving)
+        if self._transfer is not None and self._transfer.node == node:
+            self._abort(self._transfer)
 
     def tick(self) -> None:
         """Abort the transfer if it has stalled."""
-        before = self._host.ticks - self._host.options.snapshot_ticks
-        receiving = self._receiving
-        if (
-            receiving is not None
-            and self._replica.file_machine is not None
-            and 0 < receiving.stored < receiving.expected
-        ):
-            self._keep_alive(receiving)
-        elif self._receiving is not None and self._receiving.tick < before:
-            self._abort(self._receiving)
+        transfer = self._transfer
+        if transfer is None:
+            return
 
-    def _keep_alive(self, receiving: _Receiving) -> None:
+        is_writing = 0 < transfer.stored < transfer.next_chunk
+        if is_writing and self._replica.file_machine is not None:
+            self._keep_alive(transfer)
+        elif self._host.ticks - transfer.tick > self._host.options.snapshot_ticks:
+            self._abort(transfer)
+
+    def _keep_alive(self, transfer: _IncomingTransfer) -> None:
         """Repeat the last acknowledgement while the disk is busy, so that the sender does not give up.
 
         Syncing a large file can take longer than the sender's timeout.
         """
-        snapshot = receiving.message.snapshot
+        snapshot = transfer.message.snapshot
         assert snapshot is not None
-        if self._host.ticks - receiving.tick >= self._host.options.election_ticks:
-            receiving.tick = self._host.ticks
+        if self._host.ticks - transfer.tick >= self._host.options.election_ticks:
+            transfer.tick = self._host.ticks
             number = self._replica.number
-            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, receiving.stored - 1, True)
-            self._host.outbound.send_chunk_response(receiving.node, response)
+            response = SnapshotChunkResponse(number, snapshot.index, snapshot.term, transfer.stored - 1, True)
+            self._host.outbound.send_chunk_response(transfer.node, response)
 
 
-def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:
+def _read_chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:
     """Yield the chunks of a snapshot, holding the file open until the last one."""
     reader = snapshots.read(identity)
     try:

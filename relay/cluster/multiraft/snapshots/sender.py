@@ -24,14 +24,15 @@ from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.builder import SnapshotHost
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import Message
+from relay.util.node_ids import NodeId
 
 
-class _Sending:
+class _OutgoingTransfer:
     """The state of an outgoing transfer to ``node``."""
 
     __slots__ = ("acknowledged", "chunks", "ended", "message", "node", "reader", "reading", "sent", "tick")
 
-    def __init__(self, node: int, message: Message, tick: int) -> None:
+    def __init__(self, node: NodeId, message: Message, tick: int) -> None:
         self.node = node
         self.message = message
         self.tick = tick  # when it last made progress
@@ -46,46 +47,51 @@ class _Sending:
 class SnapshotSender:
     """Sends the snapshots of one group, with at most one transfer per member."""
 
-    __slots__ = ("_host", "_replica", "_sending", "_stores")
+    __slots__ = ("_host", "_replica", "_stores", "_transfers")
 
     def __init__(self, replica: Replica, host: SnapshotHost) -> None:
         self._replica = replica
         self._host = host
         self._stores = host.stores
-        self._sending: dict[int, _Sending] = {}
+        self._transfers: dict[int, _OutgoingTransfer] = {}
 
     @property
     def busy(self) -> bool:
         """Whether any transfer is in progress."""
-        return bool(self._sending)
+        return bool(self._transfers)
 
-    def is_sending_to(self, node: int) -> bool:
+    def is_sending_to(self, node: NodeId) -> bool:
         """Return whether a transfer to ``node`` is in progress."""
-        return node in self._sending
+        return node in self._transfers
 
     def send(self, message: Message) -> None:
         """Start the transfer that the core's MsgSnap requests."""
-        node, snapshot = message.to, message.snapshot
+        node = message.to
+        snapshot = message.snapshot
         assert snapshot is not None
         self._stop_sending(node)
         if self._host.sending >= self._host.options.snapshots_sending_max or not self._can_copy(snapshot.index):
-            self._report(node, failed=True)
+            self._report_to_core(node, failed=True)
             return
+
         self._host.sending += 1
-        sending = self._sending[node] = _Sending(node, message, self._host.ticks)
+        transfer = self._transfers[node] = _OutgoingTransfer(node, message, self._host.ticks)
         self._replica.copying_to.add(node)
         self._replica.wake()
-        stores, number = self._stores, self._replica.number
+        stores = self._stores
+        number = self._replica.number
 
         def opened(reader: Any, error: BaseException | None) -> None:
-            if sending.ended:
+            if transfer.ended:
                 if error is None:
                     stores.background(reader.close, _ignore)
             elif error is not None:
-                self._failed(sending, str(error))
+                self._fail_transfer(transfer, str(error))
             else:
-                sending.reader, sending.chunks, sending.reading = reader, iter(reader), False
-                self._pump(sending)
+                transfer.reader = reader
+                transfer.chunks = iter(reader)
+                transfer.reading = False
+                self._send_next_chunk(transfer)
 
         file_machine = self._replica.file_machine
         if file_machine is None:
@@ -98,115 +104,124 @@ class SnapshotSender:
 
         Return True if the group's state machine does not use a file.
         """
-        replica, host = self._replica, self._host
+        replica = self._replica
+        host = self._host
         if replica.file_machine is None:
             return True
         if replica.file_machine.needed_index or replica.applier.index < index:
             return False
         return not host.sending or replica.file_machine.size_bytes <= host.options.snapshot_log_bytes
 
-    def _pump(self, sending: _Sending) -> None:
+    def _send_next_chunk(self, transfer: _OutgoingTransfer) -> None:
         """Read and send the next chunk, unless too many chunks are unacknowledged."""
-        if sending.reading or sending.chunks is None or sending.ended:
+        if transfer.reading or transfer.chunks is None or transfer.ended:
             return
-        if sending.sent - sending.acknowledged >= self._host.options.snapshot_window:
+        if transfer.sent - transfer.acknowledged >= self._host.options.snapshot_window:
             return
-        sending.reading = True
-        chunks = sending.chunks
+        transfer.reading = True
+        chunks = transfer.chunks
 
         def read(chunk: Any, error: BaseException | None) -> None:
-            sending.reading = False
-            if sending.ended:
+            transfer.reading = False
+            if transfer.ended:
                 return
             if error is not None:
-                self._failed(sending, str(error))
+                self._fail_transfer(transfer, str(error))
                 return
+
             if chunk is None:
-                sending.chunks = None
+                transfer.chunks = None
             if self._replica.file_machine is not None:
-                sending.tick = self._host.ticks
-            self._send_chunk(sending, chunk)
+                transfer.tick = self._host.ticks
+            self._send_chunk(transfer, chunk)
 
         self._stores.background(lambda: next(chunks, None), read)
 
-    def _send_chunk(self, sending: _Sending, chunk: bytes | None) -> None:
-        snapshot = sending.message.snapshot
+    def _send_chunk(self, transfer: _OutgoingTransfer, chunk: bytes | None) -> None:
+        snapshot = transfer.message.snapshot
         assert snapshot is not None
-        first = encode_message(sending.message) if not sending.sent else b""
+        message = encode_message(transfer.message) if not transfer.sent else b""
         frame = SnapshotChunk(
-            self._replica.number, snapshot.index, snapshot.term, sending.sent, chunk is None, first, chunk or b""
+            group=self._replica.number,
+            index=snapshot.index,
+            term=snapshot.term,
+            number=transfer.sent,
+            last=chunk is None,
+            message=message,
+            data=chunk or b"",
         )
-        if not self._host.outbound.send_chunk(sending.node, frame):
-            self._failed(sending, "the link is gone, or its queue is full")
+        if not self._host.outbound.send_chunk(transfer.node, frame):
+            self._fail_transfer(transfer, "the link is gone, or its queue is full")
             return
-        sending.sent += 1
-        self._pump(sending)
+        transfer.sent += 1
+        self._send_next_chunk(transfer)
 
-    def acknowledged(self, node: int, frame: SnapshotChunkResponse) -> None:
+    def acknowledged(self, node: NodeId, frame: SnapshotChunkResponse) -> None:
         """Handle the receiver's response to a chunk."""
-        sending = self._sending.get(node)
-        if sending is None or sending.ended:
+        transfer = self._transfers.get(node)
+        if transfer is None or transfer.ended:
             return
-        snapshot = sending.message.snapshot
+        snapshot = transfer.message.snapshot
         assert snapshot is not None
         if (frame.index, frame.term) != (snapshot.index, snapshot.term):
             return
         if not frame.accepted:
-            self._failed(sending, "the other node aborted the transfer")
+            self._fail_transfer(transfer, "the other node aborted the transfer")
             return
-        sending.acknowledged = max(sending.acknowledged, min(frame.number + 1, sending.sent))
-        sending.tick = self._host.ticks
-        if sending.chunks is None and sending.acknowledged == sending.sent:
+
+        transfer.acknowledged = max(transfer.acknowledged, min(frame.number + 1, transfer.sent))
+        transfer.tick = self._host.ticks
+        if transfer.chunks is None and transfer.acknowledged == transfer.sent:
             self._host.counters.snapshots_sent += 1
             self._stop_sending(node)
-            self._report(node, failed=False)
+            self._report_to_core(node, failed=False)
         else:
-            self._pump(sending)
+            self._send_next_chunk(transfer)
 
-    def _failed(self, sending: _Sending, why: str) -> None:
+    def _fail_transfer(self, transfer: _OutgoingTransfer, reason: str) -> None:
         self._host.counters.snapshots_unsent += 1
         self._host.warn(
             "group {group}: sending a snapshot to node {node} failed: {why}",
             group=self._replica.number,
-            node=sending.node,
-            why=why,
+            node=transfer.node,
+            why=reason,
         )
-        self._stop_sending(sending.node)
-        self._report(sending.node, failed=True)
+        self._stop_sending(transfer.node)
+        self._report_to_core(transfer.node, failed=True)
 
-    def _stop_sending(self, node: int) -> None:
-        sending = self._sending.pop(node, None)
-        if sending is not None:
-            sending.ended = True
+    def _stop_sending(self, node: NodeId) -> None:
+        transfer = self._transfers.pop(node, None)
+        if transfer is not None:
+            transfer.ended = True
             self._host.sending -= 1
             self._replica.copying_to.discard(node)
-            if sending.reader is not None:
-                self._stores.background(sending.reader.close, _ignore)
+            if transfer.reader is not None:
+                self._stores.background(transfer.reader.close, _ignore)
 
-    def _report(self, node: int, *, failed: bool) -> None:
+    def _report_to_core(self, node: NodeId, *, failed: bool) -> None:
         self._replica.raw.report_snapshot(node, failed=failed)
         self._host.schedule(self._replica)
 
-    def unlinked(self, node: int) -> None:
+    def unlinked(self, node: NodeId) -> None:
         """Abort the transfer to ``node``, whose link was lost."""
-        sending = self._sending.get(node)
-        if sending is not None:
-            self._failed(sending, "the link ended")
+        transfer = self._transfers.get(node)
+        if transfer is not None:
+            self._fail_transfer(transfer, "the link ended")
 
     def tick(self) -> None:
         """Abort stalled transfers."""
-        before = self._host.ticks - self._host.options.snapshot_ticks
-        for sending in list(self._sending.values()):
-            if sending.reading and self._replica.file_machine is not None:
-                self._keep_alive(sending)
-            elif sending.tick < before:
-                self._failed(sending, "no progress")
+        cutoff_tick = self._host.ticks - self._host.options.snapshot_ticks
+        for transfer in list(self._transfers.values()):
+            if transfer.reading and self._replica.file_machine is not None:
+                self._keep_alive(transfer)
+            elif transfer.tick < cutoff_tick:
+                self._fail_transfer(transfer, "no progress")
 
-    def _keep_alive(self, sending: _Sending) -> None:
+    def _keep_alive(self, transfer: _OutgoingTransfer) -> None:
         """Send an empty chunk while a large file is being copied, so that the receiver does not ask another node."""
-        due = self._host.ticks - sending.tick >= self._host.options.election_ticks
-        if due and sending.chunks is not None and sending.acknowledged == sending.sent:
-            self._send_chunk(sending, b"")
+        due = self._host.ticks - transfer.tick >= self._host.options.election_ticks
+        if due and transfer.chunks is not None and transfer.acknowledged == transfer.sent:
+            self._send_chunk(transfer, b"")
 
 
 def _ignore(_: object, error: BaseException | None) -> None:
