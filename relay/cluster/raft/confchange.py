@@ -18,7 +18,7 @@ outgoing half. It is therefore listed in ``learners_next``, and becomes a learne
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import msgspec
 
@@ -34,9 +34,6 @@ from relay.cluster.raft.types import (
     ConfChangeSingle,
     ConfState,
 )
-
-_LETTERS = {ADD_NODE: "v", ADD_LEARNER_NODE: "l", REMOVE_NODE: "r", UPDATE_NODE: "u"}
-_KINDS = {letter: kind for kind, letter in _LETTERS.items()}
 
 
 class Configuration(msgspec.Struct, frozen=True):
@@ -296,23 +293,3 @@ def restore(changer: Changer, state: ConfState) -> tuple[Configuration, Members]
             changer.adopt(changer.simple((ConfChangeSingle(ADD_NODE, node),)))
         changer.adopt(changer.enter_joint(state.auto_leave, changes))
     return changer.configuration, changer.progress
-
-
-def describe_conf_changes(changes: Sequence[ConfChangeSingle]) -> str:
-    """Format changes as ``v1 l2 r3 u4``."""
-    return " ".join(f"{_LETTERS.get(change.type, 'unknown')}{change.node_id}" for change in changes)
-
-
-def parse_conf_changes(text: str) -> tuple[ConfChangeSingle, ...]:
-    """Parse changes written as ``v1 l2 r3 u4``. Raises :class:`BadConfChange`."""
-    changes = []
-    for token in text.split():
-        kind = _KINDS.get(token[0])
-        if len(token) < 2:
-            raise BadConfChange(f"unknown token {token}")
-        if kind is None:
-            raise BadConfChange(f"unknown input: {token}")
-        if not (token[1:].isascii() and token[1:].isdigit()):
-            raise BadConfChange(f"no node id: {token}")
-        changes.append(ConfChangeSingle(kind, int(token[1:])))
-    return tuple(changes)

@@ -27,7 +27,6 @@ VOTE_LOST: Final = 2
 """A majority in favour is no longer possible."""
 VOTE_WON: Final = 3
 """A majority voted in favour."""
-VOTE_NAMES: Final = ("", "VotePending", "VoteLost", "VoteWon")
 
 Acknowledged = Callable[[int], int | None]
 
@@ -90,37 +89,3 @@ def describe_joint_voters(incoming: Collection[int], outgoing: Collection[int]) 
     if not outgoing:
         return describe_voters(incoming)
     return f"{describe_voters(incoming)}&&{describe_voters(outgoing)}"
-
-
-def describe_index(index: int) -> str:
-    """Format an index in decimal, or as ∞."""
-    return "∞" if index == EVERY_INDEX else str(index)
-
-
-def describe_acknowledged(voters: Collection[int], acknowledged: Acknowledged) -> str:
-    """Format a bar chart that ranks the voters by their acknowledged index. An unknown index is shown as ``?``."""
-    if not voters:
-        return "<empty majority quorum>"
-    width = len(voters)
-    ranked = sorted((acknowledged(voter) or 0, voter) for voter in voters)
-    bars: dict[int, int] = {}
-    for rank, (acknowledged_index, _voter) in enumerate(ranked):
-        # Equal indexes get equal bars: that of the lowest rank among them.
-        bars.setdefault(acknowledged_index, rank)
-
-    lines = [" " * width + "    idx\n"]
-    for voter in sorted(voters):
-        index = acknowledged(voter)
-        if index is None:
-            lines.append("?" + " " * width + f" {0:5d}    (id={voter:x})\n")
-        else:
-            bar = bars[index]
-            lines.append("x" * bar + ">" + " " * (width - bar) + f" {index:5d}    (id={voter:x})\n")
-    return "".join(lines)
-
-
-def describe_joint_acknowledged(
-    incoming: Collection[int], outgoing: Collection[int], acknowledged: Acknowledged
-) -> str:
-    """Format the bar chart for the voters of both halves."""
-    return describe_acknowledged(frozenset(incoming) | frozenset(outgoing), acknowledged)

@@ -239,8 +239,3 @@ class Progress:
         if count:
             parts.append(f"inflight={count}" + ("[full]" if self.inflights.full else ""))
         return " ".join(parts)
-
-
-def describe_progress(progress: dict[int, Progress]) -> str:
-    """Format the progress of each node on its own line, in ascending order of decimal node ID."""
-    return "".join(f"{node}: {progress[node]}\n" for node in sorted(progress))

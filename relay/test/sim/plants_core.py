@@ -4,13 +4,15 @@ PLANTS = (
     (
         "ack-before-fsync",
         "follower",
-        "        raft.messages_after_append.append(Message(MSG_APP_RESP, message.from_, raft.id, raft.term, 0, last))\n",
+        "        raft.messages_after_append.append(Message(MSG_APP_RESP, message.from_, raft.id, "
+        "raft.term, 0, last))\n",
         "        raft.messages.append(Message(MSG_APP_RESP, message.from_, raft.id, raft.term, 0, last))\n",
     ),
     (
         "read-of-follower-at-once",
         "follower",
-        "    raft.messages.append(Message(MSG_READ_INDEX, raft.lead, message.from_ or raft.id, entries=message.entries))\n",
+        "    raft.messages.append(Message(MSG_READ_INDEX, raft.lead, message.from_ or raft.id, "
+        "entries=message.entries))\n",
         "    raft.read_states.append(ReadState(raft.log.committed, message.entries[0].data))\n",
     ),
     (
@@ -22,7 +24,8 @@ PLANTS = (
     (
         "ack-of-known-entries-at-once",
         "follower",
-        "        raft.messages_after_append.append(Message(MSG_APP_RESP, message.from_, raft.id, raft.term, 0, last))\n",
+        "        raft.messages_after_append.append(Message(MSG_APP_RESP, message.from_, raft.id, "
+        "raft.term, 0, last))\n",
         "        out = raft.messages if message.entries and last < log.last_index else raft.messages_after_append\n"
         "        out.append(Message(MSG_APP_RESP, message.from_, raft.id, raft.term, 0, last))\n",
     ),

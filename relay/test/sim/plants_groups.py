@@ -392,7 +392,8 @@ PLANTS = (
     (
         "overwritten-in-the-middle-is-done",
         "multiraft.requests",
-        "            if entries[offset].term == term and entries[offset + count - 1].term == term:  # fast path: all match\n",
+        "            if entries[offset].term == term and entries[offset + count - 1].term == term:  "
+        "# fast path: all match\n",
         "            if entries[offset].term == term and (count < 3 or entries[offset + 1].term == term):\n",
     ),
     (
@@ -419,7 +420,8 @@ PLANTS = (
     (
         "reads-that-wait-too-long-are-served",
         "multiraft.requests",
-        '            self._complete(self._ready.popleft()[1], DeadlineExceeded("not applied in time", outcome="not_done"))\n',
+        '            self._complete(self._ready.popleft()[1], DeadlineExceeded("not applied in '
+        'time", outcome="not_done"))\n',
         "            self._complete(self._ready.popleft()[1], None)\n",
     ),
     (

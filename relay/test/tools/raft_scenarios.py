@@ -19,22 +19,20 @@ from collections.abc import Callable, Sequence
 from itertools import zip_longest
 from pathlib import Path
 
-from relay.cluster.raft.confchange import Changer, Configuration, parse_conf_changes
+from relay.cluster.raft.confchange import Changer, Configuration
 from relay.cluster.raft.errors import BadConfChange, RaftInvariantError
-from relay.cluster.raft.quorum import (
-    VOTE_NAMES,
-    committed_index,
-    describe_acknowledged,
-    describe_index,
-    describe_joint_acknowledged,
-    joint_committed_index,
-    joint_vote_result,
-    vote_result,
-)
-from relay.cluster.raft.tracker import describe_progress
+from relay.cluster.raft.quorum import committed_index, joint_committed_index, joint_vote_result, vote_result
 from relay.test.support.clusters import raft_interaction
 from relay.test.support.clusters.raft_datadriven import Argument, Directive, ScenarioError, parse_scenario
 from relay.test.support.clusters.raft_harness import Bench
+from relay.test.support.clusters.raft_text import (
+    VOTE_NAMES,
+    describe_acknowledged,
+    describe_index,
+    describe_joint_acknowledged,
+    describe_progress,
+    parse_conf_changes,
+)
 
 LEVELS = ("protocol", "strict")
 _LOG_LINE = re.compile(r"\s*(DEBUG|INFO|WARN|ERROR) ")

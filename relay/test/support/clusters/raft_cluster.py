@@ -8,7 +8,6 @@ from relay.cluster.raft.codec import decode_conf_change
 from relay.cluster.raft.errors import PeerNotFound, ProposalDropped
 from relay.cluster.raft.options import Options
 from relay.cluster.raft.rawnode import RawNode, Ready
-from relay.cluster.raft.storage import MemoryStorage
 from relay.cluster.raft.types import (
     ENTRY_NORMAL,
     LEADER,
@@ -20,6 +19,7 @@ from relay.cluster.raft.types import (
     ReadState,
     Snapshot,
 )
+from relay.test.support.clusters.raft_storage import MemoryStorage
 
 Filter = Callable[[Message], bool]
 

@@ -11,12 +11,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from relay.cluster.raft.codec import decode_conf_change
-from relay.cluster.raft.describe import describe_message, describe_ready
 from relay.cluster.raft.errors import RaftError
 from relay.cluster.raft.logger import LEVEL_NAMES, SILENT
 from relay.cluster.raft.options import Options
 from relay.cluster.raft.rawnode import RawNode
-from relay.cluster.raft.storage import MemoryStorage
 from relay.cluster.raft.types import (
     ENTRY_NORMAL,
     LOCAL_TARGETS,
@@ -27,6 +25,8 @@ from relay.cluster.raft.types import (
     Snapshot,
 )
 from relay.test.support.clusters.raft_datadriven import Argument, ScenarioError
+from relay.test.support.clusters.raft_storage import MemoryStorage
+from relay.test.support.clusters.raft_text import describe_message, describe_ready
 
 
 class Output:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from relay.cluster.raft.confchange import parse_conf_changes
-from relay.cluster.raft.describe import describe_entries, describe_message
 from relay.cluster.raft.errors import RaftError, RaftInvariantError
 from relay.cluster.raft.logger import LEVEL_NAMES, SILENT
 from relay.cluster.raft.options import Options
-from relay.cluster.raft.tracker import describe_progress
 from relay.cluster.raft.types import (
     MESSAGE_NAMES,
     MSG_SNAP,
@@ -29,6 +26,12 @@ from relay.cluster.raft.types import (
 from relay.errors import RelayError
 from relay.test.support.clusters.raft_datadriven import Argument, Directive, ScenarioError, parse_command
 from relay.test.support.clusters.raft_harness import Bench, BenchNode, BenchStorage, node_ids
+from relay.test.support.clusters.raft_text import (
+    describe_entries,
+    describe_message,
+    describe_progress,
+    parse_conf_changes,
+)
 
 ELECTION_TICK = 3
 HEARTBEAT_TICK = 1

@@ -8,15 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.raft.confchange import (
-    Changer,
-    Configuration,
-    Members,
-    check_invariants,
-    describe_conf_changes,
-    parse_conf_changes,
-    restore,
-)
+from relay.cluster.raft.confchange import Changer, Configuration, Members, check_invariants, restore
 from relay.cluster.raft.errors import BadConfChange, RaftInvariantError
 from relay.cluster.raft.quorum import (
     EVERY_INDEX,
@@ -31,6 +23,7 @@ from relay.cluster.raft.quorum import (
 from relay.cluster.raft.state import _median_match
 from relay.cluster.raft.tracker import Inflights, Progress
 from relay.cluster.raft.types import ADD_LEARNER_NODE, ADD_NODE, REMOVE_NODE, UPDATE_NODE, ConfChangeSingle
+from relay.test.support.clusters.raft_text import describe_conf_changes, parse_conf_changes
 
 voters = st.frozensets(st.integers(1, 8), max_size=6)
 acknowledged = st.dictionaries(st.integers(1, 8), st.integers(0, 6))

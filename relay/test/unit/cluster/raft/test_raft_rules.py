@@ -6,7 +6,7 @@ import json
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.raft.describe import describe_entry, describe_ready, describe_status, quote
+from relay.cluster.raft.describe import quote
 from relay.cluster.raft.errors import (
     CannotStepLocal,
     PeerNotFound,
@@ -17,7 +17,6 @@ from relay.cluster.raft.errors import (
 from relay.cluster.raft.logger import DEBUG, SILENT, emit
 from relay.cluster.raft.options import Options
 from relay.cluster.raft.rawnode import RawNode
-from relay.cluster.raft.storage import MemoryStorage
 from relay.cluster.raft.tracker import PROBE, REPLICATE, SNAPSHOT
 from relay.cluster.raft.types import (
     ADD_NODE,
@@ -43,6 +42,8 @@ from relay.cluster.raft.types import (
 )
 from relay.errors import ConfigError
 from relay.test.support.clusters.raft_cluster import Cluster, Member, entries, stored, without
+from relay.test.support.clusters.raft_storage import MemoryStorage
+from relay.test.support.clusters.raft_text import describe_entry, describe_ready, describe_status
 
 
 def appends(messages: list[Message], to: int) -> list[list[bytes]]:

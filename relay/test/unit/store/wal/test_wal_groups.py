@@ -8,13 +8,14 @@ import attrs
 from twisted.trial import unittest
 
 from relay.cluster.raft.errors import Compacted, RaftInvariantError, Unavailable
-from relay.cluster.raft.storage import MemoryStorage, Storage
+from relay.cluster.raft.storage import Storage
 from relay.cluster.raft.types import ConfState, HardState, Snapshot, limit_size
 from relay.errors import ConfigError
 from relay.store.wal.format import LogDamaged, segment_name, segment_sequence
 from relay.store.wal.log import LogStopped, WriteAheadLog
 from relay.store.wal.queue import LogFull
 from relay.store.wal.writer import GroupWrite
+from relay.test.support.clusters.raft_storage import MemoryStorage
 from relay.test.support.faults.simulated_files import SimulatedFiles
 from relay.test.support.models.wal_model import (
     DIRECTORY,
