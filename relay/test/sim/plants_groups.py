@@ -48,7 +48,7 @@ PLANTS = (
         "multiraft.replica",
         "        if raft.lead == NONE:\n            return\n        context",
         "        if raft.lead == NONE:\n"
-        "            self.reads.leader_responded(self.reads._context(), 0, 0)\n"
+        "            self.reads.index_received(self.reads._context(), 0, 0)\n"
         "            return\n"
         "        context",
     ),
@@ -289,7 +289,7 @@ PLANTS = (
         "multiraft.replica",
         "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and self.proposals.count:\n"
-        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.index_received(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
@@ -298,7 +298,7 @@ PLANTS = (
         "multiraft.replica",
         "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and all(pr.recent_active for _, pr in raft.peers):\n"
-        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.index_received(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
@@ -364,7 +364,7 @@ PLANTS = (
         "multiraft.replica",
         "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and raft.log.last_index > raft.log.committed:\n"
-        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.index_received(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
@@ -526,7 +526,7 @@ PLANTS = (
         "multiraft.replica",
         "        if context is not None:\n            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == FOLLOWER and self.proposals.count:\n"
-        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.index_received(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
