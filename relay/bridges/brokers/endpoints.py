@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from cryptography import x509
 from OpenSSL import crypto
-from twisted.internet import ssl
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
 from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
 from twisted.python.failure import Failure
 
 from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams
+from relay.util.client_tls import client_tls_options
 
 T = TypeVar("T")
 
@@ -25,17 +23,10 @@ def tls_options(site: ConnectionParams) -> Any:
     """Build the TLS client options for the current server. Raises ``BrokerError``."""
     tls = site.broker.tls
     assert tls is not None
-    trust = own = None
     try:
-        if tls.ca:
-            found = x509.load_pem_x509_certificates(Path(tls.ca).read_bytes())
-            trust = ssl.trustRootFromCertificates([ssl.Certificate(crypto.X509.from_cryptography(c)) for c in found])
-        if tls.certificate:
-            pem = Path(tls.certificate).read_bytes() + b"\n" + Path(tls.key).read_bytes()
-            own = ssl.PrivateCertificate.loadPEM(pem)
+        return client_tls_options(site.server[0], tls.ca, tls.certificate, tls.key)
     except (OSError, ValueError, crypto.Error) as error:
         raise BrokerError(f"cannot load the files in the `tls` section: {error}") from None
-    return ssl.optionsForClientTLS(site.server[0], trust, own)
 
 
 def endpoint_of(site: ConnectionParams, tls: bool = True) -> Any:

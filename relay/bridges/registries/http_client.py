@@ -5,23 +5,22 @@ One client is asynchronous. The other is blocking, for use before the reactor st
 
 from __future__ import annotations
 
-import re
 import ssl
 import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
 from http.client import HTTPException
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
+from OpenSSL import crypto
 from twisted.internet import defer
 from twisted.internet.error import ConnectingCancelledError
-from twisted.internet.ssl import Certificate, trustRootFromCertificates
 from twisted.web.client import Agent, BrowserLikePolicyForHTTPS, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
 from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
+from relay.util.client_tls import load_trust_root
 from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
 
 T = TypeVar("T")
@@ -34,22 +33,16 @@ IDLE_TIMEOUT_S: Final = 1.0
 
 This is shorter than a typical server's timeout, so the server will not close a connection just as it is reused.
 """
-_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
 
 def authorities(ca: str, setting: str) -> Any:
     """Load a trust root from the PEM file ``ca``, or return None if it is "". Raises ``ConfigError``."""
-    if not ca:
-        return None
-    from OpenSSL.crypto import Error
-
     try:
-        found = [Certificate.loadPEM(each) for each in _CERTIFICATE.findall(Path(ca).read_text("latin-1"))]
-    except (OSError, Error) as error:
-        raise ConfigError(f"{setting}: {ca}: {getattr(error, 'strerror', None) or 'cannot be read'}") from None
-    if not found:
-        raise ConfigError(f"{setting}: {ca}: expected certificates in PEM")
-    return trustRootFromCertificates(found)
+        return load_trust_root(ca)
+    except OSError as error:
+        raise ConfigError(f"{setting}: {ca}: {error.strerror}") from None
+    except (ValueError, crypto.Error):
+        raise ConfigError(f"{setting}: {ca}: expected certificates in PEM") from None
 
 
 class RegistryHttpClient:
