@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Section, Text
 
 Role = Literal["read", "publish", "operate", "admin"]
@@ -73,7 +74,7 @@ class Api(Section, frozen=True, kw_only=True):
     logins_max: Annotated[
         Positive, Meta(description="maximum number of temporary keys; beyond it, the oldest is revoked")
     ] = 1000
-    request_bytes_max: Annotated[Positive, Meta(description="largest request body")] = 2_097_152
+    request_bytes_max: Annotated[Positive, Meta(description="largest request body"), NEEDS_RESTART] = 2_097_152
     refusals_max: Annotated[
         Positive, Meta(description="recent rejections kept for the console; similar ones count as one")
     ] = 200

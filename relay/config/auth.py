@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import INPUT_PATH, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 DuplicateDevice = Literal["replace", "refuse"]
@@ -154,7 +155,9 @@ class Jwt(Section, frozen=True, kw_only=True):
         Meta(min_length=1, description="accepted algorithms; a token's header cannot add others"),
     ]
     secret: Annotated[Secret | None, Meta(description="shared secret for HS256, at least 32 bytes")] = None
-    public_key_file: Annotated[str, Meta(description="PEM file with the issuer's public key or certificate")] = ""
+    public_key_file: Annotated[
+        str, Meta(description="PEM file with the issuer's public key or certificate"), INPUT_PATH
+    ] = ""
     jwks_url: Annotated[str, Meta(description="URL of the issuer's key set (RFC 7517)")] = ""
     jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how long a fetched key set is used")] = 300.0
     jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set")] = 5.0
@@ -301,7 +304,9 @@ class Auth(Section, frozen=True, kw_only=True):
             "`refuse` the second"
         ),
     ] = "replace"
-    scrypt_threads_max: Annotated[Positive, Meta(description="concurrent password checks, each in its own thread")] = 2
+    scrypt_threads_max: Annotated[
+        Positive, Meta(description="concurrent password checks, each in its own thread"), NEEDS_RESTART
+    ] = 2
     pending_max: Annotated[Positive, Meta(description="logins that may be waiting for an authenticator")] = 4096
     revocations_max: Annotated[Positive, Meta(description="revoked tokens and users that the node remembers")] = 100_000
     expiry_warning_s: Annotated[

@@ -5,6 +5,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from relay.config._client_tls import ClientTls
+from relay.config._markers import INPUT_PATH
 from relay.config.cluster import ClusterMessages
 from relay.config.types import Count, Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
 
@@ -12,12 +14,9 @@ Word = Annotated[str, Meta(pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,47}$")]
 """A string that is valid as part of a topic or queue name in every supported broker."""
 
 
-class BrokerTls(Section, frozen=True, kw_only=True):
+class BrokerTls(ClientTls, frozen=True, kw_only=True):
     """TLS for the connection to a broker. The broker's certificate and host name are always verified."""
 
-    ca: Annotated[str, Meta(description="PEM file with the trusted CA certificates; empty: the system's")] = ""
-    certificate: Annotated[str, Meta(description="PEM file with relay's own certificate; empty: none")] = ""
-    key: Annotated[str, Meta(description="PEM file with the key of `certificate`")] = ""
     first: Annotated[
         bool, Meta(description="NATS: start TLS before the server's greeting, for a server with `handshake_first`")
     ] = False
@@ -35,7 +34,7 @@ class Broker(Section, frozen=True, kw_only=True):
     username: Annotated[str, Meta(description="user name; empty: none, for RabbitMQ `guest`")] = ""
     password: Annotated[Secret, Meta(description="password; for NATS without `username`, the token")] = ""
     credentials: Annotated[
-        str, Meta(description="NATS: credentials file (`.creds`), or file with an NKey seed; empty: none")
+        str, Meta(description="NATS: credentials file (`.creds`), or file with an NKey seed; empty: none"), INPUT_PATH
     ] = ""
     tls: Annotated[BrokerTls | None, Meta(description="TLS; without this section, nothing is encrypted")] = None
     virtual_host: Annotated[Text, Meta(description="RabbitMQ: the virtual host")] = "/"

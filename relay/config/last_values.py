@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import NEEDS_RESTART
 from relay.config.types import Positive, Section
 
 
@@ -20,6 +21,7 @@ class LastValues(Section, frozen=True, kw_only=True):
             "`memory`: lost when the node stops. Channels with `history` store their last value in the "
             "history"
         ),
+        NEEDS_RESTART,
     ] = "durable"
     values_max: Annotated[
         Positive,

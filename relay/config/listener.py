@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import INPUT_PATH
 from relay.config.auth import ListenerAnonymous
 from relay.config.cable import Cable
 from relay.config.centrifuge import Centrifuge
@@ -93,6 +94,7 @@ class Http(Section, frozen=True, kw_only=True):
     files: Annotated[
         str,
         Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
+        INPUT_PATH,
     ] = ""
     metrics: Annotated[
         Literal["off", "local", "public"],

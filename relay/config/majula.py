@@ -6,6 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._client_tls import ClientTls
+from relay.config._markers import OUTPUT_PATH
 from relay.config.auth import Permit
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
@@ -34,19 +36,16 @@ class MajulaForward(Section, frozen=True, kw_only=True):
 class MajulaFiles(Section, frozen=True, kw_only=True):
     """The directory from which linked Majula nodes may download files."""
 
-    folder: Annotated[Text, Meta(description="path of the directory; subdirectories are not accessible")]
+    folder: Annotated[Text, Meta(description="path of the directory; subdirectories are not accessible"), OUTPUT_PATH]
     write: Annotated[bool, Meta(description="also allow linked nodes to upload new files")] = False
     bytes_max: Annotated[Positive, Meta(description="total size of the files, beyond which uploads fail")] = (
         1_073_741_824
     )
 
 
-class MajulaTls(Section, frozen=True, kw_only=True):
+class MajulaTls(ClientTls, frozen=True, kw_only=True):
     """TLS for the connections that relay opens. The server's certificate and name are always verified."""
 
-    ca: Annotated[str, Meta(description="PEM file with the trusted certificates; empty: the system's")] = ""
-    certificate: Annotated[str, Meta(description="PEM file with relay's own certificate; empty: none")] = ""
-    key: Annotated[str, Meta(description="PEM file with the key of `certificate`")] = ""
     server_name: Annotated[
         str, Meta(description="the name in the certificates of `tls://` peers; empty: each peer's host")
     ] = ""

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from relay.config._markers import LIVE, NEEDS_RESTART, OUTPUT_PATH
 from relay.config.api import Api
 from relay.config.auth import Auth
 from relay.config.bridges import Bridge, Bus
@@ -90,26 +91,32 @@ class Handlers(Section, frozen=True, kw_only=True):
 class Log(Section, frozen=True, kw_only=True):
     """Log format, destination and levels."""
 
-    format: Annotated[Literal["text", "json"], Meta(description="one line of text per entry, or one JSON object")] = (
-        "text"
-    )
+    format: Annotated[
+        Literal["text", "json"], Meta(description="one line of text per entry, or one JSON object"), NEEDS_RESTART
+    ] = "text"
     file: Annotated[
         str,
         Meta(description="log file; relay reopens it after it was renamed or removed; empty: standard output"),
+        NEEDS_RESTART,
+        OUTPUT_PATH,
     ] = ""
     level: Annotated[Level, Meta(description="lowest level that is written")] = "info"
     levels: Annotated[
         dict[str, Level],
         Meta(description="levels for individual loggers, by the name at the start of their lines: `relay.core: debug`"),
     ] = msgspec.field(default_factory=lambda: {"twisted": "warn", "log_legacy": "warn"})
-    syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server")] = None
-    otlp: Annotated[OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector")] = None
+    syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server"), NEEDS_RESTART] = None
+    otlp: Annotated[
+        OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector"), NEEDS_RESTART
+    ] = None
 
 
 class Config(Section, frozen=True, kw_only=True):
     """The configuration of one node."""
 
-    data: Annotated[Text, Meta(description="data directory; relay creates it if it is missing")] = "./relay-data"
+    data: Annotated[Text, Meta(description="data directory; relay creates it if it is missing"), OUTPUT_PATH] = (
+        "./relay-data"
+    )
     reactor: Annotated[
         Text,
         Meta(
@@ -124,8 +131,11 @@ class Config(Section, frozen=True, kw_only=True):
     addresses: Annotated[
         tuple[Text, ...],
         Meta(description="addresses under which clients reach the node; clients learn them when they connect"),
+        LIVE,
     ] = ()
-    listeners: Annotated[tuple[Listener, ...], Meta(description="ports and sockets on which the node listens")] = (
+    listeners: Annotated[
+        tuple[Listener, ...], Meta(description="ports and sockets on which the node listens"), LIVE
+    ] = (
         Listener(
             name="web",
             address="tcp:8080:interface=127.0.0.1",
@@ -139,34 +149,37 @@ class Config(Section, frozen=True, kw_only=True):
             description="listeners that stay closed until `relay listener start NAME` opens them; their certificates "
             "and addresses are checked then"
         ),
+        LIVE,
     ] = ()
-    auth: Auth = Auth()
-    api: Api = Api()
-    limits: Limits = Limits()
-    timing: Timing = Timing()
-    slow: Slow = Slow()
-    channels: Annotated[tuple[ChannelRule, ...], Meta(description="options of channels by name")] = (
+    auth: Annotated[Auth, LIVE] = Auth()
+    api: Annotated[Api, LIVE] = Api()
+    limits: Annotated[Limits, LIVE] = Limits()
+    timing: Annotated[Timing, LIVE] = Timing()
+    slow: Annotated[Slow, LIVE] = Slow()
+    channels: Annotated[tuple[ChannelRule, ...], Meta(description="options of channels by name"), LIVE] = (
         ChannelRule(pattern="lobby", history=ChannelHistory()),
     )
-    history: HistoryLimits = HistoryLimits()
-    last_values: LastValues = LastValues()
-    queues: Annotated[tuple[QueueRule, ...], Meta(description="options of queues by name")] = ()
-    pushes: Annotated[tuple[PushRule, ...], Meta(description="options of pushes to users by name")] = ()
-    queue_limits: QueueLimits = QueueLimits()
+    history: Annotated[HistoryLimits, LIVE] = HistoryLimits()
+    last_values: Annotated[LastValues, LIVE] = LastValues()
+    queues: Annotated[tuple[QueueRule, ...], Meta(description="options of queues by name"), LIVE] = ()
+    pushes: Annotated[tuple[PushRule, ...], Meta(description="options of pushes to users by name"), LIVE] = ()
+    queue_limits: Annotated[QueueLimits, LIVE] = QueueLimits()
     schedules: Annotated[
-        tuple[Schedule, ...], Meta(description="messages that relay puts into queues at regular times")
+        tuple[Schedule, ...], Meta(description="messages that relay puts into queues at regular times"), LIVE
     ] = ()
     store: Store = Store()
-    stored_sessions: StoredSessions = StoredSessions()
+    stored_sessions: Annotated[StoredSessions, LIVE] = StoredSessions()
     webhooks: Annotated[
-        tuple[Webhook, ...], Meta(description="URLs that relay notifies of sessions, users and members")
+        tuple[Webhook, ...], Meta(description="URLs that relay notifies of sessions, users and members"), LIVE
     ] = ()
     handlers: Handlers = Handlers()
-    direct: Direct = Direct()
-    proxy: Proxy = Proxy()
+    direct: Annotated[Direct, LIVE] = Direct()
+    proxy: Annotated[Proxy, LIVE] = Proxy()
     files: Annotated[FileStore | None, Meta(description="store files for offline users")] = None
-    tunnels: Annotated[Tunnels | None, Meta(description="let clients expose their services through this node")] = None
-    rooms: Rooms = Rooms()
+    tunnels: Annotated[
+        Tunnels | None, Meta(description="let clients expose their services through this node"), LIVE
+    ] = None
+    rooms: Annotated[Rooms, LIVE] = Rooms()
     majula: Majula = Majula()
     cluster: Annotated[Cluster | None, Meta(description="makes this node a member of a cluster")] = None
     mesh: Annotated[Mesh | None, Meta(description="find other nodes and serve clients together, without a cluster")] = (
@@ -189,7 +202,7 @@ class Config(Section, frozen=True, kw_only=True):
         tuple[TeleportServer, ...], Meta(description="Teleport and erpc servers that provide procedures")
     ] = ()
     offline: Annotated[
-        bool, Meta(description="report the node as draining, so that load balancers send it no new clients")
+        bool, Meta(description="report the node as draining, so that load balancers send it no new clients"), LIVE
     ] = False
-    log: Log = Log()
-    tracing: Annotated[Tracing | None, Meta(description="send traces of messages to OpenTelemetry")] = None
+    log: Annotated[Log, LIVE] = Log()
+    tracing: Annotated[Tracing | None, Meta(description="send traces of messages to OpenTelemetry"), LIVE] = None

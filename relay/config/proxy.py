@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import INPUT_PATH, NEEDS_RESTART, OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section, Text
 
 Policy = Literal["round_robin", "weighted", "least_connections", "two_choices", "hash", "cookie"]
@@ -115,7 +116,9 @@ class Acme(Section, frozen=True, kw_only=True):
     """Runs an ACME client, such as certbot, to obtain certificates."""
 
     webroot: Annotated[
-        Text, Meta(description="directory whose `.well-known/acme-challenge/` the proxy serves for every host")
+        Text,
+        Meta(description="directory whose `.well-known/acme-challenge/` the proxy serves for every host"),
+        INPUT_PATH,
     ]
     command: Annotated[
         tuple[Text, ...],
@@ -146,6 +149,7 @@ class Outside(Section, frozen=True, kw_only=True):
             description="for an nginx that is already running: a file that its `http` block includes. relay writes "
             "the file and reloads nginx instead of starting one"
         ),
+        OUTPUT_PATH,
     ] = ""
     arguments: Annotated[
         tuple[Text, ...],
@@ -157,9 +161,11 @@ class Proxy(Table, frozen=True, kw_only=True):
     """The reverse proxy, which serves listeners with the `proxy` protocol. See docs/integrations/reverse-proxy.md."""
 
     driver: Annotated[
-        Literal["builtin", "haproxy", "nginx"], Meta(description="the proxy implementation that forwards requests")
+        Literal["builtin", "haproxy", "nginx"],
+        Meta(description="the proxy implementation that forwards requests"),
+        NEEDS_RESTART,
     ] = "builtin"
-    outside: Outside = Outside()
+    outside: Annotated[Outside, NEEDS_RESTART] = Outside()
     acme: Annotated[Acme | None, Meta(description="get certificates for the hosts of routes and tunnels")] = None
     connect_s: Annotated[PositiveSeconds, Meta(description="time limit for connecting to a backend")] = 5.0
     tries_max: Annotated[Positive, Meta(description="backends that are tried for one request")] = 3

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Section, Text
 
 
@@ -59,4 +60,5 @@ class Quic(Section, frozen=True, kw_only=True):
             description="file to which relay writes the keys of all connections (SSLKEYLOGFILE), for debugging; "
             "empty: none"
         ),
+        OUTPUT_PATH,
     ] = ""

@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import INPUT_PATH
 from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
 
 REGISTRY: Final = "registry"
@@ -48,7 +49,9 @@ class OutsideService(Section, frozen=True, kw_only=True):
         bool, Meta(description="find the service among the mesh instances of due, instead of under its own name")
     ] = False
     tls: Annotated[bool, Meta(description="connect with TLS; certificates must name the instances' addresses")] = False
-    ca: Annotated[str, Meta(description="PEM file with the trusted CA certificates; empty: the system's")] = ""
+    ca: Annotated[
+        str, Meta(description="PEM file with the trusted CA certificates; empty: the system's"), INPUT_PATH
+    ] = ""
     port_name: Annotated[
         str, Meta(description="Kubernetes: the name of the port. ServiceComb: the endpoint's scheme. Empty: the first")
     ] = ""
@@ -90,6 +93,7 @@ class Registry(Section, frozen=True, kw_only=True):
     ca: Annotated[
         str,
         Meta(description="PEM file with the trusted CA certificates for `https`; empty: the system's, or the pod's"),
+        INPUT_PATH,
     ] = ""
     prefix: Annotated[
         str, Meta(pattern=r"^(/[A-Za-z0-9._-]+)+\Z", description="etcd, ZooKeeper: instances are at `PREFIX/NAME/ID`")

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._markers import NEEDS_RESTART
 from relay.config.types import Positive, PositiveSeconds, Section, Text
 
 
@@ -11,7 +12,9 @@ class Rooms(Section, frozen=True, kw_only=True):
     """Game rooms. Options for one kind of room are attributes of its class. See docs/guides/games.md."""
 
     classes: Annotated[
-        tuple[Text, ...], Meta(description="subclasses of `Room`, as `module:attribute`; the same on all nodes")
+        tuple[Text, ...],
+        Meta(description="subclasses of `Room`, as `module:attribute`; the same on all nodes"),
+        NEEDS_RESTART,
     ] = ()
     rooms_max: Annotated[Positive, Meta(description="rooms on this node")] = 1000
     rooms_per_session_max: Annotated[Positive, Meta(description="rooms that one session is in")] = 4

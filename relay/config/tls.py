@@ -4,20 +4,24 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._markers import INPUT_PATH
 from relay.config.types import PositiveSeconds, Secret, Section, Text
 
 
 class Tls(Section, frozen=True, kw_only=True):
     """A listener's TLS certificates. relay reloads the files when they change."""
 
-    certificate: Annotated[Text, Meta(description="PEM file with the certificate and its intermediate certificates")]
-    key: Annotated[Text, Meta(description="PEM file with the private key")]
+    certificate: Annotated[
+        Text, Meta(description="PEM file with the certificate and its intermediate certificates"), INPUT_PATH
+    ]
+    key: Annotated[Text, Meta(description="PEM file with the private key"), INPUT_PATH]
     directory: Annotated[
         str,
         Meta(
             description="directory with additional certificates, selected by SNI: `NAME.crt` with `NAME.key`, or "
             "`NAME/fullchain.pem` with `NAME/privkey.pem`"
         ),
+        INPUT_PATH,
     ] = ""
     key_password: Annotated[Secret | None, Meta(description="password of an encrypted private key")] = None
     client_ca: Annotated[
@@ -26,6 +30,7 @@ class Tls(Section, frozen=True, kw_only=True):
             description="PEM file with the authorities that sign client certificates; empty: relay asks for no client "
             "certificates"
         ),
+        INPUT_PATH,
     ] = ""
     client_required: Annotated[bool, Meta(description="refuse clients without a certificate; needs `client_ca`")] = (
         False

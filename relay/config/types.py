@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from relay.config._markers import INPUT_PATH
+
 WHOLE_MAX: Final = 2**53 - 1
 """The largest whole number that every JSON parser reads exactly."""
 SECONDS_MAX: Final = 366 * 24 * 3600
@@ -31,7 +33,9 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 class SecretRef(Section, frozen=True, kw_only=True):
     """A reference to a secret in a file or an environment variable. Set exactly one of the two."""
 
-    file: Annotated[str, Meta(description="file that contains the secret; newlines at its end are ignored")] = ""
+    file: Annotated[
+        str, Meta(description="file that contains the secret; newlines at its end are ignored"), INPUT_PATH
+    ] = ""
     env: Annotated[str, Meta(description="environment variable that holds the secret")] = ""
 
 

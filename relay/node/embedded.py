@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from relay.config import Config
 from relay.config.loader.error_messages import follows, sourced
-from relay.config.loader.load import differences, follow_secrets, load, review
+from relay.config.loader.load import follow_secrets, load, review
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.types import Sent
 from relay.dialects.registry import protocols
@@ -28,6 +28,7 @@ from relay.node.checks.config import check, problems
 from relay.node.checks.preflight import with_port_overrides
 from relay.node.listeners import ListenersService
 from relay.node.process.logs import LogLevelFilter
+from relay.node.reloading import plan_node_reload, reject_emptied_file
 from relay.node.service import TICK_S, NodeServices
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class RelayService(MultiService):
         MultiService.__init__(self)
         config = self._checked(config)
         self.config = config
+        self._initial_config = config
         self.path: str | None = None
         self.parts: NodeServices | None = None
         self._reactor = reactor
@@ -244,7 +246,10 @@ class RelayService(MultiService):
         ]
         if messages:
             raise ConfigError("\n".join(messages))
-        return differences(parts.config, config)
+        if sent is None:
+            reject_emptied_file(self.path, parts.config, config)
+        plan = plan_node_reload(self._initial_config, parts.config, config)
+        return plan.applied, plan.pending
 
     def reload(self) -> tuple[list[str], list[str]]:
         """Apply the configuration file and return what ``changes`` does. On ``ConfigError``, nothing changes."""
@@ -254,17 +259,17 @@ class RelayService(MultiService):
         if self.path is None and not self._has_defaults_only():
             raise ConfigError("the service was created from a configuration object, so there is no file to reload")
         full_config, config = self._read(parts)
-        before = parts.config
-        live, restart = differences(before, config)
-        # These settings keep their current values until a restart.
-        config = msgspec.structs.replace(config, data=before.data, reactor=before.reactor)
-        parts.reconfigure(config)
+        reject_emptied_file(self.path, parts.config, config)
+        plan = plan_node_reload(self._initial_config, parts.config, config)
+
+        parts.reconfigure(plan.config)
         parts[ListenersService].run_time.overrides.prune(full_config)
-        self.config = config
-        log.info("applied the changed configuration: {live}", live=", ".join(live) or "no changes")
-        if restart:
-            log.warn("restart the node to apply: {restart}", restart=", ".join(restart))
-        return live, restart
+        self.config = plan.config
+
+        log.info("applied the changed configuration: {live}", live=", ".join(plan.applied) or "no changes")
+        if plan.pending:
+            log.warn("restart the node to apply: {restart}", restart=", ".join(plan.pending))
+        return plan.applied, plan.pending
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:
         """Read the configuration file and return two versions of the configuration.

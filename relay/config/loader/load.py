@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os.path
 import re
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ import yaml
 from relay.config import Config, Listener
 from relay.config.loader import redaction
 from relay.config.loader import schema as shapes
+from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader.coercion import coerced
 from relay.config.loader.env import override, variable_at
 from relay.config.loader.error_messages import explain, mend, not_one_of
@@ -258,6 +260,8 @@ def _own(
         path = SENT
         tree, line = read_sent(sent, path, [] if tabs is None else tabs)
     elif path is not None:
+        if path.endswith((".yaml", ".yml")) and not os.path.lexists(path):
+            raise ConfigError(f"{path}: No such file or directory; create it with: relay init {shlex.quote(path)}")
         tree, line = read_file(path, tabs)
     overrides: dict[Path, str] = {}
     if isinstance(tree, dict):
@@ -306,42 +310,14 @@ def _without_empty_sections(tree: dict[str, Tree], type_info: inspect.StructType
 
 # --- comparing configurations -------------------------------------------------------------------------------------
 
-RESTART: Final = (
-    "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file", "due_cluster",
-    "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
-    "rooms.classes", "bus", "bridges", "majula", "log.syslog", "log.otlp", "teleport_servers",
-)  # fmt: skip
+RESTART: Final = tuple(restart_settings(shapes.root()))
 """The settings and sections that cannot be changed without a restart."""
 
 
 def differences(old: Config, new: Config) -> tuple[list[str], list[str]]:
-    """Return two lists of changed settings: those that take effect at once, and those that need a restart.
-
-    Each listener is compared separately, and is reported under its name, such as ``listeners.web``. Any other list
-    counts as one setting. Changing a listener's address needs no restart, because the listener can be replaced.
-    """
-    changed: list[str] = []
-    _compare(old, new, "", changed)
-    restart = [each for each in changed if any(each == one or each.startswith(f"{one}.") for one in RESTART)]
-    return [each for each in changed if each not in restart], restart
-
-
-def _compare(old: msgspec.Struct, new: msgspec.Struct, prefix: str, changed: list[str]) -> None:
-    for name in old.__struct_fields__:
-        before, after, path = getattr(old, name), getattr(new, name), prefix + name
-        if before == after:
-            continue
-        if path == "listeners":
-            one, other = ({each.label: each for each in value} for value in (before, after))
-            for label in dict.fromkeys([*one, *other]):
-                if label not in one or label not in other:
-                    changed.append(f"{path}.{label} ({'added' if label in other else 'removed'})")
-                elif one[label] != other[label]:
-                    _compare(one[label], other[label], f"{path}.{label}.", changed)
-        elif isinstance(before, msgspec.Struct) and isinstance(after, msgspec.Struct):
-            _compare(before, after, f"{path}.", changed)
-        else:
-            changed.append(path)
+    """Return two lists of changed settings: those that take effect at once, and those that need a restart."""
+    plan = plan_reload(old, new)
+    return plan.applied, plan.pending
 
 
 # --- secrets ------------------------------------------------------------------------------------------------------

@@ -13,33 +13,24 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from relay.config import Config
-from relay.config.auth import Jwt
-from relay.config.listener import Http
-from relay.config.log_export import OtlpLogs, Syslog
-from relay.config.majula import MajulaFiles, MajulaTls
-from relay.config.node import Log
-from relay.config.proxy import Acme
-from relay.config.registry import OutsideService, Registry
-from relay.config.tls import Tls
-from relay.config.types import SecretRef
+from relay.config._markers import INPUT_PATH, OUTPUT_PATH, has_marker
+from relay.config.loader import schema
 from relay.errors import ConfigError
 
-READ: Final[dict[type, tuple[str, ...]]] = {
-    Tls: ("certificate", "key", "client_ca", "directory"),
-    Jwt: ("public_key_file",),
-    SecretRef: ("file",),
-    Registry: ("ca",),
-    OutsideService: ("ca",),
-    Syslog: ("ca",),
-    OtlpLogs: ("ca",),
-    Acme: ("webroot",),
-    Http: ("files",),
-    MajulaTls: ("ca", "certificate", "key"),
-}
-"""The settings whose values are paths of input files. These files must exist."""
-MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",), MajulaFiles: ("folder",)}
-"""The settings whose values are paths of files or directories that the node creates."""
+
+def _settings_marked(marker: msgspec.Meta) -> dict[type, tuple[str, ...]]:
+    names_by_section: dict[type, tuple[str, ...]] = {}
+    for section in schema._all_sections():
+        names = tuple(setting.name for setting in section.fields if has_marker(setting, marker))
+        if names:
+            names_by_section[section.cls] = names
+    return names_by_section
+
+
+READ: Final = _settings_marked(INPUT_PATH)
+"""The names of each section's input paths."""
+MADE: Final = _settings_marked(OUTPUT_PATH)
+"""The names of each section's output paths."""
 
 _VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 

@@ -60,6 +60,12 @@ def root() -> inspect.StructType:
     return struct(Config)
 
 
+def _all_sections() -> list[inspect.StructType]:
+    """Return the type information for every section class."""
+    root()  # This fills the cache.
+    return list(_structs.values())
+
+
 def dotted(path: Path) -> str:
     """Format ``path`` in dotted form, such as ``listeners[0].tls``."""
     text = ""

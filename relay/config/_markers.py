@@ -1,0 +1,30 @@
+"""Annotations that declare how a setting reloads, and whether it is a path.
+
+    limits: Annotated[Limits, LIVE] = Limits()
+    ca: Annotated[str, Meta(description="…"), INPUT_PATH] = ""
+
+A setting needs a restart unless it, or a section around it, is marked ``LIVE``. The innermost marker decides. A list
+reloads as a whole, so reload markers inside its entries have no effect.
+"""
+
+from typing import Final
+
+from msgspec import Meta, inspect
+
+LIVE: Final = Meta(extra={"reload": "live"})
+"""A reload applies the setting."""
+NEEDS_RESTART: Final = Meta(extra={"reload": "restart"})
+"""The setting is an exception within a ``LIVE`` section."""
+
+INPUT_PATH: Final = Meta(extra={"path": "input"})
+"""The path of something that relay reads. It may be relative to the configuration file."""
+OUTPUT_PATH: Final = Meta(extra={"path": "output"})
+"""The path of something that relay creates."""
+
+
+def has_marker(setting: inspect.Field, marker: Meta) -> bool:
+    """Return whether ``setting`` is annotated with ``marker``."""
+    assert marker.extra is not None
+    if not isinstance(setting.type, inspect.Metadata) or setting.type.extra is None:
+        return False
+    return marker.extra.items() <= setting.type.extra.items()
