@@ -78,7 +78,7 @@ def say(what: Any) -> None:
 
 
 def on_order(callback: Callable[[Any], object]) -> None:
-    """Call ``told(command)`` for each command from the parent, and ``told(None)`` at the end of the input."""
+    """Call ``callback(command)`` for each command from the parent, and ``told(None)`` at the end of the input."""
     loop = asyncio.get_running_loop()
 
     def read() -> None:

@@ -125,7 +125,7 @@ class Finding(ReactorTestCase):
         self.patch(peer_finder, "AbsenceTracker", lambda now_s, forget_s: AbsenceTracker(lambda: self.away_s, forget_s))
 
     async def wait_until_peers_forgotten(self, node: Mesh) -> None:
-        """Advance the absence clock until ``start_node`` dials no peers."""
+        """Advance the absence clock until ``node`` dials no peers."""
         while node.links.dialers:
             self.away_s += POLL_INTERVAL_S
             await self.later(POLL_INTERVAL_S)

@@ -351,7 +351,7 @@ class CrewTests(SynchronousTestCase):
         attempts: list[int] = []
         self.patch(supervisor, "pair", full)
         worker.start()
-        self.patch(worker, "_run", lambda: attempts.append(1))
+        self.patch(worker, "_spawn", lambda: attempts.append(1))
         crew.reactor.advance(supervisor.RESTART_S / 2)
         self.assertEqual(attempts, [])
         crew.reactor.advance(supervisor.RESTART_S / 2)

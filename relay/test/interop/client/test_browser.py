@@ -58,7 +58,7 @@ class Talking(SynchronousTestCase):
     @staticmethod
     def shows(tab: browsers.Tab, texts: list[str]) -> bool:
         """Return whether a tab shows exactly these messages, in any order."""
-        return sorted(tab.said()) == sorted(texts)
+        return sorted(tab.messages()) == sorted(texts)
 
     def test_channel_direct_procedure_and_a_break(self):
         """All kinds of message pass in every direction, and a five-second outage loses none."""
@@ -66,7 +66,7 @@ class Talking(SynchronousTestCase):
         bob = self.bob
         ann.wait(lambda: ann.texts("#people li span:first-child") == ["ann (you)", "bob", "py"])
 
-        ann.say("from ann")
+        ann.send("from ann")
         ann.wait(lambda: [event.value for event in self.events][:1] == [{"text": "from ann"}])
         self.loop.run(self.python.publish("lobby", {"text": "from python"}))
         for tab in (ann, bob):
@@ -79,12 +79,12 @@ class Talking(SynchronousTestCase):
         self.assertIn("no provider is registered", self.call(ann, "no.such", ""))
 
         bob.one('[data-talk="user:py"]').click()
-        bob.say("for python only")
+        bob.send("for python only")
         bob.wait(lambda: [push.value["text"] for push in self.pushes] == ["for python only"])
         # The page shows what it sent when its own copy has come back, which is later than Python's.
-        bob.wait(lambda: bob.said() == ["for python only"])
+        bob.wait(lambda: bob.messages() == ["for python only"])
         self.loop.run(self.python.push("dm", {"text": "for bob only", "to": "bob"}, user="bob"))
-        bob.wait(lambda: bob.said() == ["for python only", "for bob only"])
+        bob.wait(lambda: bob.messages() == ["for python only", "for bob only"])
 
         ann.one('[data-talk="user:bob"]').click()
         ann.wait(lambda: ann.texts("#title .state") == ["online"])
@@ -96,11 +96,11 @@ class Talking(SynchronousTestCase):
         meanwhile = [f"meanwhile {number}" for number in range(50)]
         for text in meanwhile:
             self.loop.run(self.python.publish("lobby", {"text": text}))
-        bob.say("said while away")
+        bob.send("said while away")
         bob.wait(lambda: "connected" in bob.one("#status").text)
-        bob.wait(lambda: "said while away" in bob.said())
-        self.assertEqual([text for text in bob.said() if text.startswith("meanwhile")], meanwhile)
-        ann.wait(lambda: ann.said().count("said while away") == 1)
+        bob.wait(lambda: "said while away" in bob.messages())
+        self.assertEqual([text for text in bob.messages() if text.startswith("meanwhile")], meanwhile)
+        ann.wait(lambda: ann.messages().count("said while away") == 1)
         self.assertIn("reconnected: nothing was missed", bob.texts("#messages li.note .text"))
 
         bob.one("#show-frames").click()

@@ -29,24 +29,26 @@ class Chat(SynchronousTestCase):
             tabs = {user: self.open_page(nodes, node, user) for node, user in USERS.items()}
             for user, tab in tabs.items():
                 self.wait_for_people(tab, set(USERS.values()) - {user})
-                tab.say(f"hello from {user}")
+                tab.send(f"hello from {user}")
             expected = {f"hello from {user}" for user in tabs}
             for tab in tabs.values():
                 for text in expected:
                     self.wait_for_message(tab, text)
-                self.assertEqual((set(tab.said()), len(tab.said())), (expected, len(expected)))
+                self.assertEqual((set(tab.messages()), len(tab.messages())), (expected, len(expected)))
 
             ann, bob, eve = tabs.values()
             self.balancers[2].down = True  # keeps Bob offline during the next message
             nodes.nodes[2].signal(signal.SIGKILL)
-            ann.say("who is still there?")
+            ann.send("who is still there?")
             self.wait_for_message(eve, "who is still there?")
             self.balancers[2].down = False
             self.wait_for_message(bob, "who is still there?")
-            bob.say("on another node")
+            bob.send("on another node")
             for tab in tabs.values():
                 self.wait_for_message(tab, "on another node")
-            self.assertEqual((bob.said(), eve.said(), len(ann.said())), (ann.said(), ann.said(), len(tabs) + 2))
+            self.assertEqual(
+                (bob.messages(), eve.messages(), len(ann.messages())), (ann.messages(), ann.messages(), len(tabs) + 2)
+            )
 
     def open_page(self, nodes: ClusterProcesses, node: int, user: str) -> Tab:
         """Open a page through a balancer that prefers ``node``, and fails over to the others."""
@@ -60,7 +62,7 @@ class Chat(SynchronousTestCase):
         return tab
 
     def wait_for_message(self, tab: Tab, text: str) -> None:
-        tab.wait(lambda: text in tab.said())
+        tab.wait(lambda: text in tab.messages())
 
     def wait_for_people(self, tab: Tab, users: set[str]) -> None:
         tab.wait(lambda: set(tab.texts("#people li:not(.self) span:first-child")) == users)

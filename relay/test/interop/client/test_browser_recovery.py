@@ -63,18 +63,18 @@ def run_outage(away_s: float, window_s: float | None) -> tuple[list[str], list[s
     try:
         tab.sign_in(f"http://127.0.0.1:{network.port}/", "ann")
         loop.run(publish_to_lobby(node.tcp, ["before"]))
-        tab.wait(lambda: "before" in tab.said())
+        tab.wait(lambda: "before" in tab.messages())
         loop.begin(network.away(away_s))
         tab.wait(lambda: "lost" in tab.one("#status").text)
         meanwhile = [f"meanwhile {number}" for number in range(MESSAGES)]
         loop.run(publish_to_lobby(node.tcp, meanwhile))
         tab.wait(lambda: "connected" in tab.one("#status").text, away_s + 2 * browsers.WAIT_S)
         loop.run(publish_to_lobby(node.tcp, ["after"]))
-        tab.wait(lambda: "after" in tab.said())
+        tab.wait(lambda: "after" in tab.messages())
         notes = tab.texts("#messages li.note .text")
         assert "reconnected with a new session" in notes, notes
         assert "nothing was missed" in notes, notes
-        return tab.said(), ["before", *meanwhile, "after"]
+        return tab.messages(), ["before", *meanwhile, "after"]
     finally:
         tab.close()
         loop.run(network.stop())

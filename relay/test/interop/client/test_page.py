@@ -107,7 +107,7 @@ class PageTests(SynchronousTestCase):
         self.press("room.1", Keys.ENTER)
         tab.wait(lambda: tab.texts("#title") == ["# room.1"])
         self.press("hello", Keys.ENTER)
-        tab.wait(lambda: tab.said() == ["hello"])
+        tab.wait(lambda: tab.messages() == ["hello"])
         # Through the lists with the Tab key, and out of them again.
         tab.driver.execute_script("document.activeElement.blur()")
         self.tab_to("#join-name")
@@ -118,7 +118,7 @@ class PageTests(SynchronousTestCase):
         self.tab_to("#text")
         self.tab_to('[data-talk="channel:room.1"]')
         self.press(Keys.ENTER)
-        tab.wait(lambda: tab.said() == ["hello"])
+        tab.wait(lambda: tab.messages() == ["hello"])
         self.set_screen(PHONE)
         self.screenshot("phone")
         self.assertGreater(tab.one("#messages").size["width"], 350)
@@ -151,19 +151,19 @@ class PageTests(SynchronousTestCase):
         tab.sign_in(node.page, "ann")
         other.sign_in(node.page, "bob")
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
-        other.say("hello")
+        other.send("hello")
         other.one("#sign-out").click()
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)"])
         self.assertEqual(tab.texts("#count"), ["1"])
         other.sign_in(node.page, "ann")
-        other.say("שלום, ann")
+        other.send("שלום, ann")
         tab.wait(lambda: tab.texts("#messages .own .text") == ["שלום, ann"])
         direction = "return getComputedStyle(document.querySelector('#messages .own .text')).direction"
         self.assertEqual(tab.driver.execute_script(direction), "rtl")
         tab.one("#show-frames").click()
         for number in range(30):
-            other.say(f"message {number}")
-        tab.wait(lambda: "message 29" in tab.said())
+            other.send(f"message {number}")
+        tab.wait(lambda: "message 29" in tab.messages())
         end = "const f = document.querySelector('#frames'); return f.scrollHeight - f.scrollTop - f.clientHeight"
         self.assertLess(tab.driver.execute_script(end), 2)
         for dark in (False, True):
@@ -182,11 +182,11 @@ class PageTests(SynchronousTestCase):
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
         other.driver.get("about:blank")
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)"], 5)
-        tab.say("meanwhile")
+        tab.send("meanwhile")
         other.driver.back()
         if other.one("#welcome").is_displayed():
             return  # the page was not cached
-        other.wait(lambda: other.said() == ["meanwhile"])
+        other.wait(lambda: other.messages() == ["meanwhile"])
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
 
     def test_token_only_server_prompts_for_token(self) -> None:
@@ -208,10 +208,10 @@ class PageTests(SynchronousTestCase):
         tab.sign_in(node.page, "ann")
         node.signal(signal.SIGSTOP)
         self.addCleanup(node.signal, signal.SIGCONT)
-        tab.say("into the silence")
+        tab.send("into the silence")
         tab.wait(lambda: tab.one("#status").text == "no response, waiting …", 5)
         node.signal(signal.SIGCONT)
-        tab.wait(lambda: tab.said() == ["into the silence"])
+        tab.wait(lambda: tab.messages() == ["into the silence"])
         tab.wait(lambda: "connected" in tab.one("#status").text)
         node.stop()
         tab.wait(lambda: "lost" in tab.one("#status").text)

@@ -61,11 +61,11 @@ class Tab:
         script = "return [...document.querySelectorAll(arguments[0])].map((each) => each.textContent)"
         return list(self.driver.execute_script(script, css))
 
-    def say(self, text: str) -> None:
+    def send(self, text: str) -> None:
         """Send a message in the open conversation."""
         self.one("#text").send_keys(text + "\n")
 
-    def said(self) -> list[str]:
+    def messages(self) -> list[str]:
         """Return the messages in the open conversation, excluding notes."""
         return self.texts("#messages li:not(.note) .text")
 
