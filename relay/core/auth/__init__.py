@@ -5,7 +5,7 @@ anonymous               clients without credentials
 static, passwords       configured users with scrypt password hashes
 password_pool           schedules password checks and remembers their results
 public_key              users identified by their secure-channel key
-jwt, jwt_parts          JSON Web Tokens
+jwt                     JSON Web Tokens
 jwt_keys                the keys that verify them
 callout                 an HTTP webhook that authenticates clients
 wamp                    challenge-response logins for WAMP and MQTT

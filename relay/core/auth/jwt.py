@@ -32,7 +32,6 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from relay.config.auth import Jwt, Permit
-from relay.core.auth import jwt_parts
 from relay.core.auth.grant import Declined, Grant, check_permit, converted, identity_of, refused, secret_text
 from relay.core.auth.jwt_keys import (
     KEYS_MAX,
@@ -44,7 +43,6 @@ from relay.core.auth.jwt_keys import (
     pem_key,
     secret_key,
 )
-from relay.core.auth.jwt_parts import TokenParts
 from relay.core.identity import Identity
 from relay.errors import BadBody, BadName, ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
@@ -52,9 +50,6 @@ from relay.wire.handshake import Hello
 
 # How many keys to try for a token without a key ID. This covers the largest allowed key set.
 TRIED_MAX: Final = KEYS_MAX
-# Size of the parsed-header cache. An issuer normally uses one header per key.
-HEADERS_MAX: Final = 64
-HEADER_LETTERS_MAX: Final = 512
 SECONDS_LATEST: Final = 253_402_300_799
 """The end of the year 9999 in Unix seconds.
 
@@ -96,7 +91,6 @@ class JwtAuthenticator:
             if algorithm in self._algorithms:
                 self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
         self._warned = False
-        self._headers: dict[bytes, tuple[str, str]] = {}
 
     def stop(self) -> None:
         """Cancel any key set request that is in flight."""
@@ -119,49 +113,36 @@ class JwtAuthenticator:
         if len(token) > self.config.token_bytes_max:
             limit = self.config.token_bytes_max
             raise Declined(f"the token has more than {limit} bytes (token_bytes_max of auth.jwt)")
-        parts = jwt_parts.split(token)
-        algorithm, kid = self._header(token, parts)
+
+        algorithm, kid = self._parse_header(token)
         keys = self._keys.find(kid, algorithm)
         if isinstance(keys, Sequence):
-            return self._identify(self._verified(token, parts, keys), hello, honor_expire_at)
-        return self._identify_when_fetched(token, parts, keys, hello, honor_expire_at)
+            return self._identify(self._verify_signature(token, keys), hello, honor_expire_at)
+        return self._identify_when_fetched(token, keys, hello, honor_expire_at)
 
     async def _identify_when_fetched(
-        self,
-        token: str,
-        parts: TokenParts | None,
-        keys: Awaitable[Sequence[VerifyKey]],
-        hello: Hello,
-        honor_expire_at: bool,
+        self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, honor_expire_at: bool
     ) -> Identity:
-        return self._identify(self._verified(token, parts, await keys), hello, honor_expire_at)
+        claims = self._verify_signature(token, await keys)
+        return self._identify(claims, hello, honor_expire_at)
 
-    def _header(self, token: str, parts: TokenParts | None) -> tuple[str, str]:
+    def _parse_header(self, token: str) -> tuple[str, str]:
         """Return the algorithm and key ID from the token's header."""
-        # Fast path: an earlier token had the same header.
-        if parts is not None:
-            known = self._headers.get(parts.header)
-            if known is not None:
-                return known
         if token.count(".") != 2:
             raise Declined("the token is not a valid JSON Web Token")
         try:
             header = self._jws.get_unverified_header(token)
         except (self._pyjwt.PyJWTError, ValueError, RecursionError):
             raise Declined("the token is not a valid JSON Web Token") from None
-        named, kid = str(header.get("alg")), header.get("kid", "")
-        algorithm = OTHER_NAMES.get(named, named)
+
+        declared = str(header.get("alg"))
+        algorithm = OTHER_NAMES.get(declared, declared)
         if algorithm not in self._algorithms:
             raise Declined("the token's algorithm is not accepted (algorithms of auth.jwt)")
         # RFC 7515 section 4.1.11: a token with an unsupported critical extension must be rejected.
         if "crit" in header or "b64" in header:
             raise Declined("the token has extensions that relay does not support")
-        found = algorithm, kid
-        if parts is not None and len(parts.header) <= HEADER_LETTERS_MAX:
-            if len(self._headers) >= HEADERS_MAX:
-                self._headers.clear()
-            self._headers[parts.header] = found
-        return found
+        return algorithm, header.get("kid", "")
 
     def _identify(self, claims: Claims, hello: Hello, honor_expire_at: bool) -> Identity:
         config = self.config
@@ -177,17 +158,12 @@ class JwtAuthenticator:
             raise Unauthenticated("the token is for another user")
         return identity
 
-    def _verified(self, token: str, parts: TokenParts | None, keys: Sequence[VerifyKey]) -> Claims:
-        """Verify the signature against ``keys`` and return the claims. ``_header`` must have accepted the token."""
+    def _verify_signature(self, token: str, keys: Sequence[VerifyKey]) -> Claims:
+        """Verify the signature and return the claims. ``_parse_header`` must have accepted the token."""
         for key in keys[:TRIED_MAX]:
+            aliases = [alias for alias, algorithm in OTHER_NAMES.items() if algorithm == key.algorithm]
             try:
-                if parts is None:
-                    names = [key.algorithm, *(name for name, same in OTHER_NAMES.items() if same == key.algorithm)]
-                    payload = self._jws.decode_complete(token, key.key, algorithms=names)["payload"]
-                elif self._jws.get_algorithm_by_name(key.algorithm).verify(parts.signed, key.key, parts.signature):
-                    payload = parts.payload
-                else:
-                    continue
+                payload = self._jws.decode_complete(token, key.key, algorithms=[key.algorithm, *aliases])["payload"]
             except self._pyjwt.InvalidSignatureError:
                 continue
             except (self._pyjwt.PyJWTError, ValueError, TypeError):

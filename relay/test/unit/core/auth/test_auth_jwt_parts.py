@@ -1,22 +1,19 @@
-"""Compares the fast path for tokens in the usual form with PyJWT."""
+"""Tests how the JWT authenticator handles damaged tokens and the permissions claim."""
 
 from __future__ import annotations
 
 import base64
 import hmac
-import itertools
 import json
 from typing import Any
-from unittest import mock
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from relay.core.auth import jwt_parts
 from relay.core.auth.grant import Declined
-from relay.core.auth.jwt import HEADERS_MAX, JwtAuthenticator
+from relay.core.auth.jwt import JwtAuthenticator
 from relay.errors import RelayError, Unauthenticated
-from relay.test.support.fixtures.token import NOW, SECRET, TokenTestCase, forge, pem, private_key, sign
+from relay.test.support.fixtures.token import NOW, SECRET, TokenTestCase, pem, private_key, sign
 from relay.wire.handshake import Hello
 
 OTHER = "x" * 32
@@ -91,8 +88,6 @@ def damaged(draw: st.DrawFn) -> str:
 
 
 class TokenPartsTests(TokenTestCase):
-    """The same tokens are believed, and refused with the same words."""
-
     def public_key_authenticator(self, kind: str) -> JwtAuthenticator:
         return self.authenticator(algorithms=(kind,), public_key_file=self.key_file(pem(private_key(kind))))
 
@@ -112,35 +107,12 @@ class TokenPartsTests(TokenTestCase):
     @settings(max_examples=400, deadline=None)
     @given(st.lists(damaged(), min_size=1, max_size=4))
     @example([sign({"sub": "ann"}), sign({"sub": "ann"}, key=OTHER), sign({"sub": "bob"})])
-    def test_verdicts_match_pyjwt(self, given: list[str]) -> None:
-        """Whatever comes, and whatever came before it: what PyJWT alone decides."""
-        short = self.outcomes(self.authenticator(), given)
-        with mock.patch.object(jwt_parts, "split", lambda token: None):
-            plain = self.outcomes(self.authenticator(), given)
-        self.assertEqual(short, plain)
+    def test_verdict_does_not_depend_on_earlier_tokens(self, tokens: list[str]) -> None:
+        in_sequence = self.outcomes(self.authenticator(), tokens)
+        in_isolation = [self.outcomes(self.authenticator(), [token])[0] for token in tokens]
+        self.assertEqual(in_sequence, in_isolation)
 
-    def test_every_token_form_matches_pyjwt(self) -> None:
-        """The same for each way to write the three parts, with the right secret and a wrong one."""
-        header, payload = b'{"alg":"HS256"}', b'{"sub":"ann"}'
-        given = [
-            signed(header + b" " * first, payload + b" " * second, secret, (one, two, three))
-            for one, two, three in itertools.product(FORMS, repeat=3)
-            for first, second in itertools.product(range(3), repeat=2)
-            for secret in (SECRET, OTHER)
-        ]
-        short = self.outcomes(self.authenticator(), given)
-        with mock.patch.object(jwt_parts, "split", lambda token: None):
-            self.assertEqual(short, self.outcomes(self.authenticator(), given))
-
-    def test_usual_tokens_take_fast_path(self) -> None:
-        """Once its header is known, PyJWT does not parse a token again, whatever the algorithm."""
-        for kind in ("HS256", *PUBLIC_KEY_KINDS):
-            authenticator = self.authenticator() if kind == "HS256" else self.public_key_authenticator(kind)
-            self.outcomes(authenticator, [sign({"sub": "ann"}, kind)])
-            with mock.patch.multiple(authenticator._jws, get_unverified_header=None, decode_complete=None):
-                self.assertEqual(self.outcomes(authenticator, [sign({"sub": "bob"}, kind)])[0][0], "bob")
-
-    def test_public_key_verdicts_match_pyjwt(self) -> None:
+    def test_altered_public_key_tokens_are_declined(self) -> None:
         """Only the original is accepted among tokens with changed claims, headers or signatures."""
         for kind in PUBLIC_KEY_KINDS:
             token = sign({"sub": "ann"}, kind)
@@ -155,10 +127,8 @@ class TokenPartsTests(TokenTestCase):
                 f"{sign({}, kind, kid='a').split('.')[0]}.{payload}.{signature}",
                 signed(b'{"alg":"HS256"}', b'{"sub":"ann"}', pem(private_key(kind)).decode(), ("plain",) * 3),
             ]
-            short = self.outcomes(self.public_key_authenticator(kind), given)
-            self.assertEqual([each[0] for each in short], ["ann"] + [Declined] * (len(given) - 1))
-            with mock.patch.object(jwt_parts, "split", lambda token: None):
-                self.assertEqual(short, self.outcomes(self.public_key_authenticator(kind), given))
+            outcomes = self.outcomes(self.public_key_authenticator(kind), given)
+            self.assertEqual([each[0] for each in outcomes], ["ann"] + [Declined] * (len(given) - 1))
 
     def test_invalid_permissions_are_rejected_every_time(self) -> None:
         """The cache of validated permissions holds only valid ones."""
@@ -171,13 +141,3 @@ class TokenPartsTests(TokenTestCase):
         ann, bob = (self.identify(sign({"sub": user, "permissions": permissions})) for user in ("ann", "bob"))
         self.assertIs(ann.permissions.permit, bob.permissions.permit)
         self.assertEqual([each.permissions.allows("subscribe", "user.ann") for each in (ann, bob)], [True, False])
-
-    def test_headers_are_bounded(self) -> None:
-        """Made-up headers do not pile up, and long ones are not kept."""
-        authenticator = self.authenticator()
-        for number in range(HEADERS_MAX * 3):
-            self.outcomes(authenticator, [forge({"alg": "HS256", "n": number}, {}, b"x" * 32)])
-            self.assertLessEqual(len(authenticator._headers), HEADERS_MAX)
-        before = dict(authenticator._headers)
-        self.outcomes(authenticator, [forge({"alg": "HS256", "n": "x" * 1000}, {}, b"x" * 32)])
-        self.assertEqual(authenticator._headers, before)
