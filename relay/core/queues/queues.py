@@ -21,7 +21,7 @@ from relay import errors
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.queues.admin import QueueAdmin
 from relay.core.queues.consumers import Delivery, LocalConsumer
-from relay.core.queues.enqueue import EnqueueHandler, inbox_of
+from relay.core.queues.enqueue import EnqueueHandler
 from relay.core.queues.registry import QueueRegistry
 from relay.core.queues.schedules import Scheduler
 from relay.core.queues.sessions import QueueSessions
@@ -181,12 +181,6 @@ class Queues:
             self.clients.put(realm, name, message, done or (lambda put: None), key, key_s)
         else:
             self.puts.store(realm, name, message, message.sender, key, done or (lambda put: None), key_s)
-
-    def put_for(
-        self, realm: str, user: str, message: Message, done: Callable[[QueuePut], None] | None = None, key: str = ""
-    ) -> None:
-        """Enqueue ``message`` in a user's inbox. See ``put`` for the arguments."""
-        self.put(realm, inbox_of(user), message, done, key)
 
     def consume(
         self, realm: str, name: str, on_delivery: Callable[[Delivery], None], credits: int, lease_s: float | None = None
