@@ -19,7 +19,7 @@ from relay.config import ChannelRule
 from relay.core.auth.grant import check_user
 from relay.core.authorization import authorize, require
 from relay.core.channels import user_presence
-from relay.core.channels.event_filters import check_options, choose, forget, options_bytes, receivers, select
+from relay.core.channels.event_filters import check_options, deliver_locally, forget, options_bytes, select
 from relay.core.channels.last_value_requests import LastValueReplay
 from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
@@ -89,10 +89,8 @@ class Channels:
                 return
             rule = _without_history(rule)
         realm = session.realm
-        recipients = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
         stored_fields = event.fields if rule.history is not None else None
-        deliver = self._hub.deliver if stored_fields is None else self._hub.deliver_accepted
-        reached = deliver(event, recipients, skip, rule.slow)
+        reached = deliver_locally(self._hub, realm, event, skip, rule.slow, is_accepted=stored_fields is not None)
         if self._hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
         if self._hub.remote_nodes is not None and publish_remote(
@@ -117,8 +115,7 @@ class Channels:
         """Publish an event and make it the channel's last value on every node."""
         hub, realm = self._hub, session.realm
         self._last_values.publish(realm.name, event)
-        recipients = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, event.name)
-        reached = hub.deliver_accepted(event, recipients, skip, rule.slow)
+        reached = deliver_locally(hub, realm, event, skip, rule.slow, is_accepted=True)
         if hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
         answer: Done | None = answer_with(session, message, None, reached) if message.seq else None
@@ -152,11 +149,10 @@ class Channels:
         local = self._hub.realms.get(realm)
         reached = 0
         if local is not None:
-            recipients = choose(local, event, skip, rule.slow) if local.selective else receivers(local, event.name)
-            if arrived and self._hub.migrations is not None:
-                recipients = self._hub.migrations.fences.allowed(recipients)
-            deliver = self._hub.deliver if rule.history is None and not last else self._hub.deliver_accepted
-            reached = deliver(event, recipients, skip, rule.slow)
+            migrations = self._hub.migrations
+            fences = migrations.fences if arrived and migrations is not None else None
+            is_accepted = last or rule.history is not None
+            reached = deliver_locally(self._hub, local, event, skip, rule.slow, is_accepted, fences)
         if self._hub.grouped and not arrived:
             reached += self.groups.publish(realm, event, skip)
         return reached

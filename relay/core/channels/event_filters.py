@@ -30,6 +30,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.realm import Realm, RecoveryState, Subscription
+    from relay.core.sessions.migration.fences import MigrationFences
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerCall
     from relay.wire.handshake import SubscribeOptions
@@ -250,6 +251,33 @@ def forget(session: Session, subscription: Subscription) -> None:
     subscription.recovery = subscription.selector = None
     subscription.seen_offset = 0
     reconsider(session, subscription)
+
+
+def deliver_locally(
+    hub: Hub,
+    realm: Realm,
+    event: Message,
+    skip: Session | None,
+    policy: str | None,
+    is_accepted: bool = False,
+    fences: MigrationFences | None = None,
+) -> int:
+    """Deliver an event to this node's subscribers, and return the number reached.
+
+    Shared subscriptions are not included, because their receiver may be on another node.
+
+    Args:
+        policy: The channel's slow-consumer policy.
+        is_accepted: Whether the event has been stored already, so that it can no longer be rejected.
+        fences: Must be passed if the event came from another node, to exclude sessions that are migrating.
+    """
+    sessions = choose(realm, event, skip, policy) if realm.selective else receivers(realm, event.name)
+    if fences is not None and fences.receivers:
+        sessions = fences.allowed(sessions)
+
+    if is_accepted:
+        return hub.deliver_accepted(event, sessions, skip, policy)
+    return hub.deliver(event, sessions, skip, policy)
 
 
 def receivers(realm: Realm, name: str) -> Iterable[Session]:

@@ -27,7 +27,7 @@ from relay import errors
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
 from relay.core.channels.continuity import Continuity, position_of
-from relay.core.channels.event_filters import choose, receivers
+from relay.core.channels.event_filters import deliver_locally, receivers
 from relay.core.channels.last_values import LastValueCache
 from relay.core.channels.recent_channels import RecentChannels
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
@@ -312,8 +312,7 @@ class HistoryManager:
         realm = self._hub.realms.get(append.realm)
         reached = 0
         if realm is not None:
-            recipients = choose(realm, event, skip, policy) if realm.selective else receivers(realm, event.name)
-            reached = self._hub.deliver_accepted(event, recipients, skip, policy)
+            reached = deliver_locally(self._hub, realm, event, skip, policy, is_accepted=True)
         if self._hub.grouped and not arrived:
             reached += self.groups.publish(append.realm, event, skip)
         return reached
@@ -446,8 +445,7 @@ class HistoryManager:
         if not rule.timestamp and event.fields is not None:
             event.fields.pop(kinds.ACCEPTED_AT, None)
         skip = self._hub.sessions.get(event.get(kinds.FROM_SESSION, "")) if event.flags & kinds.NO_ECHO else None
-        recipients = choose(realm, event, skip, rule.slow) if realm.selective else receivers(realm, channel)
-        self._hub.deliver_accepted(event, recipients, skip, rule.slow)
+        deliver_locally(self._hub, realm, event, skip, rule.slow, is_accepted=True)
         return True
 
     def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:

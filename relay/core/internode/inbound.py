@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay import errors
-from relay.core.channels.event_filters import choose, receivers
+from relay.core.channels.event_filters import deliver_locally
 from relay.core.channels.user_presence import PREFIX as USER_PREFIX
 from relay.core.fastpath import extension
 from relay.core.fastpath.route_cache import lane_of
@@ -83,8 +83,7 @@ class LocalNode:
         if fences.owners and fences.is_late(event):
             return 0
         slow = self._hub.rule(event.name).slow
-        recipients = choose(local, event, None, slow) if local.selective else receivers(local, event.name)
-        return self._hub.deliver(event, fences.allowed(recipients) if fences.receivers else recipients, None, slow)
+        return deliver_locally(self._hub, local, event, None, slow, fences=fences)
 
     def linked(self, node: int) -> None:
         """Tell the migration manager that the link to ``node`` has become usable."""
