@@ -69,7 +69,9 @@ def is_allowed(permissions: Permissions, action: Action, kind: TargetKind, name:
     If the target is a pattern, every name that it matches must be allowed.
     """
     rule = permissions.rules[action]
-    return rule.all or (rule.allows_user(name) if kind in USER_KINDS else rule.allows(name))
+    if rule.all:
+        return True
+    return rule.allows_user(name) if kind in USER_KINDS else rule.allows(name)
 
 
 def require(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> None:
@@ -90,12 +92,15 @@ def session_may(session: Session, action: Action, kind: TargetKind, name: str) -
     """
     if is_allowed(session.identity.permissions, action, kind, name):
         return True
+
     grants = session.grants
     if grants is None or kind != "channel" or action not in CHANNEL_ACTIONS:
         return False
     if name in grants and is_allowed(grants[name].permissions, action, kind, name):
         return True
-    return session.subscribed_patterns > 0 and any(
+    if not session.subscribed_patterns:
+        return False
+    return any(
         covers(pattern, name) and is_allowed(grant.permissions, action, kind, name) for pattern, grant in grants.items()
     )
 
@@ -159,7 +164,7 @@ class Delegation(NamedTuple):
 
     def require_handlers(self, name: str, receivers: list[Session]) -> None:
         """Apply the check of ``authorize_handlers`` to a sender on another node."""
-        if any(each.registrations for each in receivers):
+        if any(receiver.registrations for receiver in receivers):
             _require_handlers(Rule(self.patterns, self.user), self.action, name, receivers)
 
 
@@ -183,7 +188,8 @@ def _require_session(rule: Rule, action: Action, session_id: str, receiver: Sess
     The permissions are matched against the session's user name, or against its ID if it has no user. The error does not
     reveal the user name.
     """
-    if not rule.allows_user((receiver.user if receiver is not None else "") or session_id):
+    user = "" if receiver is None else receiver.user
+    if not rule.allows_user(user or session_id):
         raise _denial(rule, action, "session", session_id)
 
 
@@ -196,8 +202,8 @@ def _require_handlers(rule: Rule, action: Action, name: str, receivers: list[Ses
 def _provides(session: Session, name: str) -> bool:
     if not session.registered_patterns:
         return name in session.registrations
-    procedures = (each.procedure for each in session.registrations.values())
-    return any(names.matches(each.name, name) and name.startswith(each.prefix) for each in procedures)
+    procedures = (registration.procedure for registration in session.registrations.values())
+    return any(names.matches(procedure.name, name) and name.startswith(procedure.prefix) for procedure in procedures)
 
 
 # --- questions about a whole action -----------------------------------------------------------------------------------
@@ -219,12 +225,12 @@ def explicit_patterns(permissions: Permissions, action: Action, prefix: str = ""
     Privileged names, such as ``$admin.…`` and ``wamp.session.kill``, are allowed only by these patterns. The pattern
     ``**`` never allows them.
     """
-    return tuple(each for each in getattr(permissions.permit, action) if each.startswith(prefix))
+    return tuple(pattern for pattern in getattr(permissions.permit, action) if pattern.startswith(prefix))
 
 
 def is_explicitly_allowed(permissions: Permissions, action: Action, name: str, prefix: str) -> bool:
     """Return whether one of the ``explicit_patterns`` for ``prefix`` matches ``name``."""
-    return any(names.matches(each, name) for each in explicit_patterns(permissions, action, prefix))
+    return any(names.matches(pattern, name) for pattern in explicit_patterns(permissions, action, prefix))
 
 
 # --- what a pattern reaches -------------------------------------------------------------------------------------------
@@ -237,7 +243,10 @@ def pattern_reaches(pattern: str, channel: str) -> bool:
     secret. A pattern receives that topic's messages only if the pattern spells out the secret instead of matching it
     with a wildcard.
     """
-    return not channel.startswith(RESPONSE_CHANNEL_PREFIX) or pattern.split(".", 2)[:2] == channel.split(".", 2)[:2]
+    if not channel.startswith(RESPONSE_CHANNEL_PREFIX):
+        return True
+    prefix_and_secret = channel.split(".", 2)[:2]
+    return pattern.split(".", 2)[:2] == prefix_and_secret
 
 
 # --- the targets of a frame -------------------------------------------------------------------------------------------
@@ -275,9 +284,12 @@ def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]
     Raises:
         RelayError: If the frame is too malformed to have a target.
     """
-    kind, name = message.kind, message.name
+    kind = message.kind
+    name = message.name
+
     if kind in BY_NAME:
-        return (AccessRequest(*BY_NAME[kind], name),) if name else ()
+        action, target_kind = BY_NAME[kind]
+        return (AccessRequest(action, target_kind, name),) if name else ()
     if kind == kinds.SUBSCRIBE:
         return (subscription_request(name),)
     if kind == kinds.PRESENCE:
@@ -287,23 +299,25 @@ def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]
         return (AccessRequest("presence", "channel", name),)
     if kind == kinds.BIND:
         options = read(message, BindOptions)
-        return (AccessRequest("bind", "user", options.user),) if options.user and not options.token else ()
+        binds_by_name = options.user and not options.token
+        return (AccessRequest("bind", "user", options.user),) if binds_by_name else ()
     if kind == kinds.PUSH:
-        return _addressed("push", message)
+        return _push_or_call_requests("push", message)
     if kind == kinds.PULL and message.seq not in session.calls:  # later chunks follow the first one
-        return _addressed("call", message)
+        return _push_or_call_requests("call", message)
     return ()
 
 
-def _addressed(action: Action, message: Message) -> tuple[AccessRequest, ...]:
+def _push_or_call_requests(action: Action, message: Message) -> tuple[AccessRequest, ...]:
     """Return the targets of a push or call.
 
     If several fields name a target, this function chooses the same field as the router does.
     """
     fields = message.fields or {}
-    named = AccessRequest(action, "procedure", message.name)
+    name_request = AccessRequest(action, "procedure", message.name)
     if message.name.startswith("$"):
-        return (named,)
+        return (name_request,)
+
     if action == "push" and kinds.QUEUE in fields:
         return (AccessRequest(action, "queue", fields[kinds.QUEUE]),)
     if kinds.SESSION in fields:
@@ -312,5 +326,8 @@ def _addressed(action: Action, message: Message) -> tuple[AccessRequest, ...]:
         return (AccessRequest(action, "user", fields[kinds.USER]),)
     if action == "push" and kinds.ALL in fields:
         return (AccessRequest("broadcast", "message", message.name),)
+
     procedure = fields.get(kinds.PROCEDURE, message.name)
-    return (named,) if procedure == message.name else (AccessRequest(action, "procedure", procedure), named)
+    if procedure == message.name:
+        return (name_request,)
+    return (AccessRequest(action, "procedure", procedure), name_request)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
 
-    Routed = Callable[[Session, Message], None]
+    FrameHandler = Callable[[Session, Message], None]
 
 log = Logger(namespace="relay.core.behind")
 
@@ -63,7 +63,7 @@ class SessionBacklog:
 
     def __init__(self) -> None:
         self.in_flight = 0
-        self.waiting: deque[tuple[Message, Routed]] = deque()
+        self.waiting: deque[tuple[Message, FrameHandler]] = deque()
         self.paused = False
         self.store_name = ""
 
@@ -79,7 +79,7 @@ class FrameSequencer:
     def __init__(self, hub: Hub, store_for: Callable[[Session, Message], str], held: Container[Session]) -> None:
         self._hub = hub
         self._store_for = store_for
-        self._held = held
+        self._suspended_sessions = held
         self.backlogs: dict[Session, SessionBacklog] = {}
 
     def begin(self, session: Session, store_name: str, count: int = 1) -> None:
@@ -89,7 +89,11 @@ class FrameSequencer:
         backlog = self.backlogs.get(session)
         if backlog is None:
             backlog = self.backlogs[session] = SessionBacklog()
-        backlog.store_name = store_name if not backlog.in_flight or store_name == backlog.store_name else ""
+
+        if not backlog.in_flight:
+            backlog.store_name = store_name
+        elif store_name != backlog.store_name:
+            backlog.store_name = ""  # the writes go to several stores
         backlog.in_flight += count
         if backlog.in_flight >= self._hub.config.history.under_way_max:
             self._update_pause(session, backlog)
@@ -108,9 +112,11 @@ class FrameSequencer:
     def waits(self, session: Session, message: Message) -> bool:
         """Return whether ``order`` would delay ``message``."""
         backlog = self.backlogs.get(session)
-        return backlog is not None and (bool(backlog.waiting) or not self._can_start(backlog, session, message))
+        if backlog is None:
+            return False
+        return bool(backlog.waiting) or not self._can_start(backlog, session, message)
 
-    def order(self, session: Session, message: Message, handler: Routed) -> None:
+    def order(self, session: Session, message: Message, handler: FrameHandler) -> None:
         """Call ``handler(session, message)`` once the frame no longer has to wait for earlier ones.
 
         ``handler`` must handle its own errors.
@@ -118,6 +124,7 @@ class FrameSequencer:
         if not self.waits(session, message):
             handler(session, message)
             return
+
         backlog = self.backlogs[session]
         if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
             self._hub.refuse(
@@ -126,11 +133,12 @@ class FrameSequencer:
                 errors.RateExceeded("too many frames are waiting for a store (limits.held_frames_max)"),
             )
             return
+
         self._hub.metrics.held += 1
         backlog.waiting.append((message, handler))
         self._update_pause(session, backlog)
 
-    def first(self, session: Session, message: Message, handler: Routed) -> None:
+    def first(self, session: Session, message: Message, handler: FrameHandler) -> None:
         """Like ``order``, but put the frame at the front of the backlog if it has to wait.
 
         Use this for a frame that a hook has rewritten. That frame arrived before all the frames in the backlog, so it
@@ -156,8 +164,9 @@ class FrameSequencer:
         backlog = self.backlogs.get(session)
         if backlog is None:
             return
+
         waiting = backlog.waiting
-        while waiting and session not in self._held and not session.ended:
+        while waiting and session not in self._suspended_sessions and not session.ended:
             message, handler = waiting[0]
             if not self._can_start(backlog, session, message):
                 break
@@ -167,6 +176,7 @@ class FrameSequencer:
             except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
+
         if not waiting and not backlog.in_flight:
             self.backlogs.pop(session, None)
         self._update_pause(session, backlog)
@@ -186,9 +196,9 @@ class FrameSequencer:
 
         A frame can be handled if no write is in flight, or if the frame goes to the same store as the writes in flight.
         """
-        return not backlog.in_flight or (
-            backlog.store_name != "" and self._store_for(session, message) == backlog.store_name
-        )
+        if not backlog.in_flight:
+            return True
+        return backlog.store_name != "" and self._store_for(session, message) == backlog.store_name
 
     def _update_pause(self, session: Session, backlog: SessionBacklog) -> None:
         """Pause or resume reading from the session's connection.
@@ -198,8 +208,15 @@ class FrameSequencer:
         """
         limit = self._hub.config.history.under_way_max
         in_flight = backlog.in_flight
-        should_pause = bool(backlog.waiting) or in_flight >= limit or (backlog.paused and in_flight * 2 > limit)
-        if should_pause != backlog.paused:
-            backlog.paused = should_pause
-            if session.peer is not None:
-                (session.peer.pause if should_pause else session.peer.resume)(PAUSE)
+        is_still_draining = backlog.paused and in_flight * 2 > limit
+        should_pause = bool(backlog.waiting) or in_flight >= limit or is_still_draining
+        if should_pause == backlog.paused:
+            return
+
+        backlog.paused = should_pause
+        if session.peer is None:
+            return
+        if should_pause:
+            session.peer.pause(PAUSE)
+        else:
+            session.peer.resume(PAUSE)

@@ -228,16 +228,16 @@ class Hub:
 
     def resolve_collaborators(self) -> None:
         """Copy the collaborators into the hub's own attributes, where the C fast path reads them for every message."""
-        found = self._collaborators()
-        self.directory = found.directory
-        self.remote_nodes = found.remote_nodes
-        self.migrations = found.migrations
-        self.shared = found.shared_tables
-        self.features = found.features
-        self.operators = found.remote_admin
-        self.calls = found.signaling
-        self.rooms = found.rooms
-        self.grouped |= found.remote_nodes is not None
+        collaborators = self._collaborators()
+        self.directory = collaborators.directory
+        self.remote_nodes = collaborators.remote_nodes
+        self.migrations = collaborators.migrations
+        self.shared = collaborators.shared_tables
+        self.features = collaborators.features
+        self.operators = collaborators.remote_admin
+        self.calls = collaborators.signaling
+        self.rooms = collaborators.rooms
+        self.grouped |= collaborators.remote_nodes is not None
 
     def reconfigure(self, config: Config) -> None:
         """Apply a new configuration's limits and channel rules."""
@@ -286,12 +286,14 @@ class Hub:
         # Fast path: only a deadline, as is usual for calls from other protocols.
         if len(fields) == 1 and kinds.DEADLINE_MS in fields:
             return fields
+
         metadata = fields.get(kinds.METADATA)
         if metadata is not None and any(key.startswith("relay.") for key in metadata):
             raise errors.BadBody("metadata keys that begin with relay. are reserved for the server")
         if by is not None and metadata is not None and DISCLOSE in metadata:
             # Modify the original, because it is also sent to other nodes and stored in histories.
-            fields[kinds.METADATA] = metadata = {**metadata, DISCLOSE: by.identity.known_as}
+            fields[kinds.METADATA] = {**metadata, DISCLOSE: by.identity.known_as}
+
         selected = {number: value for number, value in fields.items() if number in field_numbers}
         if sum(map(_field_bytes, selected.values())) > self.config.limits.metadata_bytes_max:
             raise errors.LimitExceeded(
@@ -312,37 +314,48 @@ class Hub:
         Args:
             policy: What to do if a receiver cannot keep up. This overrides the slow-consumer policy of the listener.
         """
-        out_of_band = reached = bytes_out = 0
-        frames: dict[int, Frame] = {}
-        key, flags = None, DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOSSY_SHIFT
         fields: Any = message.fields
         # Fast path: no fields, or only a history position.
-        special = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
-        if (
-            special
-            and kinds.FILTERS in fields
-            and (parts := self._filter_variants(message, receivers := list(receivers)))
-        ):
-            return sum(self.deliver(*each, skip, policy) for each in parts)
-        if special or policy is not None or message.flags & kinds.LATEST:
+        has_options = fields is not None and (len(fields) != 2 or kinds.OFFSET not in fields)
+        if has_options and kinds.FILTERS in fields:
+            receivers = list(receivers)
+            variants = self._filter_variants(message, receivers)
+            if variants:
+                return sum(self.deliver(variant, sessions, skip, policy) for variant, sessions in variants)
+
+        if has_options or policy is not None or message.flags & kinds.LATEST:
             receivers, key, flags = self._delivery_options(message, receivers, policy)
+        else:
+            key = None
+            flags = DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOSSY_SHIFT
+
+        reached_out_of_band = 0
         if message.flags & OUT_OF_BAND and self.has_out_of_band and not message.seq:
-            out_of_band, receivers = self._deliver_out_of_band(message, receivers, skip)
-        # Consecutive receivers usually share an encoding, so the dict is consulted only when it changes.
-        encoding, size = -1, 0
-        frame: Frame = None
-        unable: errors.RelayError | None = None
-        others = receivers
+            reached_out_of_band, receivers = self._deliver_out_of_band(message, receivers, skip)
+
+        # The C loop serves the receivers that it can, and appends the others to ``unserved``.
+        reached = bytes_out = 0
+        frames: dict[int, Frame] = {}
+        unserved = receivers
         if spread is not None and type(receivers) is dict and len(receivers) >= SPREAD_MIN:
-            limit, others = self.config.timing.resume_bytes_max, []
-            reached, bytes_out = spread(message, receivers, skip, key, flags, buffered_bytes, limit, frames, others)
-        for session in (left := iter(others)):
+            limit = self.config.timing.resume_bytes_max
+            unserved = []
+            reached, bytes_out = spread(message, receivers, skip, key, flags, buffered_bytes, limit, frames, unserved)
+
+        # Consecutive receivers usually share an encoding, so ``frames`` is consulted only when it changes.
+        encoding = -1
+        size = 0
+        frame: Frame = None
+        encode_error: errors.RelayError | None = None
+        remaining = iter(unserved)
+        for session in remaining:
             if session is skip:
                 continue
             peer = session.peer
             if peer is None:
                 reached += session.missed(message, encoding < 0 and not frames)
                 continue
+
             if peer.encoding != encoding:
                 if encoding >= 0:
                     frames[encoding] = frame
@@ -351,48 +364,56 @@ class Hub:
                     try:
                         frame = peer.encode(message)  # first, so that a failure is not counted as sent
                     except errors.RelayError as error:
-                        unable = error
+                        encode_error = error
                         break
-                encoding, size = peer.encoding, len(frame)
+                encoding = peer.encoding
+                size = len(frame)
+
             if session.unacked is not None:
                 session.keep(message)
             session.sent += 1
             peer.send(frame, key, flags)
             bytes_out += size
             reached += 1
+
         metrics = self.metrics
         metrics.delivered += reached
         metrics.frames_out[message.kind] += reached
         metrics.bytes_out[message.kind] += bytes_out
         if self.on_delivered is not None:
-            self.on_delivered(message, receivers, reached + out_of_band)
-        reached += out_of_band
-        return reached if unable is None else self._deliver_rest(session, message, left, skip, policy, reached, unable)
+            self.on_delivered(message, receivers, reached + reached_out_of_band)
+        reached += reached_out_of_band
+
+        if encode_error is not None:
+            return self._deliver_rest(session, message, remaining, skip, policy, reached, encode_error)
+        return reached
 
     def _deliver_rest(
         self,
-        unable: Session,
+        failed: Session,
         message: Message,
-        left: Iterable[Session],
+        remaining: Iterable[Session],
         skip: Session | None,
         policy: str | None,
         reached: int,
         error: errors.RelayError,
     ) -> int:
-        """Finish a delivery after the message could not be encoded for the session ``unable``.
+        """Finish a delivery after the message could not be encoded for the session ``failed``.
 
-        ``left`` contains the remaining receivers. Those that use the same wire format as ``unable`` are skipped.
+        The ``remaining`` receivers that use the same wire format as ``failed`` are skipped.
 
         ``error`` is raised if the message reached no receiver at all. It is not raised for an event that may still
         reach a shared subscription or another node.
         """
-        assert unable.peer is not None
-        encoding = unable.peer.encoding
-        others = [each for each in left if each.peer is None or each.peer.encoding != encoding]
-        self._record_unencodable(unable, message, error)
+        assert failed.peer is not None
+        encoding = failed.peer.encoding
+        others = [session for session in remaining if session.peer is None or session.peer.encoding != encoding]
+        self._record_unencodable(failed, message, error)
         with suppress(errors.RelayError):
             reached += self.deliver(message, others, skip, policy)
-        if not reached and not (self.grouped and message.kind == kinds.EVENT):
+
+        may_reach_others = self.grouped and message.kind == kinds.EVENT
+        if not reached and not may_reach_others:
             raise error
         return reached
 
@@ -421,6 +442,7 @@ class Hub:
         fields = message.fields or {}
         if kinds.AUDIENCE in fields:
             receivers = list(filter(fields[kinds.AUDIENCE], receivers))
+
         flags = DROPPABLE | (message.flags & kinds.UNRELIABLE) << LOSSY_SHIFT
         if policy is not None:
             flags |= POLICIES[policy]
@@ -433,7 +455,9 @@ class Hub:
             key = place_of(message)
             if kinds.OFFSET in fields:
                 flags |= HAS_HISTORY
-        if key is not None or kinds.TTL_MS in fields or flags & POLICY_MASK > DISCONNECT:
+
+        may_be_dropped = key is not None or kinds.TTL_MS in fields or flags & POLICY_MASK > DISCONNECT
+        if may_be_dropped:
             _buffer_in_outboxes(receivers)
         return receivers, key, flags
 
@@ -447,31 +471,38 @@ class Hub:
         Returns:
             The number of sessions reached, and the receivers that still need normal delivery.
         """
-        left: list[Session] = []
-        lossy: list[Session] = []
-        large: list[Session] = []
+        in_band: list[Session] = []
+        out_of_band: list[Session] = []
+        oversized: list[Session] = []
         for session in receivers:
             if session.peer is None or not message.flags & session.peer.apart:
-                left.append(session)
+                in_band.append(session)
             elif session is not skip:
-                lossy.append(session)
-        able, unable = self._by_filters(message, lossy) if message.get(kinds.FILTERS) else (lossy, [])
-        plain = self.plain(message) if unable else message  # may raise, so do it before sending anything
+                out_of_band.append(session)
+
+        if message.get(kinds.FILTERS):
+            with_filters, without_filters = self._split_by_filter_support(message, out_of_band)
+        else:
+            with_filters = out_of_band
+            without_filters = []
+        plain = self.plain(message) if without_filters else message  # may raise, so do it before sending anything
+
         metrics = self.metrics
         key = latest_key(message)
-        for version, sessions in ((message, able), (plain, unable)):
+        for variant, sessions in ((message, with_filters), (plain, without_filters)):
             frame = b""
             for session in sessions:
                 peer = session.peer
                 assert peer is not None and peer.loose is not None
-                frame = frame or peer.encode(version)
+                frame = frame or peer.encode(variant)
                 if peer.loose(frame, key) is False:
-                    large.append(session)  # sent as a counted frame, so that the client can detect a gap
+                    oversized.append(session)  # sent as a counted frame, so that the client can detect a gap
             metrics.bytes_out[message.kind] += len(frame) * len(sessions)
-        sent_count = len(lossy) - len(large)
+
+        sent_count = len(out_of_band) - len(oversized)
         metrics.delivered += sent_count
         metrics.frames_out[message.kind] += sent_count
-        return sent_count, left + large
+        return sent_count, in_band + oversized
 
     def replay(self, session: Session, event: Message) -> None:
         """Send a stored event to a session that is catching up on a channel's history.
@@ -502,17 +533,22 @@ class Hub:
         Raises:
             FilterError: If the filters cannot be undone. Nothing has been sent at that point.
         """
-        able, unable = self._by_filters(message, receivers)
-        return [(message, able), (self.plain(message), unable)] if unable else []
+        with_filters, without_filters = self._split_by_filter_support(message, receivers)
+        return [(message, with_filters), (self.plain(message), without_filters)] if without_filters else []
 
-    def _by_filters(self, message: Message, receivers: Iterable[Session]) -> tuple[list[Session], list[Session]]:
+    def _split_by_filter_support(
+        self, message: Message, receivers: Iterable[Session]
+    ) -> tuple[list[Session], list[Session]]:
         """Split ``receivers`` into those that support the message's transfer filters and those that do not."""
-        wrapped = set(message.get(kinds.FILTERS))
-        able: list[Session] = []
-        unable: list[Session] = []
+        applied_filters = set(message.get(kinds.FILTERS))
+        with_filters: list[Session] = []
+        without_filters: list[Session] = []
         for session in receivers:
-            (able if wrapped <= session.filters else unable).append(session)
-        return able, unable
+            if applied_filters <= session.filters:
+                with_filters.append(session)
+            else:
+                without_filters.append(session)
+        return with_filters, without_filters
 
     def plain(self, message: Message) -> Message:
         """Return ``message`` with its transfer filters, such as compression, undone. Raises ``FilterError``."""
@@ -594,12 +630,13 @@ def error_message(error: errors.RelayError, seq: int, name: str = "") -> Message
     if error.temporary:
         fields[kinds.TEMPORARY] = True
     fields[kinds.OUTCOME] = error.outcome
+
     if isinstance(error, errors.ApplicationError) and error.data is not None:
         from relay.wire.bodies import encode_body
 
         body = encode_body({"message": str(error), "data": error.data}, kinds.JSON)
-        return Message(kinds.ERROR, name, body, kinds.JSON, 0, seq, fields)
-    return Message(kinds.ERROR, name, str(error).encode(), kinds.TEXT, 0, seq, fields)
+        return Message(kinds.ERROR, name, body, kinds.JSON, seq=seq, fields=fields)
+    return Message(kinds.ERROR, name, str(error).encode(), kinds.TEXT, seq=seq, fields=fields)
 
 
 def _field_bytes(value: object) -> int:
@@ -610,5 +647,5 @@ def _field_bytes(value: object) -> int:
     if isinstance(value, str):
         return len(value.encode()) + 3
     if isinstance(value, dict):
-        return sum(len(key.encode()) + len(each.encode()) + 3 for key, each in value.items()) + 3
+        return sum(len(key.encode()) + len(text.encode()) + 3 for key, text in value.items()) + 3
     return 11

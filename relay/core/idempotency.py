@@ -45,5 +45,7 @@ def digest_of(hub: Hub, message: Message) -> int:
     if message.codec == kinds.JSON:
         with suppress(msgspec.DecodeError):  # invalid JSON is hashed as it is
             body = msgspec.json.format(body, indent=-1)
-    head = f"{message.name}\n{message.codec}\n".encode()
-    return int.from_bytes(blake2b(head + body, digest_size=DIGEST_BYTES).digest()) >> 1 or 1
+
+    header = f"{message.name}\n{message.codec}\n".encode()
+    digest = blake2b(header + body, digest_size=DIGEST_BYTES).digest()
+    return (int.from_bytes(digest) >> 1) or 1  # it must fit a signed 64-bit integer, and must not be 0

@@ -27,7 +27,7 @@ class DeliveryCounts:
 
 
 class Metrics:
-    """The counters of one node, which are never reset. ``hook_seconds`` and ``hook_errors`` are shared with ``Hooks``."""
+    """One node's counters, which are never reset. ``hook_seconds`` and ``hook_errors`` are shared with ``Hooks``."""
 
     __slots__ = (
         "accepted",

@@ -42,7 +42,7 @@ async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> An
 
 REALM: Final = "default"
 """The realm of listeners that do not set one."""
-FRESH: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
+STALENESS_FIELDS: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
 """Fields that allow a push to be dropped once it is stale."""
 MEMBERS: Final = "members"
 """The name of the cluster-wide table of users' subscriptions."""
@@ -66,7 +66,7 @@ class NodeApi:
         if session.ended:
             raise errors.NoReceiver("the session has ended")
         push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
-        if push.flags or (push.fields is not None and not FRESH.isdisjoint(push.fields)):
+        if push.flags or (push.fields is not None and not STALENESS_FIELDS.isdisjoint(push.fields)):
             self._hub.deliver(push, (session,))
         else:
             session.send(push)
@@ -81,6 +81,7 @@ class NodeApi:
                 f"the session has {len(session.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
+
         request = self._hub.fit(self._hub.check_size(message), session)
         pending = NodeCall(self._hub, session)
         wait_s = limits.deadline_s_default if deadline_s is None else min(deadline_s, limits.deadline_s_max)
@@ -102,27 +103,28 @@ class NodeApi:
         """
         push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
         addressed = self._sessions_of(realm, user, device)
-        others = 0
+        remote_count = 0
         if self._hub.remote_nodes is not None:
-            others = self._hub.remote_nodes.tell(realm, Target(internode.USER, user, device or None), push, None, None)
-        return len(addressed) + others, self._hub.deliver(push, addressed) + others
+            target = Target(internode.USER, user, device or None)
+            remote_count = self._hub.remote_nodes.tell(realm, target, push, None, None)
+        return len(addressed) + remote_count, self._hub.deliver(push, addressed) + remote_count
 
     def _sessions_of(self, realm: str, user: str, device: str) -> list[Session]:
         local_realm = self._hub.realms.get(realm)
         sessions = list(local_realm.users.get(user, ())) if local_realm is not None else []
-        return [each for each in sessions if not device or each.device == device]
+        return [session for session in sessions if not device or session.device == device]
 
-    def publish(self, *given: Any, **options: Any) -> Any:
+    def publish(self, *args: Any, **options: Any) -> Any:
         """Publish to a channel, given either ``(realm, message)`` or ``(channel, value, **options)``.
 
         Returns:
             The number of sessions reached. The result is a Deferred if a channel and a value were given, or if the
             message has to be stored before it is delivered.
         """
-        message = given[1] if len(given) == 2 else options.get("message")
+        message = args[1] if len(args) == 2 else options.get("message")
         if not isinstance(message, Message):
-            return self._publish_value(*given, **options)
-        realm = given[0] if given else options["realm"]
+            return self._publish_value(*args, **options)
+        realm = args[0] if args else options["realm"]
         return self._router.channels.send(realm, self._hub.check_size(message))
 
     def _publish_value(
@@ -161,11 +163,12 @@ class NodeApi:
     ) -> History:
         """Read up to ``limit`` publications from the store, one page at a time."""
         histories = self._router.histories
-        plan = histories.plan(channel)
-        if plan is None:
+        policy = histories.plan(channel)
+        if policy is None:
             raise errors.Unsupported(f"channel {channel} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", since_time)
-        store = histories.store(plan)
+
+        store = histories.store(policy)
         limits = self._hub.config.history
         events: list[Event] = []
         while True:
@@ -176,15 +179,17 @@ class NodeApi:
             page = await read
             if page.error is not None:
                 raise page.error
+
             now_ms = int(self._hub.wall() * 1000)
-            events += [Event(event_of(each, page.epoch, now_ms)) for each in page.publications]
-            following = next_of(query, page)
-            if not following or len(events) >= limit:
-                return History(tuple(events), page.epoch, page.first, page.last, following, page.stale)
+            events += [Event(event_of(publication, page.epoch, now_ms)) for publication in page.publications]
+            next_offset = next_of(query, page)
+            if not next_offset or len(events) >= limit:
+                return History(tuple(events), page.epoch, page.first, page.last, next_offset, page.stale)
+
             if backwards:
-                before = following
+                before = next_offset
             else:
-                after = following
+                after = next_offset
             await deferLater(self._hub.clock, 0)  # let other work run between pages
 
     def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
@@ -213,15 +218,15 @@ class NodeApi:
         self._sessions.memberships.join(realm, user, channel, role)
         if self._hub.shared is not None:
             value = msgspec.json.encode((realm, user, channel, role))
-            self._hub.shared.want(MEMBERS, _membership(realm, user, channel), value)
+            self._hub.shared.want(MEMBERS, _membership_row_name(realm, user, channel), value)
 
     def unsubscribe_user(self, realm: str, user: str, channel: str) -> bool:
         """Remove a user's subscription. Return False if there was none."""
-        found = self._sessions.memberships.part(realm, user, channel)
-        if found and self._hub.shared is not None:
-            self._hub.shared.want(MEMBERS, _membership(realm, user, channel), None)
-        return found
+        was_subscribed = self._sessions.memberships.part(realm, user, channel)
+        if was_subscribed and self._hub.shared is not None:
+            self._hub.shared.want(MEMBERS, _membership_row_name(realm, user, channel), None)
+        return was_subscribed
 
 
-def _membership(realm: str, user: str, channel: str) -> str:
+def _membership_row_name(realm: str, user: str, channel: str) -> str:
     return f"{realm}\0{user}\0{channel}"

@@ -29,12 +29,12 @@ CURRENT: Final[ContextVar[str]] = ContextVar("traceparent", default="")
 
 def within(traceparent: str, function: Callable[..., object], *args: object) -> None:
     """Call ``function`` with ``traceparent`` as the current trace."""
-    before = CURRENT.get()
+    previous = CURRENT.get()
     CURRENT.set(traceparent)
     try:
         function(*args)
     finally:
-        CURRENT.set(before)
+        CURRENT.set(previous)
 
 
 class MessageObserver:
@@ -82,36 +82,39 @@ class MessageObservers:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._all: tuple[MessageObserver, ...] = ()
+        self._observers: tuple[MessageObserver, ...] = ()
 
     def add(self, observer: MessageObserver) -> None:
         """Register an observer."""
-        self._set((*self._all, observer))
+        self._install((*self._observers, observer))
         self._hub.on_sent += (observer.sent,)
 
     def remove(self, observer: MessageObserver) -> None:
         """Unregister an observer."""
-        self._set(tuple(each for each in self._all if each is not observer))
+        self._install(tuple(other for other in self._observers if other is not observer))
         self._hub.on_sent = tuple(callback for callback in self._hub.on_sent if callback != observer.sent)
 
     def changed(self) -> None:
         """Make the fast path ask the observers again which messages they select."""
-        self._hub.observing = list(self._all)
+        self._hub.observing = list(self._observers)
 
-    def _set(self, observers: tuple[MessageObserver, ...]) -> None:
-        hub, self._all = self._hub, observers
+    def _install(self, observers: tuple[MessageObserver, ...]) -> None:
+        self._observers = observers
         self.changed()
+
+        hub = self._hub
         hub.on_accepted = _accept_callback(observers)
         hub.is_observed = observers[0].wants if len(observers) == 1 else None
-        hub.on_stored = _all([each.stored for each in observers])
-        hub.on_delivered = _all([each.delivered for each in observers])
-        hub.hooks.follow(_all([each.hooked for each in observers]))
+        hub.on_stored = _combine_callbacks([observer.stored for observer in observers])
+        hub.on_delivered = _combine_callbacks([observer.delivered for observer in observers])
+        hub.hooks.follow(_combine_callbacks([observer.hooked for observer in observers]))
+
         if isinstance(hub.remote_nodes, ObservedRemoteNodes):
             hub.remote_nodes = hub.remote_nodes.watched
-        passed = _all([each.passed for each in observers])
-        if passed is not None and hub.remote_nodes is not None:
-            watched: Any = ObservedRemoteNodes(hub.remote_nodes, passed)
-            hub.remote_nodes = watched
+        on_forwarded = _combine_callbacks([observer.passed for observer in observers])
+        if on_forwarded is not None and hub.remote_nodes is not None:
+            wrapper: Any = ObservedRemoteNodes(hub.remote_nodes, on_forwarded)
+            hub.remote_nodes = wrapper
 
 
 def _accept_callback(observers: tuple[MessageObserver, ...]) -> Accepted | None:
@@ -120,18 +123,18 @@ def _accept_callback(observers: tuple[MessageObserver, ...]) -> Accepted | None:
         return None
 
     def accept(session: Session, message: Message, execute: Callable[[Session, Message], object]) -> None:
-        before = CURRENT.get()
+        previous_trace = CURRENT.get()
         try:
-            for each in observers:
-                each.accepted(session, message)
+            for observer in observers:
+                observer.accepted(session, message)
             execute(session, message)
         finally:
-            CURRENT.set(before)
+            CURRENT.set(previous_trace)
 
     return accept
 
 
-def _all(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
+def _combine_callbacks(functions: list[Callable[..., None]]) -> Callable[..., None] | None:
     """Combine ``functions`` into one that calls them all, or return None if there are none."""
     if len(functions) < 2:
         return functions[0] if functions else None
@@ -148,27 +151,27 @@ class ObservedRemoteNodes:
 
     def __init__(self, watched: Any, passed: Callable[[Message, int], None]) -> None:
         self.watched = watched
-        self._passed = passed
+        self._on_forwarded = passed
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.watched, name)
 
-    def publish(self, realm: str, event: Message, *more: Any) -> int:
+    def publish(self, realm: str, event: Message, *args: Any) -> int:
         """Forward a publication with its trace ID, and report it."""
-        nodes: int = self.watched.publish(realm, event, *more, _trace_id(event))
-        self._passed(event, nodes)
-        return nodes
+        node_count: int = self.watched.publish(realm, event, *args, _trace_id(event))
+        self._on_forwarded(event, node_count)
+        return node_count
 
-    def tell(self, realm: str, target: Any, message: Message, *more: Any) -> int:
+    def tell(self, realm: str, target: Any, message: Message, *args: Any) -> int:
         """Forward a push with its trace ID, and report it."""
-        nodes: int = self.watched.tell(realm, _with_trace_id(target, message), message, *more)
-        self._passed(message, nodes)
-        return nodes
+        node_count: int = self.watched.tell(realm, _with_trace_id(target, message), message, *args)
+        self._on_forwarded(message, node_count)
+        return node_count
 
-    def pull(self, node: int, realm: str, target: Any, message: Message, *more: Any) -> Any:
+    def pull(self, node_mask: int, realm: str, target: Any, message: Message, *args: Any) -> Any:
         """Forward a call with its trace ID, and report it."""
-        self._passed(message, 1)
-        return self.watched.pull(node, realm, _with_trace_id(target, message), message, *more)
+        self._on_forwarded(message, 1)
+        return self.watched.pull(node_mask, realm, _with_trace_id(target, message), message, *args)
 
 
 def _trace_id(message: Message) -> str:

@@ -74,8 +74,10 @@ def user_segment(user: str) -> str:
 
 def own_pattern(pattern: str, user: str) -> str:
     """Replace ``{user}`` in ``pattern`` with the escaped user name."""
-    own = pattern.replace(OWN_NAME, user_segment(user))
-    return f"%24{own[1:]}" if own.startswith("$") and pattern.startswith(OWN_NAME) else own
+    expanded = pattern.replace(OWN_NAME, user_segment(user))
+    if pattern.startswith(OWN_NAME) and expanded.startswith("$"):
+        return f"%24{expanded[1:]}"
+    return expanded
 
 
 def covers(permission_pattern: str, wanted_pattern: str) -> bool:
@@ -94,27 +96,30 @@ def _covers(permission: tuple[str, ...], requested: list[str], literal: bool = F
             return False
         if segment == "**":
             return True
-        found = requested[index]
-        if found == "**" and not literal:
+        requested_segment = requested[index]
+        if requested_segment == "**" and not literal:
             return False  # only ``**`` covers an arbitrary number of segments
         if segment == "*":
             continue
-        if segment != found or (found == "*" and not literal):
+        if segment != requested_segment or (requested_segment == "*" and not literal):
             return False
     return len(permission) == len(requested)
 
 
 def intersect(one: str, other: str) -> str:
     """Return the pattern for the names that both patterns match, or "" if there are none."""
-    ones, others = one.split("."), other.split(".")
+    left = one.split(".")
+    right = other.split(".")
     common: list[str] = []
-    for index, (left_segment, right_segment) in enumerate(zip(ones, others, strict=False)):
-        if "**" in (left_segment, right_segment):
-            return ".".join(common + (others if left_segment == "**" else ones)[index:])
+    for index, (left_segment, right_segment) in enumerate(zip(left, right, strict=False)):
+        if left_segment == "**":
+            return ".".join(common + right[index:])
+        if right_segment == "**":
+            return ".".join(common + left[index:])
         if left_segment != right_segment and "*" not in (left_segment, right_segment):
             return ""
         common.append(right_segment if left_segment == "*" else left_segment)
-    return ".".join(common) if len(ones) == len(others) else ""
+    return ".".join(common) if len(left) == len(right) else ""
 
 
 class Rule:
@@ -125,20 +130,27 @@ class Rule:
         none: Whether no name is allowed.
     """
 
-    __slots__ = ("_own_user", "_patterns", "_users", "_verdicts", "all", "none")
+    __slots__ = ("_own_user", "_patterns", "_user_patterns", "_verdicts", "all", "none")
 
     def __init__(self, patterns: tuple[str, ...], user: str) -> None:
         self.all = "**" in patterns
         self._own_user = user if OWN_NAME in patterns else ""
-        usable = [
-            tuple(own_pattern(each, user).split(".")) if OWN_NAME in each else _segments(each)
-            for each in patterns
-            if user or OWN_NAME not in each
-        ]
-        self._users = self._patterns = tuple(dict.fromkeys(usable))
+
+        usable = []
+        for pattern in patterns:
+            if OWN_NAME not in pattern:
+                usable.append(_segments(pattern))
+            elif user:
+                usable.append(tuple(own_pattern(pattern, user).split(".")))
+        self._patterns = tuple(dict.fromkeys(usable))
+
         # A bare {user} must match only the session's user, not another user whose name equals the escaped form.
-        if self._own_user and (segment := own_pattern(OWN_NAME, user)) not in patterns:
-            self._users = tuple(each for each in self._patterns if each != (segment,))
+        self._user_patterns = self._patterns
+        if self._own_user:
+            escaped_user = own_pattern(OWN_NAME, user)
+            if escaped_user not in patterns:
+                self._user_patterns = tuple(segments for segments in self._patterns if segments != (escaped_user,))
+
         self.none = not self._patterns
         self._verdicts: dict[str, bool] = {}
 
@@ -164,25 +176,33 @@ class Rule:
         """
         if all(map(self.allows, wanted)):
             return wanted
-        parts = dict.fromkeys(intersect(".".join(own), each) for each in wanted for own in self._patterns)
-        parts.pop("", None)
-        wild = [each for each in parts if "*" in each]
-        return tuple(each for each in parts if not any(other != each and covers(other, each) for other in wild))
+
+        allowed = [".".join(segments) for segments in self._patterns]
+        narrowed = dict.fromkeys(intersect(permission, pattern) for pattern in wanted for permission in allowed)
+        narrowed.pop("", None)
+        with_wildcards = [pattern for pattern in narrowed if "*" in pattern]
+
+        def is_redundant(pattern: str) -> bool:
+            return any(other != pattern and covers(other, pattern) for other in with_wildcards)
+
+        return tuple(pattern for pattern in narrowed if not is_redundant(pattern))
 
     def __str__(self) -> str:
         """List the allowed patterns, for use in error messages."""
-        shown = [".".join(each) for each in self._patterns[:SHOWN_MAX]]
-        return ", ".join(shown + ["…"] * (len(self._patterns) > SHOWN_MAX)) or "nothing"
+        shown = [".".join(segments) for segments in self._patterns[:SHOWN_MAX]]
+        if len(self._patterns) > SHOWN_MAX:
+            shown.append("…")
+        return ", ".join(shown) or "nothing"
 
     def allows_user(self, user: str) -> bool:
         """Return whether ``user`` is an allowed target. Not cached, because there may be very many users."""
         if self.all or (self._own_user and user == self._own_user):
             return True
         # Fast path: the usual permission to reach any user. This runs for every push.
-        if ("*",) in self._users and "." not in user:
+        if ("*",) in self._user_patterns and "." not in user:
             return True
         segments = user.split(".")
-        return any(_covers(pattern, segments, literal=True) for pattern in self._users)
+        return any(_covers(pattern, segments, literal=True) for pattern in self._user_patterns)
 
 
 def matches_user(patterns: tuple[str, ...], user: str) -> bool:
@@ -199,8 +219,11 @@ class Permissions:
         self.permit = permit
         self.user = user
         self.rooms = rooms
-        common, personal = _compile(permit)
-        self.rules = common | {action: Rule(self.patterns(action), user) for action in personal} if personal else common
+
+        shared_rules, personal_actions = _compile(permit)
+        self.rules = shared_rules
+        if personal_actions:
+            self.rules = shared_rules | {action: Rule(self.patterns(action), user) for action in personal_actions}
 
     def allows(self, action: Action, name: str) -> bool:
         """Return whether ``action`` is allowed on ``name``, which may be a pattern for subscribe and register."""
@@ -225,7 +248,7 @@ class Permissions:
 
     def patterns(self, action: Action) -> tuple[str, ...]:
         """Return the patterns for ``action``, with ``{room}`` expanded and ``{user}`` left as it is."""
-        return _with_rooms(getattr(self.permit, action), self.rooms if action in IN_ROOMS else ())
+        return _expand_rooms(getattr(self.permit, action), self.rooms if action in IN_ROOMS else ())
 
     def bound_to(self, user: str) -> Permissions:
         """Return these permissions compiled for another user, as needed after ``bind``."""
@@ -240,8 +263,14 @@ class Permissions:
         return self
 
 
-def _with_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(each.replace(OWN_ROOM, room) for each in patterns for room in (rooms if OWN_ROOM in each else ("",)))
+def _expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
+    expanded: list[str] = []
+    for pattern in patterns:
+        if OWN_ROOM in pattern:
+            expanded.extend(pattern.replace(OWN_ROOM, room) for room in rooms)
+        else:
+            expanded.append(pattern)
+    return tuple(expanded)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)
@@ -261,24 +290,24 @@ def _compile(permit: Permit) -> tuple[dict[str, Rule], tuple[Action, ...]]:
     Returns:
         The shared rules by action, and the remaining actions, whose patterns contain ``{user}`` or ``{room}``.
     """
-    common: dict[str, Rule] = {}
+    shared_rules: dict[str, Rule] = {}
     for action in ACTIONS:
         patterns = getattr(permit, action)
-        if not any(OWN_NAME in each or OWN_ROOM in each for each in patterns):
-            common[action] = _shared_rule(patterns)
-    return common, tuple(action for action in ACTIONS if action not in common)
+        if not any(OWN_NAME in pattern or OWN_ROOM in pattern for pattern in patterns):
+            shared_rules[action] = _shared_rule(patterns)
+    return shared_rules, tuple(action for action in ACTIONS if action not in shared_rules)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)
-def _shared(permit: Permit) -> Permissions:
+def _shared_permissions(permit: Permit) -> Permissions:
     return Permissions(permit)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)
-def _names_user(permit: Permit) -> bool:
+def _depends_on_user(permit: Permit) -> bool:
     return any(OWN_NAME in pattern for action in ACTIONS for pattern in getattr(permit, action))
 
 
 def permissions_for(permit: Permit, user: str) -> Permissions:
     """Compile ``permit`` for ``user``. If it does not contain ``{user}``, all users share one instance."""
-    return Permissions(permit, user) if _names_user(permit) else _shared(permit)
+    return Permissions(permit, user) if _depends_on_user(permit) else _shared_permissions(permit)

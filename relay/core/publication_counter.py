@@ -29,13 +29,13 @@ class PublicationCounter:
         at_turn_end: Calls a function at the end of the current reactor iteration.
     """
 
-    __slots__ = ("_at_turn_end", "_batch", "_counts", "_frames_in", "_paths")
+    __slots__ = ("_at_turn_end", "_batch", "_counts", "_frames_in", "_path_counts")
 
     def __init__(
         self, frames_in: Sequence[int], paths: Sequence[int], at_turn_end: Callable[[Callable[[], None]], object]
     ) -> None:
         self._frames_in = frames_in
-        self._paths = paths
+        self._path_counts = paths
         self._at_turn_end = at_turn_end
         self._counts: dict[Key, int] = {}
         self._batch: tuple[Key, int, int] | None = None
@@ -54,7 +54,7 @@ class PublicationCounter:
             self._at_turn_end(self.end_batch)
         else:
             self.end_batch()
-        self._batch = key, self._frames_in[PUBLISH], self._paths[0]
+        self._batch = key, self._frames_in[PUBLISH], self._path_counts[0]
 
     def end_batch(self, later: int = 0) -> None:
         """Add the size of the fast path's most recent batch to the count of its channel.
@@ -63,10 +63,12 @@ class PublicationCounter:
             later: The number of publications that arrived after the batch but are already included in ``frames_in``.
         """
         if self._batch is not None:
-            (key, received, fast), self._batch = self._batch, None
+            key, received_before, fast_path_before = self._batch
+            self._batch = None
+
             # Both totals can overcount, so use the smaller. ``frames_in`` includes rejected publications, and
             # ``paths[0]`` includes calls and pushes.
-            count = min(self._frames_in[PUBLISH] - received - later, self._paths[0] - fast)
+            count = min(self._frames_in[PUBLISH] - received_before - later, self._path_counts[0] - fast_path_before)
             if count > 0:
                 self.add(key, count)
 

@@ -188,7 +188,7 @@ class ChannelPatterns(PatternTable[Channel]):
     """
 
     def _find(self, name: str) -> list[Channel]:
-        return [each for each in super()._find(name) if pattern_reaches(each.name, name)]
+        return [pattern for pattern in super()._find(name) if pattern_reaches(pattern.name, name)]
 
 
 class Realm:
@@ -235,12 +235,16 @@ class Realm:
             self.devices[user, session.device] = session
         if not user:
             return False
+
         sessions = self.users.get(user)
         if sessions is None:
             sessions = self.users[user] = {}
             self.directory.user_interest(self.name, user, True)
         sessions[session] = None
-        return not session.asleep and (len(sessions) == 1 or self.count_online(user) == 1)
+
+        if session.asleep:
+            return False
+        return len(sessions) == 1 or self.count_online(user) == 1
 
     def leave(self, session: Session) -> bool:
         """Remove a session that has ended or is being bound to another user.
@@ -257,11 +261,14 @@ class Realm:
                 self.directory.user_interest(self.name, user, False)
         if self.devices.get((user, session.device)) is session:
             del self.devices[user, session.device]
-        return user != "" and not session.asleep and (user not in self.users or not self.count_online(user))
+
+        if not user or session.asleep:
+            return False
+        return user not in self.users or not self.count_online(user)
 
     def count_online(self, user: str) -> int:
         """Count the user's sessions that appear online to others."""
-        return sum(not each.asleep for each in self.users.get(user, ()))
+        return sum(not session.asleep for session in self.users.get(user, ()))
 
 
 @implementer(IDirectory)

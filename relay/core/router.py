@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 log = Logger()
 
 # A handler that continues routing a message, for example after a suspended hook.
-Routed = Callable[["Session", Message], None]
+FrameHandler = Callable[["Session", Message], None]
 
 
 class Router:
@@ -78,7 +78,7 @@ class Router:
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots)
         self.procedures = ProcedureRouter(hub, random)
         self.queues = Queues(hub, self.channels.send, self.behind)
-        self._storing = self.behind.backlogs
+        self._store_backlogs = self.behind.backlogs
         self.with_token: Callable[[Session, Message, str], None] | None = None
         """Handles a subscribe request that carries its own token. Set by admission control."""
         self.table: dict[int, Callable[[Session, Message], Any]] = {
@@ -112,18 +112,19 @@ class Router:
             self.held
             or hooks.before_message is not None
             or (hub.on_accepted is not None and (hub.is_observed is None or hub.is_observed(message)))
-            or (self._storing and self.behind.waits(session, message))
+            or (self._store_backlogs and self.behind.waits(session, message))
         ):
-            self._queue(session, message)
+            self._route_in_order(session, message)
             return
         if session.ended:
             return  # a hook closed the session, so nothing may be added to the tables for it
+
         try:
             if message.fields is not None and kinds.REFUSE in message.fields:
                 raise errors.Unsupported(message.fields[kinds.REFUSE])
             handle = self.table.get(message.kind)
             if handle is None:
-                self._unknown(message)
+                self._reject_unknown_kind(message)
                 return
             handle(session, message)
         except errors.RelayError as error:
@@ -131,11 +132,12 @@ class Router:
         except Exception:  # noqa: BLE001 - a bug in one handler must fail only that message
             log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
             hub.refuse(session, message, errors.InternalError())
-        after = hooks.after_message
-        if after is not None and session not in self.held:
-            after(session, message)
 
-    def _queue(self, session: Session, message: Message) -> None:
+        after_message = hooks.after_message
+        if after_message is not None and session not in self.held:
+            after_message(session, message)
+
+    def _route_in_order(self, session: Session, message: Message) -> None:
         """Pass the frame to the sequencer and the hooks, or queue it if the session is already waiting for a hook."""
         waiting = self.held.get(session)
         if waiting is not None:
@@ -155,13 +157,12 @@ class Router:
         """Return the store that a frame is written to, or "" if there is none."""
         try:
             if message.kind == kinds.PUBLISH:
-                plan = self.histories.plan(message.name)
-                if plan is not None:
-                    return HISTORY if plan.durable and message.get(kinds.AUDIENCE) is None else ""
-                waits = message.seq and self.last_values.store is not None
-                return (
-                    LAST_VALUES if waits and self.last_values.applies_to(self._hub.rule(message.name), message) else ""
-                )
+                policy = self.histories.plan(message.name)
+                if policy is not None:
+                    return HISTORY if policy.durable and message.get(kinds.AUDIENCE) is None else ""
+                awaits_store = message.seq and self.last_values.store is not None
+                if awaits_store and self.last_values.applies_to(self._hub.rule(message.name), message):
+                    return LAST_VALUES
             if message.kind == kinds.PUSH and self.queues.puts.queue_for(session, message) is not None:
                 return QUEUE
         except errors.RelayError:
@@ -175,23 +176,25 @@ class Router:
             self._hub.on_accepted(session, message, self._run_hook_and_route)
 
     def _run_hook_and_route(self, session: Session, message: Message) -> None:
-        before = self._hub.hooks.before_message
-        if before is None:
+        before_message = self._hub.hooks.before_message
+        if before_message is None:
             self._route_approved(session, message)
             return
+
         if message.kind == kinds.PULL:
             self.procedures.name_chunk(session, message)
         try:
-            result = before(session, message)
+            result = before_message(session, message)
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
             return
-        if isinstance(result, Message):
-            self._rewritten(session, result)
-        else:
-            self.suspend(session, message, result, self._rewritten)
 
-    def _rewritten(self, session: Session, message: Message) -> None:
+        if isinstance(result, Message):
+            self._route_rewritten(session, result)
+        else:
+            self.suspend(session, message, result, self._route_rewritten)
+
+    def _route_rewritten(self, session: Session, message: Message) -> None:
         """Route the frame that a hook returned.
 
         If the hook rewrote the frame, it may now have to wait for a store even though the original frame did not.
@@ -204,17 +207,19 @@ class Router:
         self.behind.first(session, message, self._route_approved)
 
     def _route_approved(self, session: Session, message: Message) -> None:
-        self.route(session, message, True)
+        self.route(session, message, approved=True)
 
-    def _unknown(self, message: Message) -> None:
+    def _reject_unknown_kind(self, message: Message) -> None:
         """Handle an unsupported frame kind: raise an error if the client expects a reply, and otherwise ignore it."""
         if message.seq:
-            known = kinds.KINDS.get(message.kind)
-            raise errors.Unsupported(f"{known} is not supported here" if known else f"kind {message.kind} is unknown")
+            kind_name = kinds.KINDS.get(message.kind)
+            raise errors.Unsupported(
+                f"{kind_name} is not supported here" if kind_name else f"kind {message.kind} is unknown"
+            )
 
     # --- hooks that suspend ---------------------------------------------------------------------------------------
 
-    def suspend(self, session: Session, message: Message, result: Awaitable[Any], handler: Routed) -> None:
+    def suspend(self, session: Session, message: Message, result: Awaitable[Any], handler: FrameHandler) -> None:
         """Hold the session's later frames until the hook's ``result`` is ready, then continue with ``handler``.
 
         ``result`` resolves to a replacement ``Message``, or to None to keep the original.
@@ -229,10 +234,10 @@ class Router:
         # Resume in the message's context, not in the context of whatever the hook awaited.
         context = copy_context()
         Deferred.fromCoroutine(wait()).addBoth(
-            lambda result: context.run(self._resumed, result, session, message, handler)
+            lambda result: context.run(self._resume_after_hook, result, session, message, handler)
         )
 
-    def _resumed(self, result: object, session: Session, message: Message, handler: Routed) -> None:
+    def _resume_after_hook(self, result: object, session: Session, message: Message, handler: FrameHandler) -> None:
         waiting = self.held.pop(session, deque())
         if isinstance(result, Failure):
             error = result.value
@@ -247,44 +252,47 @@ class Router:
                 log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
                 self._hub.refuse(session, message, errors.InternalError())
         self.behind.drain(session)
+
         # Route the held frames in order. If one of them suspends, the rest are held again.
         while waiting and not session.ended:
             if session in self.held:
                 self.held[session].extend(waiting)
                 return
             self.behind.order(session, waiting.popleft(), self._accept)
+
         if session.peer is not None and session not in self.held:
             session.peer.resume("hook")
 
     def _publish(self, session: Session, message: Message) -> None:
-        before = self._hub.hooks.before_publish
-        if before is None:
+        before_publish = self._hub.hooks.before_publish
+        if before_publish is None:
             self.channels.publish(session, message)
             return
-        publish = self.guarded(self._publish_checked)
-        result = before(session, message)
+
+        publish = self.guarded(self._publish_approved)
+        result = before_publish(session, message)
         if isinstance(result, Message):
-            if result is message or session not in self._storing:
-                self._publish_checked(session, result)
+            if result is message or session not in self._store_backlogs:
+                self._publish_approved(session, result)
             else:
                 self.behind.first(session, result, publish)
         else:
             self.suspend(session, message, result, partial(self.behind.first, handler=publish))
 
-    def _publish_checked(self, session: Session, message: Message) -> None:
+    def _publish_approved(self, session: Session, message: Message) -> None:
         """Publish a message that a hook has approved and possibly rewritten."""
         self.channels.publish(session, self._hub.check_size(message))
 
     def _subscribe(self, session: Session, message: Message) -> None:
-        before = self._hub.hooks.before_subscribe
-        if before is not None:
-            result = before(session, message.name, message)
+        before_subscribe = self._hub.hooks.before_subscribe
+        if before_subscribe is not None:
+            result = before_subscribe(session, message.name, message)
             if result is not None:
-                self.suspend(session, message, result, self.guarded(self._join))
+                self.suspend(session, message, result, self.guarded(self._subscribe_approved))
                 return
-        self._join(session, message)
+        self._subscribe_approved(session, message)
 
-    def _join(self, session: Session, message: Message) -> None:
+    def _subscribe_approved(self, session: Session, message: Message) -> None:
         options = read(message, SubscribeOptions)
         if options.token and self.with_token is not None:
             self.with_token(session, message, options.token)
@@ -292,7 +300,7 @@ class Router:
             prefix = message.get(kinds.BEYOND, "")
             self.channels.subscribe(session, message.name, options, message.seq, prefix=prefix)
 
-    def guarded(self, handle: Routed) -> Routed:
+    def guarded(self, handle: FrameHandler) -> FrameHandler:
         """Wrap ``handle`` for use outside ``route``, so that errors become replies and ``after_message`` still runs."""
 
         def guarded(session: Session, message: Message) -> None:
@@ -300,9 +308,9 @@ class Router:
                 handle(session, message)
             except errors.RelayError as error:
                 self._hub.refuse(session, message, error)
-            after = self._hub.hooks.after_message
-            if after is not None:
-                after(session, message)
+            after_message = self._hub.hooks.after_message
+            if after_message is not None:
+                after_message(session, message)
 
         return guarded
 
@@ -320,6 +328,7 @@ class Router:
             hub.push_handlers[message.name](session, hub.for_handler(message))
             hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: 1})
             return
+
         fields = message.fields
         # Most pushes do not involve a queue, and three cheap checks rule that out.
         if (
@@ -328,17 +337,12 @@ class Router:
             and self.queues.push(session, message)
         ):
             return
-        outgoing = Message(
-            kinds.PUSH,
-            message.name,
-            message.body,
-            message.codec,
-            message.flags & FORWARDED_FLAGS,
-            0,
-            None if fields is None or FORWARDED.isdisjoint(fields) else hub.forwarded(fields, by=session),
-            session.sender,
-        )
+
+        forwarded = None if fields is None or FORWARDED.isdisjoint(fields) else hub.forwarded(fields, by=session)
+        flags = message.flags & FORWARDED_FLAGS
+        outgoing = Message(kinds.PUSH, message.name, message.body, message.codec, flags, 0, forwarded, session.sender)
         skip = session if message.flags & kinds.NO_ECHO else None
+
         if fields is not None and (kinds.USER in fields or kinds.SESSION in fields):
             # Inlined because most pushes take this path and each extra call costs 60 ns.
             if hub.remote_nodes is not None and self._push_remote(session, message, outgoing, skip):
@@ -353,7 +357,7 @@ class Router:
             authorize(session, "broadcast", "message", message.name)
             everyone = session.realm.sessions
             reached = hub.deliver(outgoing, everyone, skip)
-            self._answer(session, message, outgoing, Target(internode.ALL), len(everyone), reached)
+            self._forward_and_reply(session, message, outgoing, Target(internode.ALL), len(everyone), reached)
         else:
             self._push_procedure(session, message, outgoing)
 
@@ -365,19 +369,21 @@ class Router:
         assert remote_nodes is not None and fields is not None
         if fields.get(kinds.SESSION, "") in hub.sessions:
             return False
+
         target = target_of(session, message, "push")
         if target.what == internode.SESSION:
             # Only the session's node knows its user, so that node checks the sender's permission.
-            return bool(
-                remote_nodes.tell(session.realm.name, target, outgoing, session, answer_with(session, message, 0, 0))
-            )
+            reply = answer_with(session, message, 0, 0)
+            return bool(remote_nodes.tell(session.realm.name, target, outgoing, session, reply))
         if not remote_nodes.find(session.realm.name, target):
             return False
+
         addressed = targets(session, fields, "push", message.name)
-        self._answer(session, message, outgoing, target, len(addressed), hub.deliver(outgoing, addressed, skip))
+        reached = hub.deliver(outgoing, addressed, skip)
+        self._forward_and_reply(session, message, outgoing, target, len(addressed), reached)
         return True
 
-    def _answer(
+    def _forward_and_reply(
         self, session: Session, message: Message, outgoing: Message, target: Target, addressed: int, reached: int
     ) -> None:
         """Forward the push to other nodes.
@@ -385,11 +391,14 @@ class Router:
         If the sender wants a reply, send it once those nodes have reported how many sessions they reached.
         """
         remote_nodes = self._hub.remote_nodes
-        answer = answer_with(session, message, addressed, reached)
-        if remote_nodes is None or not remote_nodes.tell(
-            session.realm.name, target, outgoing, session, answer if message.seq else None
-        ):
-            answer(EMPTY_TALLY)
+        reply = answer_with(session, message, addressed, reached)
+        if remote_nodes is not None:
+            node_count = remote_nodes.tell(
+                session.realm.name, target, outgoing, session, reply if message.seq else None
+            )
+            if node_count:
+                return
+        reply(EMPTY_TALLY)
 
     def _push_procedure(self, session: Session, message: Message, outgoing: Message) -> None:
         procedure_name = message.get(kinds.PROCEDURE, message.name)
@@ -397,17 +406,20 @@ class Router:
         authorize(session, "push", "procedure", procedure_name)
         if procedure_name != message.name:
             authorize(session, "push", "procedure", message.name)  # the provider chooses its handler by this name
+
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is not None and procedure_name not in self._hub.local:
-            own = self.procedures.offer(session.realm, procedure_name, message)
-            node = remote_nodes.choose(session.realm.name, procedure_name, own, message, 0)
-            if node:
-                self._answer(session, message, outgoing, Target(internode.PROCEDURE, procedure_name, node=node), 0, 0)
+            local_offer = self.procedures.offer(session.realm, procedure_name, message)
+            node_mask = remote_nodes.choose(session.realm.name, procedure_name, local_offer, message, 0)
+            if node_mask:
+                target = Target(internode.PROCEDURE, procedure_name, node=node_mask)
+                self._forward_and_reply(session, message, outgoing, target, addressed=0, reached=0)
                 return
-        local, registration = self.procedures.find(session.realm, procedure_name, message)
+
+        local_provider, registration = self.procedures.find(session.realm, procedure_name, message)
         reached = 1
-        if local is not None:
-            local.push(session, self._hub.for_handler(message))
+        if local_provider is not None:
+            local_provider.push(session, self._hub.for_handler(message))
         elif registration is not None:
             reached = self._hub.deliver(outgoing, (registration.session,))
         else:

@@ -39,8 +39,8 @@ LOADS: Final = {
     "bytes/received": "bytes/received",
     "bytes/sent": "bytes/sent",
 }
-"""Maps each per-minute load average to the counter it is computed from."""
-HIDDEN: Final = "connections/total"
+"""Maps session per-minute load average to the counter it is computed from."""
+UNPUBLISHED_COUNTER: Final = "connections/total"
 
 
 class SystemTopics:
@@ -52,12 +52,12 @@ class SystemTopics:
 
     def __init__(self, hub: Hub, version: Callable[[], str], others: Mapping[str, Callable[[], int]]) -> None:
         self._hub = hub
-        self._others = others
+        self._external_gauges = others
         self._version = version
         self._started_s = hub.clock.seconds()
         self._sessions: dict[Session, None] = {}
         self._timer: TimerCall | None = None
-        self._before: dict[str, int] = {}
+        self._previous_counters: dict[str, int] = {}
         self._loads: dict[tuple[str, str], float] = {}
         self._clients_max = 0
         hub.rechecks.append(self._recheck)
@@ -67,18 +67,19 @@ class SystemTopics:
         if not enabled:
             self._sessions.pop(session, None)
             return
-        _check(session)
+
+        _check_access(session)
         self._sessions[session] = None
         if self._timer is None:
-            self._before = self.counters()
+            self._previous_counters = self.counters()
             self._timer = self._hub.wheel.after(EVERY_S, self._tick)
         # Deferred so that the values arrive after the reply to the subscribe request.
-        self._hub.clock.callLater(0, self._send, (session,), True)
+        self._hub.clock.callLater(0, self._send, (session,), is_initial=True)
 
     def _recheck(self, session: Session, before: Identity) -> None:
         if session in self._sessions:
             try:
-                _check(session)
+                _check_access(session)
             except Denied as error:
                 del self._sessions[session]
                 notify(session, kinds.UNSUBSCRIBE, NAME, error)
@@ -96,17 +97,18 @@ class SystemTopics:
             "publish/bytes/sent": metrics.bytes_out[kinds.EVENT],
             "bytes/received": sum(metrics.bytes_in),
             "bytes/sent": sum(metrics.bytes_out),
-            HIDDEN: sum(metrics.accepted.values()),
+            UNPUBLISHED_COUNTER: sum(metrics.accepted.values()),
         }
 
     def gauges(self) -> dict[str, int]:
         """Return the current numbers of clients, subscriptions and stored messages."""
         sessions = self._hub.sessions.values()
-        connected = sum(each.peer is not None for each in sessions)
+        connected = sum(session.peer is not None for session in sessions)
         self._clients_max = max(self._clients_max, connected)
         disconnected = len(sessions) - connected
-        waiting = [each for each in sessions if each.peer is None and each.unacked is not None]
-        messages = sum(len(each.unacked or ()) for each in waiting)
+        waiting = [session for session in sessions if session.peer is None and session.unacked is not None]
+        messages = sum(len(session.unacked or ()) for session in waiting)
+
         return {
             "clients/connected": connected,
             "clients/active": connected,
@@ -114,51 +116,56 @@ class SystemTopics:
             "clients/inactive": disconnected,
             "clients/total": len(sessions),
             "clients/maximum": self._clients_max,
-            "subscriptions/count": sum(len(each.subscriptions) for each in sessions),
+            "subscriptions/count": sum(len(session.subscriptions) for session in sessions),
             "messages/stored": messages,
             "store/messages/count": messages,
-            "store/messages/bytes": sum(each.unacked_bytes for each in waiting),
-            **{name: gauge() for name, gauge in self._others.items()},
+            "store/messages/bytes": sum(session.unacked_bytes for session in waiting),
+            **{name: gauge() for name, gauge in self._external_gauges.items()},
         }
 
     def values(self) -> Iterator[tuple[str, str]]:
-        """Yield each topic, relative to ``$SYS/broker/``, with its value as text."""
+        """Yield session topic, relative to ``$SYS/broker/``, with its value as text."""
         yield "version", f"relay version {self._version()}"
         yield "uptime", f"{int(self._hub.clock.seconds() - self._started_s)} seconds"
         for name, value in (self.gauges() | self.counters()).items():
-            if name != HIDDEN:
+            if name != UNPUBLISHED_COUNTER:
                 yield name, str(value)
         for (name, window), load in self._loads.items():
             yield f"load/{name}/{window}", f"{load:.2f}"
 
     def _tick(self) -> None:
         self._timer = None
-        for session in [each for each in self._sessions if each.ended]:
+        for session in [session for session in self._sessions if session.ended]:
             del self._sessions[session]
         if not self._sessions:
             self._loads.clear()
             return
+
         self._timer = self._hub.wheel.after(EVERY_S, self._tick)
-        now = self.counters()
+        counters = self.counters()
         for name, counter in LOADS.items():
-            per_minute = (now[counter] - self._before[counter]) * 60.0 / EVERY_S
+            per_minute = (counters[counter] - self._previous_counters[counter]) * 60.0 / EVERY_S
             for window, window_s in WINDOWS_S.items():
-                old = math.exp(-EVERY_S / window_s)
-                self._loads[name, window] = self._loads.get((name, window), 0.0) * old + per_minute * (1.0 - old)
-        self._before = now
-        self._send(self._sessions, False)
+                decay = math.exp(-EVERY_S / window_s)
+                self._loads[name, window] = self._loads.get((name, window), 0.0) * decay + per_minute * (1.0 - decay)
+        self._previous_counters = counters
+        self._send(self._sessions, is_initial=False)
 
-    def _send(self, sessions: Iterable[Session], first: bool) -> None:
+    def _send(self, sessions: Iterable[Session], is_initial: bool) -> None:
         """Send all values to those of ``sessions`` that are connected."""
-        receivers = [each for each in sessions if each.peer is not None]
-        flags = kinds.UNRELIABLE | (kinds.RETAINED if first else 0)
-        for name, value in self.values() if receivers else ():
-            fields = {kinds.ASKED_BY: NAME} if first else None
+        receivers = [session for session in sessions if session.peer is not None]
+        if not receivers:
+            return
+
+        flags = kinds.UNRELIABLE | (kinds.RETAINED if is_initial else 0)
+        for name, value in self.values():
+            fields = {kinds.ASKED_BY: NAME} if is_initial else None
             channel = f"{NAME}.broker.{name.replace('/', '.')}"
-            self._hub.deliver(Message(kinds.EVENT, channel, value.encode(), kinds.TEXT, flags, 0, fields), receivers)
+            event = Message(kinds.EVENT, channel, value.encode(), kinds.TEXT, flags, fields=fields)
+            self._hub.deliver(event, receivers)
 
 
-def _check(session: Session) -> None:
+def _check_access(session: Session) -> None:
     """Raise ``Denied`` unless the session may subscribe to the ``$SYS`` topics."""
     open_locally = session.hub.config.auth.local_sys_topics
     local = open_locally and session.peer is not None and session.peer.local

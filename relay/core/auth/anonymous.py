@@ -50,33 +50,41 @@ class AnonymousAuthenticator:
     ) -> None:
         self._default = (config, public)
         self._by_listener = {
-            each.label: (each.anonymous.applied_to(config), each.anonymous.access == "public")
-            for each in listeners
-            if each.anonymous is not None
+            listener.label: (listener.anonymous.applied_to(config), listener.anonymous.access == "public")
+            for listener in listeners
+            if listener.anonymous is not None
         }
         self._reserved = reserved
         self._has_credentials = has_credentials
+
         check_permit(config.permissions, "auth.anonymous.permissions")
         for label, (settings, _) in self._by_listener.items():
             check_permit(settings.permissions, f"listener {label}, anonymous.permissions")
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
         """Return an anonymous identity in the realm named by ``hello``, or by default in the listener's realm."""
-        settings, public = self._by_listener.get(peer.listener, self._default)
-        if hello.token or not settings.enabled or (hello.password and self._has_credentials):
+        settings, is_public = self._by_listener.get(peer.listener, self._default)
+        if not settings.enabled or hello.token:
             return None
-        if hello.password and not (peer.machine is not None and peer.machine.password_optional):
-            raise Declined("a password was sent, but this node has no passwords configured; connect without one")
-        if not public and not peer.local:
+
+        if hello.password:
+            if self._has_credentials:
+                return None
+            if peer.machine is None or not peer.machine.password_optional:
+                raise Declined("a password was sent, but this node has no passwords configured; connect without one")
+        if not is_public and not peer.local:
             raise Declined(
                 "a token or password is needed; without one the server accepts only clients on its own machine "
                 "(loopback, no proxy)"
             )
+
         if hello.user:
             if hello.user in self._reserved and settings.names is not False:
                 raise Declined(f"user {hello.user} needs a password")
-            if not (settings.names or (settings.names is None and not self._has_credentials)):
+            may_choose_name = not self._has_credentials if settings.names is None else settings.names
+            if not may_choose_name:
                 raise Declined("logging in as a user needs a token or password; omit the user to connect anonymously")
+
         try:
             return identity_of(Grant(hello.user, hello.realm), method=NAME, permit=settings.permissions)
         except BadName as error:

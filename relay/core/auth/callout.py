@@ -30,7 +30,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
 
 REASON_CHARACTERS_MAX: Final = 200
-REFUSED: Final = (401, 403)
+REJECTION_STATUSES: Final = (401, 403)
 
 log = Logger()
 
@@ -66,6 +66,7 @@ class CallOutAuthenticator:
         check_permit(config.permissions, setting)
         if not config.url.startswith(("http://", "https://")) or not config.url.isascii():
             raise ConfigError(f"{setting}: expected an http:// or https:// URL")
+
         self.name = config.name
         self._config = config
         self._agent = agent
@@ -82,28 +83,28 @@ class CallOutAuthenticator:
         """Send ``hello`` to the webhook. This authenticator handles every hello."""
         if self.pending >= self._config.pending_max:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
-        return self._request_identity(
-            CallOutRequest(
-                hello.version,
-                hello.realm,
-                hello.user,
-                hello.device,
-                hello.token,
-                hello.password,
-                hello.client,
-                hello.info,
-                peer.address,
-                peer.transport,
-                peer.dialect,
-                peer.listener,
-                peer.certificate,
-            )
+
+        request = CallOutRequest(
+            version=hello.version,
+            realm=hello.realm,
+            user=hello.user,
+            device=hello.device,
+            token=hello.token,
+            password=hello.password,
+            client=hello.client,
+            info=hello.info,
+            address=peer.address,
+            transport=peer.transport,
+            dialect=peer.dialect,
+            listener=peer.listener,
+            certificate=peer.certificate,
         )
+        return self._request_identity(request)
 
     async def _request_identity(self, request: CallOutRequest) -> Identity:
         self.pending += 1
         try:
-            answer = await fetch(
+            response = await fetch(
                 self._agent,
                 self._clock,
                 b"POST",
@@ -114,41 +115,43 @@ class CallOutAuthenticator:
                 bytes_max=self._config.response_bytes_max,
             )
         except FetchFailed as error:
-            raise self._unavailable(str(error)) from None
+            raise self._record_failure(str(error)) from None
         finally:
             self.pending -= 1
-        if answer.status in REFUSED:
-            raise Unauthenticated(_reason(answer.body))
-        if answer.status != 200 or answer.problem:
-            raise self._unavailable(answer.problem or f"status {answer.status}")
-        try:
-            return self._identity(msgspec.json.decode(answer.body, type=Grant))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, BadBody, BadName) as error:
-            raise self._unavailable(f"the response is invalid: {error}") from None
 
-    def _identity(self, grant: Grant) -> Identity:
+        if response.status in REJECTION_STATUSES:
+            raise Unauthenticated(_rejection_reason(response.body))
+        if response.status != 200 or response.problem:
+            raise self._record_failure(response.problem or f"status {response.status}")
+
+        try:
+            return self._build_identity(msgspec.json.decode(response.body, type=Grant))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, BadBody, BadName) as error:
+            raise self._record_failure(f"the response is invalid: {error}") from None
+
+    def _build_identity(self, grant: Grant) -> Identity:
         expires_at = None if grant.expires_in_s is None else self._unix_time() + grant.expires_in_s
         identity = identity_of(grant, method=self.name, permit=self._config.permissions, expires_at=expires_at)
         return attrs.evolve(identity, expires_in=True)
 
-    def _unavailable(self, reason: str) -> AuthUnavailable:
+    def _record_failure(self, reason: str) -> AuthUnavailable:
         self.failures += 1
-        others = self._log_throttle.check("unavailable")
-        if others is not None:
+        suppressed = self._log_throttle.check("unavailable")
+        if suppressed is not None:
             log.warn(
                 "{url} returned no usable response: {why} ({others} more since the last report)",
                 url=self._config.url,
                 why=reason,
-                others=others,
+                others=suppressed,
             )
         return AuthUnavailable()
 
 
-def _reason(body: bytes) -> str:
+def _rejection_reason(body: bytes) -> str:
     """Extract a short, printable reason for the client from the body of a rejection."""
     try:
         text = msgspec.json.decode(body, type=_Refusal).message
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         text = body.decode("utf-8", "replace")
-    text = "".join(each for each in text if each.isprintable())
+    text = "".join(character for character in text if character.isprintable())
     return text[:REASON_CHARACTERS_MAX]

@@ -67,26 +67,29 @@ def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
     """
     if not config.anonymous.enabled:
         return False
-    if_alone = IF_ALONE in config.order and (
-        config.allow_anonymous or (sole_source and not credential_settings(config))
-    )
-    return ANONYMOUS in config.order or if_alone
+    if ANONYMOUS in config.order:
+        return True
+    if IF_ALONE not in config.order:
+        return False
+
+    has_credentials = not sole_source or bool(credential_settings(config))
+    return config.allow_anonymous or not has_credentials
 
 
 def anonymous_on(config: Config, listener: Listener) -> Anonymous:
     """Return the effective settings for anonymous sessions on ``listener``."""
-    node = config.auth.anonymous
+    defaults = config.auth.anonymous
     if listener.anonymous is not None:
-        return listener.anonymous.applied_to(node)
-    return structs.replace(node, enabled=allows_anonymous(config.auth, not external_credential_setting(config)))
+        return listener.anonymous.applied_to(defaults)
+    return structs.replace(defaults, enabled=allows_anonymous(config.auth, not external_credential_setting(config)))
 
 
 def credential_settings(config: Auth) -> tuple[str, ...]:
     """Return the names of the ``auth`` settings that configure credentials."""
-    uses_procedure = config.procedures is not None and config.procedures.authenticator
-    return tuple(
-        name for name in CREDENTIAL_KINDS if (uses_procedure if name == "procedures" else getattr(config, name))
-    )
+    configured = [name for name in CREDENTIAL_KINDS if getattr(config, name)]
+    if config.procedures is not None and not config.procedures.authenticator:
+        configured.remove("procedures")  # an authorizer alone checks no credentials
+    return tuple(configured)
 
 
 def external_credential_setting(config: Config) -> str:
@@ -131,47 +134,55 @@ class AuthenticatorChain:
         factories: Iterable[Callable[[Auth, Callable[[], float]], Iterable[ConfiguredAuthenticator]]] = (),
     ) -> None:
         self._pending_max = config.pending_max
-        self._check = check
+        self._check_not_revoked = check
         self._log_throttle = LogThrottle(reactor)
         self.pending = 0
         self.failures = 0
-        self._chain: list[IAuthenticator] = [each for each in plugins if getattr(each, "authenticate", None)]
+
+        self._chain: list[IAuthenticator] = [plugin for plugin in plugins if getattr(plugin, "authenticate", None)]
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
         procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
-        wamp = WampAuthenticator(config.wamp, unix_time, procedures is None)
+        wamp = WampAuthenticator(config.wamp, unix_time, exclusive=procedures is None)
         if config.wamp:
             self._chain.append(wamp)
         for create_authenticators in factories:
             self._chain += create_authenticators(config, unix_time)
+
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
-        known = _authenticators(config, reactor, agent, passwords, unix_time)
-        node_wide = allows_anonymous(config, sole_source)
+        by_name = _build_authenticators(config, reactor, agent, passwords, unix_time)
+        is_anonymous_default = allows_anonymous(config, sole_source)
         anonymous = AnonymousAuthenticator(
-            structs.replace(config.anonymous, enabled=node_wide),
-            config.allow_anonymous,
-            wamp.names | {user.name for user in config.static} | {user.name for user in config.keys},
-            listeners,
-            has_credentials,
+            structs.replace(config.anonymous, enabled=is_anonymous_default),
+            public=config.allow_anonymous,
+            reserved=wamp.names | {user.name for user in config.static} | {user.name for user in config.keys},
+            listeners=listeners,
+            has_credentials=has_credentials,
         )
-        known[ANONYMOUS] = known[IF_ALONE] = [anonymous] if node_wide else []
+        by_name[ANONYMOUS] = [anonymous] if is_anonymous_default else []
+        by_name[IF_ALONE] = by_name[ANONYMOUS]
         if procedures is not None and caller is not None:
-            known[PROCEDURE].append(ProcedureAuthenticator(procedures, caller, unix_time))
-        for name in config.order:
-            if name not in known:
-                close = difflib.get_close_matches(name, known, 1)
-                hint = f", did you mean {close[0]!r}?" if close else f"; there are {', '.join(known)}"
-                raise ConfigError(f"auth.order: {name!r} is not an authenticator{hint}")
-            self._chain += [each for each in known[name] if each not in self._chain]
-        if not node_wide and any(each.anonymous is not None and each.anonymous.access != "off" for each in listeners):
+            by_name[PROCEDURE].append(ProcedureAuthenticator(procedures, caller, unix_time))
+
+        self._append_in_order(config.order, by_name)
+        if not is_anonymous_default and any(map(_enables_anonymous, listeners)):
             self._chain.append(anonymous)
+
         self._sources = CredentialSources(config, self._chain)
-        checks = " or ".join(CREDENTIAL_KINDS[each] for each in credential_settings(config))
-        self._no_credentials = "a token or password is needed" + (f"; this server checks {checks}" if checks else "")
+        self._no_credentials_message = _describe_required_credentials(config)
+
+    def _append_in_order(self, order: Iterable[str], by_name: dict[str, list[IAuthenticator]]) -> None:
+        """Append the authenticators that ``auth.order`` names to the chain, once each."""
+        for name in order:
+            if name not in by_name:
+                suggestions = difflib.get_close_matches(name, by_name, 1)
+                hint = f", did you mean {suggestions[0]!r}?" if suggestions else f"; there are {', '.join(by_name)}"
+                raise ConfigError(f"auth.order: {name!r} is not an authenticator{hint}")
+            self._chain += [authenticator for authenticator in by_name[name] if authenticator not in self._chain]
 
     @property
     def methods(self) -> tuple[str, ...]:
         """The authenticators' names, in the order in which they are tried."""
-        return tuple(each.name for each in self._chain)
+        return tuple(authenticator.name for authenticator in self._chain)
 
     def identify(self, hello: Hello, peer: IPeer, realm: str = "default") -> Identity | Awaitable[Identity]:
         """Authenticate ``hello``. ``realm`` is the listener's realm, which applies if the credentials have no realm.
@@ -182,7 +193,7 @@ class AuthenticatorChain:
         Raises:
             Unauthenticated, Expired, AuthUnavailable: Either directly or from the awaitable.
         """
-        return self._try_from(hello, peer, realm, 0, None)
+        return self._try_from(hello, peer, realm, first=0, declined=None)
 
     async def of_token(self, token: str) -> Identity:
         """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
@@ -191,8 +202,8 @@ class AuthenticatorChain:
         for authenticator in self._chain:
             if isinstance(authenticator, JwtAuthenticator):
                 try:
-                    found = authenticator.identify(hello)
-                    identity = found if found is None or isinstance(found, Identity) else await found
+                    result = authenticator.identify(hello)
+                    identity = result if result is None or isinstance(result, Identity) else await result
                 except Declined as error:
                     declined = declined or error
                     continue
@@ -204,9 +215,12 @@ class AuthenticatorChain:
         """Renew ``identity`` with a token for the same user and realm. Raises the same errors as ``identify``."""
         if not token:
             raise Unauthenticated("a new token is needed")
+
         hello = Hello(token=token, realm=identity.realm, device=identity.device)
-        found = self._try_from(hello, peer, identity.realm, 0, None)
-        return _check_same_user(found, identity) if isinstance(found, Identity) else self._refreshed(found, identity)
+        result = self._try_from(hello, peer, identity.realm, first=0, declined=None)
+        if isinstance(result, Identity):
+            return _check_same_user(result, identity)
+        return self._finish_refresh(result, identity)
 
     def review(self, identity: Identity) -> Identity:
         """Check an identity that was authenticated earlier, and return it with its current permissions.
@@ -214,7 +228,7 @@ class AuthenticatorChain:
         Raises:
             Unauthenticated: If its credential has been revoked, or removed from the configuration.
         """
-        self._check(identity)
+        self._check_not_revoked(identity)
         return self._sources.review(identity)
 
     def stop(self) -> None:
@@ -223,8 +237,8 @@ class AuthenticatorChain:
             if isinstance(authenticator, JwtAuthenticator):
                 authenticator.stop()
 
-    async def _refreshed(self, found: Awaitable[Identity], identity: Identity) -> Identity:
-        return _check_same_user(await found, identity)
+    async def _finish_refresh(self, pending_identity: Awaitable[Identity], identity: Identity) -> Identity:
+        return _check_same_user(await pending_identity, identity)
 
     def _try_from(
         self, hello: Hello, peer: IPeer, realm: str, first: int, declined: Declined | None
@@ -235,23 +249,24 @@ class AuthenticatorChain:
         """
         for index in range(first, len(self._chain)):
             try:
-                found = self._chain[index].authenticate(hello, peer)
+                result = self._chain[index].authenticate(hello, peer)
             except Declined as error:
                 declined = declined or error
                 continue
             except RelayError:
                 raise
             except APPLICATION_EXCEPTIONS as error:
-                raise self._failed(index) from error
-            if isinstance(found, Identity):
-                return self._finalize(self._chain[index], found, hello, peer, realm)
-            if found is not None:
-                return self._start_waiting(found, hello, peer, realm, index, declined)
-        raise Unauthenticated(str(declined) if declined is not None else self._no_credentials)
+                raise self._record_failure(index) from error
+
+            if isinstance(result, Identity):
+                return self._finalize(self._chain[index], result, hello, peer, realm)
+            if result is not None:
+                return self._start_waiting(result, hello, peer, realm, index, declined)
+        raise Unauthenticated(str(declined) if declined is not None else self._no_credentials_message)
 
     def _start_waiting(
         self,
-        found: Awaitable[Identity | None],
+        pending_identity: Awaitable[Identity | None],
         hello: Hello,
         peer: IPeer,
         realm: str,
@@ -260,15 +275,15 @@ class AuthenticatorChain:
     ) -> Awaitable[Identity]:
         if self.pending >= self._pending_max:
             for method in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
-                if hasattr(found, method):
-                    getattr(found, method)()
+                if hasattr(pending_identity, method):
+                    getattr(pending_identity, method)()
                     break
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
-        return self._wait(found, hello, peer, realm, index, declined)
+        return self._wait(pending_identity, hello, peer, realm, index, declined)
 
     async def _wait(
         self,
-        found: Awaitable[Identity | None],
+        pending_identity: Awaitable[Identity | None],
         hello: Hello,
         peer: IPeer,
         realm: str,
@@ -278,19 +293,20 @@ class AuthenticatorChain:
         identity: Identity | None = None
         self.pending += 1
         try:
-            identity = await found
+            identity = await pending_identity
         except Declined as error:
             declined = declined or error
         except (RelayError, CancelledError):
             raise
         except APPLICATION_EXCEPTIONS as error:
-            raise self._failed(index) from error
+            raise self._record_failure(index) from error
         finally:
             self.pending -= 1
+
         if identity is not None:
             return self._finalize(self._chain[index], identity, hello, peer, realm)
-        remaining = self._try_from(hello, peer, realm, index + 1, declined)
-        return remaining if isinstance(remaining, Identity) else await remaining
+        result = self._try_from(hello, peer, realm, index + 1, declined)
+        return result if isinstance(result, Identity) else await result
 
     def _finalize(
         self, authenticator: IAuthenticator, identity: Identity, hello: Hello, peer: IPeer | None, realm: str
@@ -299,24 +315,40 @@ class AuthenticatorChain:
 
         Raises ``Unauthenticated`` if the identity has been revoked, or if ``hello`` asks for a different realm.
         """
-        found = identity.realm or realm
-        if hello.realm and hello.realm != found:
+        granted_realm = identity.realm or realm
+        if hello.realm and hello.realm != granted_realm:
             raise Unauthenticated("the credentials are not valid for this realm")
-        settled = attrs.evolve(identity, realm=found, source=self._sources.name(authenticator, identity, peer))
-        self._check(settled)
-        return settled
 
-    def _failed(self, index: int) -> AuthUnavailable:
+        completed = attrs.evolve(
+            identity, realm=granted_realm, source=self._sources.name(authenticator, identity, peer)
+        )
+        self._check_not_revoked(completed)
+        return completed
+
+    def _record_failure(self, index: int) -> AuthUnavailable:
         """Log an authenticator's unexpected exception. Must be called while that exception is being handled."""
         self.failures += 1
         name = self._chain[index].name
-        others = self._log_throttle.check(name)
-        if others is not None:
-            log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=others)
+        suppressed = self._log_throttle.check(name)
+        if suppressed is not None:
+            log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=suppressed)
         return AuthUnavailable()
 
 
-def _authenticators(
+def _enables_anonymous(listener: Listener) -> bool:
+    return listener.anonymous is not None and listener.anonymous.access != "off"
+
+
+def _describe_required_credentials(config: Auth) -> str:
+    """Return the error message for a client that presents no credentials."""
+    message = "a token or password is needed"
+    accepted = [CREDENTIAL_KINDS[setting] for setting in credential_settings(config)]
+    if accepted:
+        message += f"; this server checks {' or '.join(accepted)}"
+    return message
+
+
+def _build_authenticators(
     config: Auth,
     reactor: IReactor,
     agent: IAgent | None,
@@ -327,33 +359,38 @@ def _authenticators(
 
     The result is keyed by kind of authenticator. JWT and HTTP authenticators can also be looked up by their name.
     """
-    static = StaticAuthenticator(config.static, passwords)
-    known: dict[str, list[IAuthenticator]] = {kind: [] for kind in KINDS}
-    keyed = KeyAuthenticator(config.keys)
+    static_authenticator = StaticAuthenticator(config.static, passwords)
+    by_name: dict[str, list[IAuthenticator]] = {kind: [] for kind in KINDS}
+    key_authenticator = KeyAuthenticator(config.keys)
     if config.keys:
-        known["key"].append(keyed)
+        by_name["key"].append(key_authenticator)
     if config.static:
-        known["static"].append(static)
-    for token in config.jwt:
-        authenticator = jwt_authenticator(token, agent=agent, clock=reactor, unix_time=unix_time)
-        _add(known, "jwt", authenticator)
-    for url in config.http:
+        by_name["static"].append(static_authenticator)
+
+    for issuer in config.jwt:
+        authenticator = jwt_authenticator(issuer, agent=agent, clock=reactor, unix_time=unix_time)
+        _add_named_authenticator(by_name, "jwt", authenticator)
+    for webhook in config.http:
         if agent is None:
-            raise ConfigError(f"auth.http {url.name!r} needs an HTTP client")
-        _add(known, "http", CallOutAuthenticator(url, agent=agent, clock=reactor, unix_time=unix_time))
-    return known
+            raise ConfigError(f"auth.http {webhook.name!r} needs an HTTP client")
+        _add_named_authenticator(
+            by_name, "http", CallOutAuthenticator(webhook, agent=agent, clock=reactor, unix_time=unix_time)
+        )
+    return by_name
 
 
-def _add(known: dict[str, list[IAuthenticator]], kind: str, authenticator: IAuthenticator) -> None:
+def _add_named_authenticator(
+    by_name: dict[str, list[IAuthenticator]], kind: str, authenticator: IAuthenticator
+) -> None:
     name = authenticator.name
-    if any(name == each.name for each in known[kind]) or (name in known and name != kind):
+    if any(name == other.name for other in by_name[kind]) or (name in by_name and name != kind):
         raise ConfigError(f"auth.{kind}: the name {name!r} is given twice")
-    known[kind].append(authenticator)
+    by_name[kind].append(authenticator)
     if name != kind:
-        known[name] = [authenticator]
+        by_name[name] = [authenticator]
 
 
-def _check_same_user(found: Identity, before: Identity) -> Identity:
-    if (found.realm, found.user) != (before.realm, before.user):
+def _check_same_user(renewed: Identity, previous: Identity) -> Identity:
+    if (renewed.realm, renewed.user) != (previous.realm, previous.user):
         raise Unauthenticated("the new token belongs to another user")
-    return found
+    return renewed

@@ -85,20 +85,16 @@ class ProcedureCaller:
             AuthUnavailable: If the call failed for another reason or the result is invalid.
         """
         body = b'{"args":%b,"kwargs":{}}' % msgspec.json.encode(args)
-        request = Message(
-            kinds.PULL,
-            name_of(procedure),
-            body,
-            kinds.WAMP,
-            0,
-            SEQ,
-            {kinds.DEADLINE_MS: int(settings.timeout_s * 1000)},
-        )
-        agent = InternalSession(self._hub, Identity("", settings.realm, permissions_for(EVERYTHING, ""), NAME))
+        fields = {kinds.DEADLINE_MS: int(settings.timeout_s * 1000)}
+        request = Message(kinds.PULL, name_of(procedure), body, kinds.WAMP, seq=SEQ, fields=fields)
+        identity = Identity(user="", realm=settings.realm, permissions=permissions_for(EVERYTHING, ""), method=NAME)
+        caller = InternalSession(self._hub, identity)
+
         try:
-            found = agent.request(self._router.procedures.pull, request)
-            answer = found if isinstance(found, Message) else await found
-            values = msgspec.json.decode(payload.unpack(self._hub.for_handler(answer))[0] or b"[null]")
+            result = caller.request(self._router.procedures.pull, request)
+            reply = result if isinstance(result, Message) else await result
+            encoded_args = payload.unpack(self._hub.for_handler(reply))[0]
+            values = msgspec.json.decode(encoded_args or b"[null]")
             return msgspec.convert(values[0], type_)
         except errors.ApplicationError:
             raise
@@ -118,51 +114,59 @@ class ProcedureAuthenticator:
         self._settings = settings
         self._caller = caller
         self._roles = {role.name: role.permissions for role in settings.roles}
-        self._signatures = WampAuthenticator((), unix_time)
+        self._challenger = WampAuthenticator((), unix_time)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
         """Authenticate ``hello`` by calling the procedure.
 
         Return None unless the hello requests a challenge-response method, or contains a user name and a ticket.
         """
-        signed = challenge_request(hello)
-        if signed is not None:
-            return self._signed(hello, peer, *signed)
-        ticket = hello.password or hello.token
-        return self._ticket(hello, peer, ticket) if hello.user and ticket else None
+        requested = challenge_request(hello)
+        if requested is not None:
+            method, extra = requested
+            return self._authenticate_by_challenge(hello, peer, method, extra)
 
-    async def _signed(self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]) -> Identity:
-        found, identity = await self._principal(hello, peer, {"authmethod": method, "authextra": extra})
+        ticket = hello.password or hello.token
+        return self._authenticate_by_ticket(hello, peer, ticket) if hello.user and ticket else None
+
+    async def _authenticate_by_challenge(
+        self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]
+    ) -> Identity:
+        principal, identity = await self._call_authenticator(hello, peer, {"authmethod": method, "authextra": extra})
         salted = None
-        if found.secret and found.salt:
-            salted = SaltedPassword(found.iterations, found.keylen, found.salt, found.secret)
-        keys = found.authorized_keys
+        if principal.secret and principal.salt:
+            salted = SaltedPassword(principal.iterations, principal.keylen, principal.salt, principal.secret)
+        keys = principal.authorized_keys
         if keys is None and method == CRYPTOSIGN:
             keys = (key_of(extra),)  # the procedure has already approved this key
-        known = WampCredentials(
-            identity, found.secret or "", salted, None, frozenset(each.lower() for each in keys or ())
-        )
-        return await self._signatures.prove(method, known, hello.user, extra, peer)
 
-    async def _ticket(self, hello: Hello, peer: IPeer, ticket: str) -> Identity:
-        found, identity = await self._principal(hello, peer, {"authmethod": TICKET, "ticket": ticket})
-        if found.ticket is not None and not hmac.compare_digest(found.ticket.encode(), ticket.encode()):
+        public_keys = frozenset(key.lower() for key in keys or ())
+        credentials = WampCredentials(identity, secret=principal.secret or "", salted=salted, keys=public_keys)
+        return await self._challenger.prove(method, credentials, hello.user, extra, peer)
+
+    async def _authenticate_by_ticket(self, hello: Hello, peer: IPeer, ticket: str) -> Identity:
+        principal, identity = await self._call_authenticator(hello, peer, {"authmethod": TICKET, "ticket": ticket})
+        if principal.ticket is not None and not hmac.compare_digest(principal.ticket.encode(), ticket.encode()):
             raise errors.Unauthenticated("wrong ticket")
         return identity
 
-    async def _principal(self, hello: Hello, peer: IPeer, details: dict[str, Any]) -> tuple[Principal, Identity]:
+    async def _call_authenticator(
+        self, hello: Hello, peer: IPeer, details: dict[str, Any]
+    ) -> tuple[Principal, Identity]:
         """Call the authenticator procedure and build an identity from its result."""
         details["transport"] = {"type": peer.transport, "peer": peer.address}
         settings = self._settings
         args = [hello.realm or settings.realm, hello.user, details]
         try:
-            found = await self._caller.call(settings, settings.authenticator, args, str | Principal)
+            response = await self._caller.call(settings, settings.authenticator, args, str | Principal)
         except errors.ApplicationError as error:
             raise errors.Unauthenticated(str(error)) from None
-        principal = Principal(found) if isinstance(found, str) else found
-        permissions = self._roles.get(principal.role, None if self._roles else EVERYTHING)
+
+        principal = Principal(response) if isinstance(response, str) else response
+        permissions = self._roles.get(principal.role) if self._roles else EVERYTHING
         if permissions is None:
             raise errors.Unauthenticated(f"there is no role {principal.role!r} (auth.procedures.roles)")
+
         user = principal.authid or hello.user
         try:
             identity = identity_of(Grant(user, principal.realm or hello.realm), method=NAME, permit=permissions)
@@ -174,7 +178,9 @@ class ProcedureAuthenticator:
 def authorizer_for(auth: Auth, role: str) -> Procedures | None:
     """Return the settings of the authorizer that is responsible for sessions with ``role``, or None."""
     settings = auth.procedures
-    return settings if settings is not None and settings.authorizer and role in settings.authorized_roles else None
+    if settings is None or not settings.authorizer:
+        return None
+    return settings if role in settings.authorized_roles else None
 
 
 class AuthorizerQuery(NamedTuple):
@@ -211,11 +217,12 @@ class ProcedureAuthorizer:
         settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
         if settings is None:
             return None
-        queries = [_query(each, message) for each in requests_of(session, message)]
+        queries = [_build_query(request, message) for request in requests_of(session, message)]
         if not queries:
             return None
-        cached = self._cached(session)
-        if not all(each in cached for each in queries):
+
+        cached = self._cached_results(session)
+        if not all(query in cached for query in queries):
             return self._authorize_all(settings, session, message, queries)
         for query in queries:
             _apply_result(cached[query], query, session, message)
@@ -228,36 +235,43 @@ class ProcedureAuthorizer:
         """
         settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
         if settings is not None:
-            query = _query(request, None)
+            query = _build_query(request, None)
             _check_result(await self._call_authorizer(settings, session, query), query)
 
-    def _cached(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
+    def _cached_results(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
         """Return the session's cached results. They are discarded when its identity changes."""
-        entry = self._cache.get(session)
-        if entry is None or entry[0] is not session.identity:
-            entry = self._cache[session] = (session.identity, {})
-        return entry[1]
+        if session in self._cache:
+            identity, results = self._cache[session]
+            if identity is session.identity:
+                return results
+
+        results = {}
+        self._cache[session] = (session.identity, results)
+        return results
 
     async def _authorize_all(
         self, settings: Procedures, session: Session, message: Message, queries: list[AuthorizerQuery]
     ) -> Message:
         for query in queries:
-            _apply_result(await self._call_authorizer(settings, session, query), query, session, message)
+            result = await self._call_authorizer(settings, session, query)
+            _apply_result(result, query, session, message)
         return message
 
     async def _call_authorizer(
         self, settings: Procedures, session: Session, query: AuthorizerQuery
     ) -> AuthorizerResult:
-        cached = self._cached(session)
+        cached = self._cached_results(session)
         if query in cached:
             return cached[query]
+
         details = session_details(session) | {"realm": session.realm.name}
         args = [details, query.uri, query.action, dict(query.options)]
         try:
-            found = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)
+            response = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
             raise errors.Denied(str(error)) from None
-        result = AuthorizerResult(found) if isinstance(found, bool) else found
+
+        result = AuthorizerResult(response) if isinstance(response, bool) else response
         if result.cache:
             if len(cached) >= settings.cached_max:
                 cached.clear()
@@ -265,7 +279,7 @@ class ProcedureAuthorizer:
         return result
 
 
-def _query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
+def _build_query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
     """Convert a request to the arguments that a WAMP authorizer expects.
 
     WAMP only has channels and procedures. Any other target is also passed as an option, such as ``queue: NAME``.
@@ -282,7 +296,9 @@ def _query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
     if message is not None and message.kind in (kinds.SUBSCRIBE, kinds.REGISTER):
         pattern_info = message.get(kinds.BEYOND)
     match, uri = uri_and_match(name.removeprefix("$"), pattern_info if isinstance(pattern_info, str) else "")
-    return AuthorizerQuery(uri, wamp_action, options if match == EXACT else (*options, ("match", match)))
+    if match != EXACT:
+        return AuthorizerQuery(uri, wamp_action, (*options, ("match", match)))
+    return AuthorizerQuery(uri, wamp_action, options)
 
 
 def _check_result(result: AuthorizerResult, query: AuthorizerQuery) -> None:

@@ -25,7 +25,7 @@ NAME_BYTES_MAX: Final = 255
 PATTERNS_MAX: Final = 1000  # per action; a token of 8 KiB holds fewer
 SUBSCRIPTIONS_MAX: Final = 1000
 
-_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
+_CONTROL_CHARACTER: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 class Declined(Unauthenticated):
@@ -64,7 +64,7 @@ def check_user(text: str, label: str = "user") -> None:
         size = len(text.encode())
     except UnicodeEncodeError:
         raise BadName(f"the {label} is not UTF-8") from None
-    if not 1 <= size <= NAME_BYTES_MAX or _CONTROL.search(text):
+    if not 1 <= size <= NAME_BYTES_MAX or _CONTROL_CHARACTER.search(text):
         raise BadName(f"the {label} must have 1 to {NAME_BYTES_MAX} bytes, without control characters")
 
 
@@ -104,6 +104,7 @@ def identity_of(
     if grant.permissions is not None:
         permit = _shared_permit(grant.permissions)
     _check_patterns(grant.subscriptions, SUBSCRIPTIONS_MAX)
+
     return Identity(
         user=user,
         realm=grant.realm,

@@ -63,8 +63,8 @@ EXPIRE_AT: Final = "expire_at"
 log = Logger(namespace="relay.core.auth.tokens")
 
 Claims = dict[str, Any]
-_CLAIMS: Final = msgspec.json.Decoder(Claims)
-_Found = Identity | Awaitable[Identity] | None
+_CLAIMS_DECODER: Final = msgspec.json.Decoder(Claims)
+_AuthResult = Identity | Awaitable[Identity] | None
 
 
 @implementer(IAuthenticator)
@@ -90,17 +90,17 @@ class JwtAuthenticator:
         for name, algorithm in OTHER_NAMES.items():
             if algorithm in self._algorithms:
                 self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
-        self._warned = False
+        self._has_warned_of_audience = False
 
     def stop(self) -> None:
         """Cancel any key set request that is in flight."""
         self._keys.stop()
 
-    def authenticate(self, hello: Hello, peer: IPeer) -> _Found:
+    def authenticate(self, hello: Hello, peer: IPeer) -> _AuthResult:
         """Authenticate the hello's token, if it has one. The result is an awaitable only if keys must be fetched."""
         return self.identify(hello, peer.machine is not None and peer.machine.uses_expire_at)
 
-    def identify(self, hello: Hello, honor_expire_at: bool = False) -> _Found:
+    def identify(self, hello: Hello, honor_expire_at: bool = False) -> _AuthResult:
         """Authenticate the hello's token without needing a peer.
 
         Args:
@@ -117,14 +117,14 @@ class JwtAuthenticator:
         algorithm, kid = self._parse_header(token)
         keys = self._keys.find(kid, algorithm)
         if isinstance(keys, Sequence):
-            return self._identify(self._verify_signature(token, keys), hello, honor_expire_at)
+            return self._identify_by_claims(self._verify_signature(token, keys), hello, honor_expire_at)
         return self._identify_when_fetched(token, keys, hello, honor_expire_at)
 
     async def _identify_when_fetched(
         self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, honor_expire_at: bool
     ) -> Identity:
         claims = self._verify_signature(token, await keys)
-        return self._identify(claims, hello, honor_expire_at)
+        return self._identify_by_claims(claims, hello, honor_expire_at)
 
     def _parse_header(self, token: str) -> tuple[str, str]:
         """Return the algorithm and key ID from the token's header."""
@@ -144,14 +144,15 @@ class JwtAuthenticator:
             raise Declined("the token has extensions that relay does not support")
         return algorithm, header.get("kid", "")
 
-    def _identify(self, claims: Claims, hello: Hello, honor_expire_at: bool) -> Identity:
+    def _identify_by_claims(self, claims: Claims, hello: Hello, honor_expire_at: bool) -> Identity:
         config = self.config
         if config.issuer and claims.get("iss") != config.issuer:
             raise Declined("the token has another issuer (issuer of auth.jwt)")
+
         try:
             expires_at, issued_at = self._check_times(claims, honor_expire_at)
             self._check_audience(claims)
-            identity = self._identity(claims, expires_at, issued_at)
+            identity = self._build_identity(claims, expires_at, issued_at)
         except (BadBody, BadName) as error:
             raise refused(error, "the token's claims") from None
         if hello.user and hello.user != identity.user:
@@ -169,7 +170,7 @@ class JwtAuthenticator:
             except (self._pyjwt.PyJWTError, ValueError, TypeError):
                 raise Declined("the token is not a valid JSON Web Token") from None
             try:
-                return _CLAIMS.decode(payload)
+                return _CLAIMS_DECODER.decode(payload)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                 raise Unauthenticated("the token's claims are not a JSON object") from None
         raise Declined("the token's signature is wrong" if keys else "the token was signed with an unknown key")
@@ -180,37 +181,52 @@ class JwtAuthenticator:
         ``leeway_s`` is added to both times, because the issuer's clock may be behind this node's clock.
         The issue time is 0 if the token has none.
         """
-        now, leeway_s, age_s_max = self._unix_time(), self.config.leeway_s, self.config.age_s_max
-        not_before, expires, issued = (_time(claims, name) for name in ("nbf", "exp", "iat"))
+        now = self._unix_time()
+        leeway_s = self.config.leeway_s
+        age_s_max = self.config.age_s_max
+        not_before = _read_time_claim(claims, "nbf")
+        expires = _read_time_claim(claims, "exp")
+        issued = _read_time_claim(claims, "iat")
+        if expires is None:
+            expires = math.inf
+
         if not_before is not None and now < not_before - leeway_s:
             raise Unauthenticated("the token is not valid yet")
+
+        too_old_at = math.inf
         if age_s_max:
             if issued is None:
                 raise Unauthenticated("the token has no issue time (the claim iat)")
             if now < issued - leeway_s:
                 raise Unauthenticated("the token was issued in the future")
-            expires = issued + age_s_max if expires is None else min(expires, issued + age_s_max)
-        if expires is not None and now >= expires + leeway_s:
+            too_old_at = issued + age_s_max
+
+        expires = min(expires, too_old_at)
+        if now >= expires + leeway_s:
             raise Expired("the token has expired")
-        until = _time(claims, EXPIRE_AT) if honor_expire_at else None
-        if until is not None:
-            latest = issued + age_s_max if issued is not None and age_s_max else math.inf
-            expires = min(until or math.inf, latest)
+
+        access_expires = _read_time_claim(claims, EXPIRE_AT) if honor_expire_at else None
+        if access_expires is not None:
+            expires = min(access_expires or math.inf, too_old_at)  # a claim of 0 means never
             if now >= expires + leeway_s:
                 raise Expired("the access granted by the token has expired (the claim expire_at)")
-            expires = None if expires == math.inf else expires
-        return None if expires is None else expires + leeway_s, 0.0 if issued is None else issued + leeway_s
+
+        expires_at = None if expires == math.inf else expires + leeway_s
+        issued_at = 0.0 if issued is None else issued + leeway_s
+        return expires_at, issued_at
 
     def _check_audience(self, claims: Claims) -> None:
         """Reject a token whose audience does not include this server (RFC 7519 section 4.1.3)."""
-        audience = claims.get("aud")
+        audiences = claims.get("aud") or []
+        if not isinstance(audiences, list):
+            audiences = [audiences]
+
         expected = self.config.audience
-        audiences = audience if isinstance(audience, list) else [audience] if audience else []
         if expected and expected not in audiences:
             raise Unauthenticated("the token is for another audience")
         if audiences and not expected:
-            if not self._warned:
-                self._warned = True
+            if not self._has_warned_of_audience:
+                self._has_warned_of_audience = True
                 log.warn(
                     "tokens for the audience {audience!r} are refused: to accept them, set it as the audience of "
                     "auth.jwt {name!r}",
@@ -219,22 +235,27 @@ class JwtAuthenticator:
                 )
             raise Unauthenticated("the token is for an audience, and the server has none (audience of auth.jwt)")
 
-    def _identity(self, claims: Claims, expires_at: float | None, issued_at: float) -> Identity:
+    def _build_identity(self, claims: Claims, expires_at: float | None, issued_at: float) -> Identity:
         config = self.config
         user = claims.get(config.user_claim)
         if user is None or user == "":
             raise BadBody(f"{config.user_claim} is missing")
+
         permissions = claims.get(config.permissions_claim)
         grant = Grant(
             user=user if isinstance(user, str) else converted(user, str | int, config.user_claim),
-            realm=_claim(claims, config.realm_claim, str, ""),
-            device=_claim(claims, "device", str, ""),
+            realm=_read_claim(claims, config.realm_claim, str, ""),
+            device=_read_claim(claims, "device", str, ""),
             permissions=None if permissions is None else converted(permissions, Permit, config.permissions_claim),
-            subscriptions=_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
-            token_id=_claim(claims, "jti", str, ""),
+            subscriptions=_read_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
+            token_id=_read_claim(claims, "jti", str, ""),
         )
-        expires = _time(claims, "exp")
-        valid_until = None if expires is None or expires_at is None else max(expires + config.leeway_s, expires_at)
+
+        expires = _read_time_claim(claims, "exp")
+        valid_until = None
+        if expires is not None and expires_at is not None:
+            valid_until = max(expires + config.leeway_s, expires_at)
+
         identity = identity_of(
             grant,
             method=self.name,
@@ -242,27 +263,28 @@ class JwtAuthenticator:
             expires_at=expires_at,
             issued_at=issued_at,
             valid_until=valid_until,
-            channel=_claim(claims, "channel", str, ""),
+            channel=_read_claim(claims, "channel", str, ""),
         )
         role = claims.get(config.role_claim) if config.role_claim else None
         return attrs.evolve(identity, role=role) if isinstance(role, str) else identity
 
 
-def _time(claims: Claims, name: str) -> float | None:
+def _read_time_claim(claims: Claims, name: str) -> float | None:
     """Return a time claim in Unix seconds, converting milliseconds, which some issuers use. Raises ``BadBody``."""
     # Fast path: absent, or an integer number of seconds.
-    found = claims.get(name)
-    if found is None or (type(found) is int and 0 <= found <= SECONDS_LATEST):
-        return found
-    seconds: float = converted(found, float, name)
+    value = claims.get(name)
+    if value is None or (type(value) is int and 0 <= value <= SECONDS_LATEST):
+        return value
+
+    seconds: float = converted(value, float, name)
     if SECONDS_LATEST < seconds <= SECONDS_LATEST * 1000:
         seconds /= 1000
     if not math.isfinite(seconds) or seconds > SECONDS_LATEST:
-        raise BadBody(f"{name}: expected Unix time in seconds, got {found}")
+        raise BadBody(f"{name}: expected Unix time in seconds, got {value}")
     return seconds
 
 
-def _claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:
+def _read_claim(claims: Claims, name: str, type_: Any, default: Any) -> Any:
     """Return a claim as ``type_``, or ``default`` if it is absent. Raises ``BadBody`` if it has the wrong type."""
     # Fast path: most tokens have few claims.
     return converted(claims[name], type_, name) if name in claims else default
@@ -280,17 +302,18 @@ def jwt_authenticator(
     setting = f"auth.jwt {config.name!r}"
     if sum((config.secret is not None, bool(config.public_key_file), bool(config.jwks_url))) != 1:
         raise ConfigError(f"{setting}: exactly one of secret, public_key_file and jwks_url is needed")
-    shared = "HS256" in config.algorithms
+
+    needs_secret = "HS256" in config.algorithms
     keys: KeySource
     if config.secret is not None:
         if set(config.algorithms) != {"HS256"}:
             raise ConfigError(f"{setting}: a secret is for HS256 only")
         material = secret_text(config.secret, setting).encode()
         keys = FixedKeys([secret_key(material.decode(), setting)])
-    elif shared:
+    elif needs_secret:
         raise ConfigError(f"{setting}: HS256 needs a secret; a public key must not be used as one")
     elif config.public_key_file:
-        key, material = _file_key(config, setting)
+        key, material = _load_key_file(config, setting)
         keys = FixedKeys([key])
     else:
         if agent is None:
@@ -304,10 +327,11 @@ def jwt_authenticator(
             timeout_s=config.jwks_timeout_s,
             unix_time=unix_time,
         )
+
     return JwtAuthenticator(config, keys, unix_time, sha256(material.strip()).hexdigest())
 
 
-def _file_key(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
+def _load_key_file(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
     """Return the key in ``public_key_file`` and the file's contents."""
     try:
         pem = Path(config.public_key_file).read_bytes()

@@ -110,6 +110,7 @@ def pem_key(pem: bytes, setting: str) -> VerifyKey:
             key = load_pem_public_key(pem)
     except ValueError as error:
         raise ConfigError(f"{setting}: the file has no public key in PEM: {error}") from None
+
     algorithm = algorithm_of(key)
     if algorithm is None:
         raise ConfigError(f"{setting}: expected an RSA key of at least 2048 bits, a P-256 or an Ed25519 key")
@@ -127,7 +128,7 @@ def algorithm_of(key: object) -> str | None:
     return None
 
 
-class _Set(msgspec.Struct):
+class _KeySet(msgspec.Struct):
     keys: list[dict[str, Any]]
 
 
@@ -138,10 +139,12 @@ def parse_set(data: bytes) -> list[VerifyKey]:
         ValueError: If ``data`` is not a key set.
     """
     try:
-        found = msgspec.json.decode(data, type=_Set).keys
+        entries = msgspec.json.decode(data, type=_KeySet).keys
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise ValueError(f"the response is not a JSON Web Key Set: {error}") from None
-    return list(islice((key for each in found if (key := _parse_jwk(each)) is not None), KEYS_MAX))
+
+    usable_keys = (key for key in map(_parse_jwk, entries) if key is not None)
+    return list(islice(usable_keys, KEYS_MAX))
 
 
 def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
@@ -149,18 +152,23 @@ def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
     if jwk.get("kty") not in ("RSA", "EC", "OKP") or jwk.get("use", "sig") != "sig":
         return None
     operations = jwk.get("key_ops", ["verify"])
-    kid = jwk.get("kid", "")
-    if not isinstance(operations, list) or "verify" not in operations or not isinstance(kid, str) or "d" in jwk:
+    if not isinstance(operations, list) or "verify" not in operations:
         return None
+    kid = jwk.get("kid", "")
+    is_private_key = "d" in jwk
+    if not isinstance(kid, str) or is_private_key:
+        return None
+
     from jwt import PyJWK, PyJWTError  # imported lazily: a node without auth.jwt does not need PyJWT
 
     try:
         key = PyJWK({name: value for name, value in jwk.items() if name != "alg"}).key
     except (PyJWTError, ValueError, TypeError, KeyError, AttributeError):
         return None
+
     algorithm = algorithm_of(key)
-    named = jwk.get("alg", algorithm)
-    if algorithm is None or algorithm not in (named, OTHER_NAMES.get(str(named))):
+    declared = jwk.get("alg", algorithm)
+    if algorithm is None or algorithm not in (declared, OTHER_NAMES.get(str(declared))):
         return None
     return VerifyKey(algorithm, key, kid)
 
@@ -184,11 +192,11 @@ class RemoteKeys:
         self._cache_s = cache_s
         self._timeout_s = timeout_s
         self._unix_time = unix_time
-        self._pause_s = REFETCH_S_MIN
+        self._refetch_delay_s = REFETCH_S_MIN
         self._keys: list[VerifyKey] | None = None
         self._fetched_at = 0.0
         self._requested_at: float | None = None
-        self._waiting: list[Deferred[None]] | None = None
+        self._waiters: list[Deferred[None]] | None = None
         self._request: Deferred[None] | None = None
         self.fetches = 0
         self.failures = 0
@@ -196,12 +204,13 @@ class RemoteKeys:
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey] | Awaitable[Sequence[VerifyKey]]:
         """Return matching keys, fetching if needed. Raises ``AuthUnavailable`` if no valid set can be obtained."""
         now = self._clock.seconds()
+        can_fetch = self._waiters is not None or not self._is_too_early_to_refetch(now)
         if self._keys is not None and now - self._fetched_at < self._cache_s:
             keys = suitable(self._keys, kid, algorithm)
-            if keys or (self._waiting is None and self._too_early(now)):
+            if keys or not can_fetch:
                 return keys
-        elif self._waiting is None and self._too_early(now):
-            return self._cached(kid, algorithm)
+        elif not can_fetch:
+            return self._find_cached(kid, algorithm)
         return self._fetch_and_find(kid, algorithm)
 
     def stop(self) -> None:
@@ -209,35 +218,36 @@ class RemoteKeys:
         if self._request is not None:
             self._request.cancel()
 
-    def _too_early(self, now: float) -> bool:
-        return self._requested_at is not None and now - self._requested_at < self._pause_s
+    def _is_too_early_to_refetch(self, now: float) -> bool:
+        return self._requested_at is not None and now - self._requested_at < self._refetch_delay_s
 
-    def _cached(self, kid: str, algorithm: str) -> list[VerifyKey]:
+    def _find_cached(self, kid: str, algorithm: str) -> list[VerifyKey]:
         """Return matching keys from the cached set. Raises ``AuthUnavailable`` if it is missing or too stale."""
         if self._keys is None or self._clock.seconds() - self._fetched_at > max(STALE_S_MAX, self._cache_s):
             raise AuthUnavailable("the keys that verify tokens cannot be fetched; try again")
         return suitable(self._keys, kid, algorithm)
 
     async def _fetch_and_find(self, kid: str, algorithm: str) -> list[VerifyKey]:
-        failures = self.failures
-        await self._fetched()
-        keys = self._cached(kid, algorithm)
-        if not keys and self.failures != failures:
+        failures_before = self.failures
+        await self._wait_for_fetch()
+        keys = self._find_cached(kid, algorithm)
+        if not keys and self.failures != failures_before:
             raise AuthUnavailable(
                 "the token was signed with an unknown key, and newer keys cannot be fetched; try again"
             )
         return keys
 
-    def _fetched(self) -> Deferred[None]:
+    def _wait_for_fetch(self) -> Deferred[None]:
         """Start a request unless one is in flight, and return a Deferred that fires when the request ends.
 
         The Deferred succeeds even if the request fails.
         """
         waiter: Deferred[None] = Deferred(self._remove_waiter)
-        if self._waiting is not None:
-            self._waiting.append(waiter)
+        if self._waiters is not None:
+            self._waiters.append(waiter)
             return waiter
-        self._waiting = [waiter]
+
+        self._waiters = [waiter]
         self._requested_at = self._clock.seconds()
         self._request = Deferred.fromCoroutine(self._fetch())
         self._request.addErrback(lambda failure: log.failure("fetching keys failed", failure=failure))
@@ -246,20 +256,21 @@ class RemoteKeys:
 
     def _remove_waiter(self, waiter: Deferred[None]) -> None:
         """Remove a cancelled waiter. The request continues for the others."""
-        if self._waiting is not None:
-            self._waiting.remove(waiter)
+        if self._waiters is not None:
+            self._waiters.remove(waiter)
 
     def _notify_waiters(self, _: object) -> None:
-        waiting, self._waiting = self._waiting or [], None
+        waiters = self._waiters or []
+        self._waiters = None
         self._request = None
-        for waiter in waiting:
+        for waiter in waiters:
             waiter.callback(None)
 
     async def _fetch(self) -> None:
         self.fetches += 1
-        self._pause_s = REFETCH_S_MIN
+        self._refetch_delay_s = REFETCH_S_MIN
         try:
-            answer = await fetch(
+            response = await fetch(
                 self._agent,
                 self._clock,
                 b"GET",
@@ -269,11 +280,12 @@ class RemoteKeys:
                 timeout_s=self._timeout_s,
                 bytes_max=SET_BYTES_MAX,
             )
-            if answer.status != 200 or answer.problem:
-                retry_after_s = min(answer.retry_after_s(self._unix_time()), RETRY_AFTER_S_MAX)
-                self._pause_s = max(REFETCH_S_MIN, retry_after_s)
-                raise FetchFailed(answer.problem or f"status {answer.status}")
-            keys = parse_set(answer.body)
+            if response.status != 200 or response.problem:
+                retry_after_s = min(response.retry_after_s(self._unix_time()), RETRY_AFTER_S_MAX)
+                self._refetch_delay_s = max(REFETCH_S_MIN, retry_after_s)
+                raise FetchFailed(response.problem or f"status {response.status}")
+
+            keys = parse_set(response.body)
             if not keys:
                 self._keys = None
                 raise FetchFailed("the key set has no usable key; tokens of this issuer are refused until it has one")
@@ -284,5 +296,6 @@ class RemoteKeys:
             self.failures += 1
             log.warn("keys from {url} cannot be fetched: {error}", url=self._url, error=error)
             return
+
         self._keys = keys
         self._fetched_at = self._clock.seconds()

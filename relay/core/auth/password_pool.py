@@ -77,7 +77,7 @@ class PasswordCheckPool:
         self._by_network: OrderedDict[str, set[_Check]] = OrderedDict()
         self._verified: OrderedDict[StoredHash, _Verified] = OrderedDict()
         self._known_wrong: OrderedDict[bytes, None] = OrderedDict()
-        self._positions: OrderedDict[bytes, int] = OrderedDict()
+        self._abandoned_positions: OrderedDict[bytes, int] = OrderedDict()
 
     def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
         """Return True if ``password`` is known to be correct. False means that it has to be checked.
@@ -89,15 +89,18 @@ class PasswordCheckPool:
         An attacker with many addresses could still make one such fast guess from each network. After ``GUESSERS_MAX``
         of these guesses, the remembered password is therefore forgotten until a full check has verified it again.
         """
-        known, network = self._verified.get(stored), _network_of(address)
-        if known is None or network in known.guessers:
+        verified = self._verified.get(stored)
+        network = _network_of(address)
+        if verified is None or network in verified.guessers:
             return False
+
         fingerprint = self._fingerprint(stored, password)
-        if hmac.compare_digest(known.fingerprint, fingerprint):
+        if hmac.compare_digest(verified.fingerprint, fingerprint):
             return True
+
         if fingerprint not in self._known_wrong:  # repeating an outdated password is not a new guess
-            known.guessers += (network,)
-            if len(known.guessers) >= GUESSERS_MAX:
+            verified.guessers += (network,)
+            if len(verified.guessers) >= GUESSERS_MAX:
                 del self._verified[stored]
         return False
 
@@ -106,11 +109,14 @@ class PasswordCheckPool:
         fingerprint = self._fingerprint(stored, password)
         if fingerprint in self._known_wrong:
             return succeed(False)
+
         check = self._checks.get(fingerprint)
         if check is None:
-            position = self._positions.pop(fingerprint, next(self._next_position))
-            check = self._checks[fingerprint] = _Check(stored, password, fingerprint, _network_of(address), position)
+            position = self._abandoned_positions.pop(fingerprint, next(self._next_position))
+            check = _Check(stored, password, fingerprint, _network_of(address), position)
+            self._checks[fingerprint] = check
             self._by_network.setdefault(check.network, set()).add(check)
+
         waiter: Deferred[bool] = Deferred(lambda cancelled: self._abandon(check, cancelled))
         check.waiters.append(waiter)
         self._start_checks()
@@ -124,7 +130,7 @@ class PasswordCheckPool:
         if not check.waiters and check in self._by_network.get(check.network, ()):
             self._dequeue(check)
             del self._checks[check.fingerprint]
-            _remember(self._positions, check.fingerprint, check.position, ATTEMPTS_MAX)
+            _remember(self._abandoned_positions, check.fingerprint, check.position, ATTEMPTS_MAX)
 
     def _dequeue(self, check: _Check) -> None:
         self._by_network[check.network].remove(check)
@@ -133,9 +139,11 @@ class PasswordCheckPool:
 
     def _start_checks(self) -> None:
         while self._idle_threads and self._by_network:
-            check = min(next(iter(self._by_network.values())), key=lambda each: each.position)
+            next_network_checks = next(iter(self._by_network.values()))
+            check = min(next_network_checks, key=lambda queued: queued.position)
             self._dequeue(check)
             self._move_to_back(check.network)
+
             self._idle_threads -= 1
             hashed = deferToThreadPool(self._reactor, self._threads, check.stored.verify, check.password)
             hashed.addBoth(self._finish, check)
@@ -148,13 +156,17 @@ class PasswordCheckPool:
         self._idle_threads += 1
         del self._checks[check.fingerprint]
         if result is True:
-            known = self._verified.get(check.stored)
-            guessers = () if known is None else tuple(each for each in known.guessers if each != check.network)
+            verified = self._verified.get(check.stored)
+            guessers: tuple[str, ...] = ()
+            if verified is not None:
+                guessers = tuple(network for network in verified.guessers if network != check.network)
             _remember(self._verified, check.stored, _Verified(check.fingerprint, guessers), VERIFIED_MAX)
         elif result is False:
             _remember(self._known_wrong, check.fingerprint, None, ATTEMPTS_MAX)
+
         self._move_to_back(check.network)
         self._start_checks()
+
         while check.waiters:  # one waiter's callback may cancel another waiter
             waiter = check.waiters.pop(0)
             if isinstance(result, Failure):

@@ -38,7 +38,7 @@ WORK_MAX: Final = 2**24  # N·r·p
 PASSWORD_BYTES_MAX: Final = 1024
 ITERATIONS_MAX: Final = 5_000_000
 
-_LINE: Final = re.compile(
+_SCRYPT_LINE: Final = re.compile(
     r"scrypt\$([1-9][0-9]{0,8})\$([1-9][0-9]{0,4})\$([1-9][0-9]{0,4})\$([A-Za-z0-9+/=]{1,128})\$([A-Za-z0-9+/=]{1,128})"
 )
 _MOSQUITTO_LINE: Final = re.compile(r"\$(?:6|7\$([1-9][0-9]{0,8}))\$([A-Za-z0-9+/=]{1,128})\$([A-Za-z0-9+/]{86}==)")
@@ -56,13 +56,14 @@ class PasswordHash:
 
     def line(self) -> str:
         """Format the hash as ``scrypt$N$r$p$salt$hash``."""
-        salt, digest = base64.b64encode(self.salt).decode(), base64.b64encode(self.digest).decode()
+        salt = base64.b64encode(self.salt).decode()
+        digest = base64.b64encode(self.digest).decode()
         return f"scrypt${self.n}${self.r}${self.p}${salt}${digest}"
 
     def verify(self, password: str) -> bool:
         """Check ``password``. This takes tens to hundreds of milliseconds, so never call it in the reactor thread."""
-        found = _scrypt(password, self.salt, self.n, self.r, self.p, len(self.digest))
-        return hmac.compare_digest(found, self.digest)
+        digest = _scrypt(password, self.salt, self.n, self.r, self.p, len(self.digest))
+        return hmac.compare_digest(digest, self.digest)
 
     def decoy(self, user: str = "") -> PasswordHash:
         """Return a hash of equal cost that matches no password, for checking the unknown ``user`` in constant time."""
@@ -79,7 +80,8 @@ class MosquittoHash:
 
     def line(self) -> str:
         """Format the hash as Mosquitto does."""
-        salt, digest = base64.b64encode(self.salt).decode(), base64.b64encode(self.digest).decode()
+        salt = base64.b64encode(self.salt).decode()
+        digest = base64.b64encode(self.digest).decode()
         return f"$7${self.iterations}${salt}${digest}" if self.iterations else f"$6${salt}${digest}"
 
     def verify(self, password: str) -> bool:
@@ -116,22 +118,24 @@ def hash_password(
 
 def parse(line: str) -> StoredHash:
     """Parse a hash. Raises ``ValueError`` if it is invalid; the message never includes the hash itself."""
-    if match := _MOSQUITTO_LINE.fullmatch(line.strip()):
+    match = _MOSQUITTO_LINE.fullmatch(line.strip())
+    if match is not None:
         iterations = int(match[1] or 0)
         if iterations > ITERATIONS_MAX:
             raise ValueError(f"the hash has more than {ITERATIONS_MAX} iterations")
         return MosquittoHash(iterations, *_salt_and_digest(match[2], match[3]))
-    match = _LINE.fullmatch(line.strip())
+
+    match = _SCRYPT_LINE.fullmatch(line.strip())
     if match is None:
         raise ValueError("expected scrypt$N$r$p$salt$hash with salt and hash in base64, or Mosquitto's $6$ or $7$ hash")
-    n, r, p = (int(each) for each in match.groups()[:3])
+    n, r, p = (int(number) for number in match.groups()[:3])
     _check_cost(n, r, p)
     return PasswordHash(n, r, p, *_salt_and_digest(match[4], match[5]))
 
 
 def _salt_and_digest(*encoded: str) -> tuple[bytes, bytes]:
     try:
-        salt, digest = (base64.b64decode(each, validate=True) for each in encoded)
+        salt, digest = (base64.b64decode(text, validate=True) for text in encoded)
     except binascii.Error:
         raise ValueError("salt or hash is not base64") from None
     if len(salt) < SALT_BYTES_MIN or len(digest) < SALT_BYTES:

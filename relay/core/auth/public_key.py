@@ -37,6 +37,7 @@ class KeyAuthenticator:
                 check_user(user.name)
             except BadName as error:
                 raise ConfigError(f"{setting}: {error}") from None
+
             grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
             self._users[user.key] = identity_of(grant, method=NAME, permit=user.permissions)
 
@@ -52,6 +53,7 @@ class KeyAuthenticator:
         """
         if not peer.key or hello.token or hello.password:
             return None
+
         identity = self._users.get(peer.key)
         if identity is None:
             raise Declined("no user has this key (auth.keys)")

@@ -54,7 +54,7 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"{self.realm}\0{self.token}\0{self.user}"
 
 
-_LINE: Final = msgspec.json.Decoder(Revocation)
+_LINE_DECODER: Final = msgspec.json.Decoder(Revocation)
 
 
 class Revocations:
@@ -80,21 +80,21 @@ class Revocations:
         self._file = directory / FILE
         self._unix_time = unix_time
         self._in_thread = in_thread
-        self._writes = writes
-        self._time_trusted = time_trusted
+        self._is_writer = writes
+        self._is_time_trusted = time_trusted
         self._cleanup_postponed = not time_trusted()
-        self._tokens: dict[tuple[str, str], int] = {}
-        self._users: dict[tuple[str, str], int] = {}
+        self._token_expiries: dict[tuple[str, str], int] = {}
+        self._user_cutoffs: dict[tuple[str, str], int] = {}
         self._read()
 
     def __len__(self) -> int:
-        return len(self._tokens) + len(self._users)
+        return len(self._token_expiries) + len(self._user_cutoffs)
 
     def __iter__(self) -> Iterator[Revocation]:
-        for (realm, token), until in self._tokens.items():
+        for (realm, token), until in self._token_expiries.items():
             yield Revocation(realm=realm, token=token, until=until)
-        for (realm, user), at in self._users.items():
-            yield Revocation(realm=realm, user=user, issued_before=at)
+        for (realm, user), issued_before in self._user_cutoffs.items():
+            yield Revocation(realm=realm, user=user, issued_before=issued_before)
 
     @property
     def awaits_time(self) -> bool:
@@ -102,20 +102,21 @@ class Revocations:
 
         It is False in a worker that does not write the file, because such a worker never learns the cluster's time.
         """
-        return self._writes and not self._time_trusted()
+        return self._is_writer and not self._is_time_trusted()
 
     def has_expired(self, until: int) -> bool:
         """Return whether a revocation that lasts until the Unix time ``until`` is known to have expired."""
-        return bool(until) and until <= self._unix_time() and self._time_trusted()
+        return bool(until) and until <= self._unix_time() and self._is_time_trusted()
 
     def poll(self) -> None:
         """Remove expired revocations from memory and from the file, if that was postponed and is now possible."""
-        if not self._cleanup_postponed or not self._time_trusted():
+        if not self._cleanup_postponed or not self._is_time_trusted():
             return
+
         self._cleanup_postponed = False
-        count = len(self)
+        count_before = len(self)
         self._remove_expired()
-        if self._writes and len(self) < count:
+        if self._is_writer and len(self) < count_before:
             # A concurrent append is not lost: ``add`` applies a revocation first, so the new file includes it.
             try:
                 self._rewrite()
@@ -125,23 +126,25 @@ class Revocations:
     def check(self, identity: Identity) -> None:
         """Raise ``Unauthenticated`` if the identity's token has been revoked."""
         # Fast path: nothing has been revoked.
-        if not self._tokens and not self._users:
+        if not self._token_expiries and not self._user_cutoffs:
             return
-        until = self._tokens.get((identity.realm, identity.token_id)) if identity.token_id else None
+
+        until = self._token_expiries.get((identity.realm, identity.token_id)) if identity.token_id else None
         if until is not None and not self.has_expired(until):
             raise Unauthenticated("the token was revoked")
+
         issued_at = identity.issued_at
-        if issued_at is not None and issued_at < self._users.get((identity.realm, identity.owner), 0):
+        if issued_at is not None and issued_at < self._user_cutoffs.get((identity.realm, identity.owner), 0):
             raise Unauthenticated("the user's tokens were revoked; a new one is needed")
 
     def has(self, revocation: Revocation) -> bool:
         """Return whether this revocation is already recorded."""
         if revocation.token:
-            known = self._tokens.get((revocation.realm, revocation.token))
-            return known is not None and _later(known, revocation.until) == known
-        return self._users.get((revocation.realm, revocation.user), 0) >= revocation.issued_before
+            until = self._token_expiries.get((revocation.realm, revocation.token))
+            return until is not None and _later_expiry(until, revocation.until) == until
+        return self._user_cutoffs.get((revocation.realm, revocation.user), 0) >= revocation.issued_before
 
-    async def add(self, requested: Revocation, count_max: int) -> None:
+    async def add(self, revocation: Revocation, count_max: int) -> None:
         """Apply a revocation and write it to disk.
 
         Raises:
@@ -153,11 +156,12 @@ class Revocations:
             self._remove_expired()
         if len(self) >= count_max:
             raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
-        self._apply(requested)
-        if not self._writes:
+
+        self._apply(revocation)
+        if not self._is_writer:
             return
         try:
-            await self._in_thread(_append, self._file, msgspec.json.encode(requested))
+            await self._in_thread(_append, self._file, msgspec.json.encode(revocation))
         except OSError as error:
             text = f"revoked until the node stops, but {self._file} cannot be written: {error.strerror}"
             raise Unavailable(text, outcome="unknown") from None
@@ -165,14 +169,14 @@ class Revocations:
     def _apply(self, revocation: Revocation) -> None:
         if revocation.token:
             key = (revocation.realm, revocation.token)
-            self._tokens[key] = _later(self._tokens.get(key, revocation.until), revocation.until)
+            self._token_expiries[key] = _later_expiry(self._token_expiries.get(key, revocation.until), revocation.until)
         else:
             key = (revocation.realm, revocation.user)
-            self._users[key] = max(self._users.get(key, 0), revocation.issued_before)
+            self._user_cutoffs[key] = max(self._user_cutoffs.get(key, 0), revocation.issued_before)
 
     def _remove_expired(self) -> None:
         now = self._unix_time()
-        self._tokens = {key: until for key, until in self._tokens.items() if not until or now < until}
+        self._token_expiries = {key: until for key, until in self._token_expiries.items() if not until or now < until}
 
     def _read(self) -> None:
         """Load the file, and rewrite it if it contains expired, duplicate or malformed lines."""
@@ -180,23 +184,26 @@ class Revocations:
             data = self._file.read_bytes() if self._file.exists() else b""
         except OSError as error:
             raise ConfigError(f"{self._file}: {error.strerror}") from None
+
         lines = data.splitlines()
         for number, line in enumerate(lines, 1):
             if not line:
                 continue
             try:
-                self._apply(_LINE.decode(line))
+                self._apply(_LINE_DECODER.decode(line))
             except (msgspec.DecodeError, UnicodeDecodeError):
                 # A crash during a write can leave a partial line. That revocation was never confirmed.
                 log.warn("{file}:{number}: not a revocation; the line is ignored", file=str(self._file), number=number)
+
         if not self._cleanup_postponed:
             self._remove_expired()
-        if self._writes and len(self) < sum(map(bool, lines)):
+        stored_count = sum(1 for line in lines if line)
+        if self._is_writer and len(self) < stored_count:
             self._rewrite()
 
     def _rewrite(self) -> None:
         try:
-            atomic_write(self._file, b"".join(msgspec.json.encode(each) + b"\n" for each in self))
+            atomic_write(self._file, b"".join(msgspec.json.encode(revocation) + b"\n" for revocation in self))
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
 
@@ -225,17 +232,17 @@ async def replicate(shared: ISharedTables, revocation: Revocation, clock: IReact
         ) from None
 
 
-def _later(first: int, second: int) -> int:
+def _later_expiry(first: int, second: int) -> int:
     """Return the later of two ``until`` values, so that revoking a token again never shortens its revocation."""
     return max(first, second) if first and second else 0
 
 
 def _append(file: Path, lines: bytes) -> None:
     """Append to ``file`` and sync it. The leading newline isolates any partial line left by a full disk."""
-    new = not file.exists()
+    is_new = not file.exists()
     with file.open("ab") as out:
         out.write(b"\n" + lines + b"\n")
         out.flush()
         os.fsync(out.fileno())
-    if new:
+    if is_new:
         sync_directory(file.parent)

@@ -93,9 +93,9 @@ class CredentialSources:
         self._by_user: dict[tuple[str, str, str], str] = {}
         self._by_key: dict[str, str] = {}
         self._anonymous: IAuthenticator | None = None
-        self._has_issuer = any(isinstance(each, JwtAuthenticator) for each in chain)
-        for each in chain:
-            self._add(config, each)
+        self._has_issuer = any(isinstance(authenticator, JwtAuthenticator) for authenticator in chain)
+        for authenticator in chain:
+            self._add_sources(config, authenticator)
 
     def name(self, authenticator: IAuthenticator, identity: Identity, peer: IPeer | None) -> str:
         """Return the source of an identity that ``authenticator`` has just returned."""
@@ -122,18 +122,20 @@ class CredentialSources:
         """
         if not identity.source:
             return identity
-        entry = self._entries.get(identity.source) or self._unlisted(identity)
-        before = identity.permissions
-        permit = before.permit if identity.own_permissions else entry.permit
+
+        entry = self._entries.get(identity.source) or self._resolve_unlisted_source(identity)
+        previous = identity.permissions
+        permit = previous.permit if identity.own_permissions else entry.permit
         subscriptions = identity.subscriptions if entry.subscriptions is None else entry.subscriptions
-        if (permit is before.permit or permit == before.permit) and subscriptions == identity.subscriptions:
+        if (permit is previous.permit or permit == previous.permit) and subscriptions == identity.subscriptions:
             return identity
-        if _may_bind(before.permit, identity) and not _may_bind(permit, identity):
+
+        if _may_bind(previous.permit, identity) and not _may_bind(permit, identity):
             raise Unauthenticated(f"the permission `bind` for user {identity.user} was removed from the configuration")
-        permissions = permissions_for(permit, identity.user).in_rooms(before.rooms)
+        permissions = permissions_for(permit, identity.user).in_rooms(previous.rooms)
         return attrs.evolve(identity, permissions=permissions, subscriptions=subscriptions)
 
-    def _unlisted(self, identity: Identity) -> Entry:
+    def _resolve_unlisted_source(self, identity: Identity) -> Entry:
         """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""
         kind, _, detail = identity.source.partition(":")
         if kind == ANY_ROLE and ANY_ROLE in self._entries:
@@ -142,23 +144,24 @@ class CredentialSources:
             raise KeyReplaced("the key that signed the token was replaced or removed (auth.jwt)")
         if kind != ANONYMOUS:
             raise Unauthenticated("the credentials were changed or removed in the server's configuration")
-        # There was no credential to verify, so the login can simply be repeated.
-        section, _, listener = detail.partition(":")
-        origin = cast("IPeer", _AnonymousOrigin(section == "local", listener))
-        hello = Hello(user=identity.owner, realm=identity.realm)
-        found = None if self._anonymous is None else self._anonymous.authenticate(hello, origin)
-        if not isinstance(found, Identity):
-            raise Unauthenticated("anonymous sessions are no longer allowed")
-        return Entry(found.permissions.permit)
 
-    def _add(self, config: Auth, authenticator: IAuthenticator) -> None:
+        # There was no credential to verify, so the login can simply be repeated.
+        locality, _, listener = detail.partition(":")
+        origin = cast("IPeer", _AnonymousOrigin(locality == "local", listener))
+        hello = Hello(user=identity.owner, realm=identity.realm)
+        renewed = None if self._anonymous is None else self._anonymous.authenticate(hello, origin)
+        if not isinstance(renewed, Identity):
+            raise Unauthenticated("anonymous sessions are no longer allowed")
+        return Entry(renewed.permissions.permit)
+
+    def _add_sources(self, config: Auth, authenticator: IAuthenticator) -> None:
         name = authenticator.name
         if isinstance(authenticator, JwtAuthenticator):
             issuer = authenticator.config
             source = source_name(JWT, authenticator.key_name, issuer.issuer, issuer.audience)
             self._add_authenticator(authenticator, source, Entry(issuer.permissions))
         elif isinstance(authenticator, CallOutAuthenticator):
-            permit = next(each.permissions for each in config.http if each.name == name)
+            permit = next(webhook.permissions for webhook in config.http if webhook.name == name)
             self._add_authenticator(authenticator, f"http:{name}", Entry(permit))
         elif isinstance(authenticator, StaticAuthenticator):
             for user in config.static:
@@ -173,7 +176,8 @@ class CredentialSources:
                 self._entries[source] = Entry(signer.permissions, signer.subscriptions)
         elif isinstance(authenticator, KeyAuthenticator):
             for holder in config.keys:
-                source = self._by_key[holder.key] = source_name(name, holder.realm, holder.name, holder.key)
+                source = source_name(name, holder.realm, holder.name, holder.key)
+                self._by_key[holder.key] = source
                 self._entries[source] = Entry(holder.permissions, holder.subscriptions)
         elif isinstance(authenticator, ProcedureAuthenticator) and config.procedures is not None:
             roles = {f"{ANY_ROLE}:{role.name}": Entry(role.permissions) for role in config.procedures.roles}
@@ -196,5 +200,5 @@ def _may_bind(permit: Permit, identity: Identity) -> bool:
     A session switches users with ``bind``. The result is False if the session has no user, or still has the user that
     it logged in as. It is also False if a plugin bound the session to a user that ``permit`` does not allow.
     """
-    rebound = identity.user not in ("", identity.owner)
-    return rebound and is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user)
+    has_switched_user = identity.user not in ("", identity.owner)
+    return has_switched_user and is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user)

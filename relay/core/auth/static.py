@@ -26,7 +26,7 @@ LOGIN_FAILED: Final = "wrong user or password"
 
 
 @attrs.frozen
-class _Known:
+class _Account:
     identity: Identity
     password: StoredHash
 
@@ -39,14 +39,15 @@ class StaticAuthenticator:
 
     def __init__(self, users: tuple[StaticUser, ...], pool: PasswordCheckPool) -> None:
         self._pool = pool
-        self._users: dict[str, dict[str, _Known]] = {}
+        self._users: dict[str, dict[str, _Account]] = {}
         for user in users:
-            of_name = self._users.setdefault(user.name, {})
-            if user.realm in of_name:
+            by_realm = self._users.setdefault(user.name, {})
+            if user.realm in by_realm:
                 raise ConfigError(f"auth.static: user {user.name!r} is given twice in realm {user.realm!r}")
-            of_name[user.realm] = _known(user)
+            by_realm[user.realm] = _load_account(user)
+
         # Users' hashes may differ in cost, so a given unknown name always gets a decoy made from the same one.
-        self._hashes = [each.password for of_name in self._users.values() for each in of_name.values()]
+        self._hashes = [account.password for by_realm in self._users.values() for account in by_realm.values()]
 
     @property
     def names(self) -> frozenset[str]:
@@ -63,28 +64,34 @@ class StaticAuthenticator:
             return None
         if len(hello.password.encode("utf-8", "surrogatepass")) > PASSWORD_BYTES_MAX:
             raise Unauthenticated(LOGIN_FAILED)
-        known = self._find(hello)
-        if known is not None and self._pool.is_verified(known.password, hello.password, peer.address):
-            return known.identity
-        return self._verify(hello, known, peer.address)
 
-    async def _verify(self, hello: Hello, known: _Known | None, address: str) -> Identity:
-        stored = known.password if known else self._hashes[hash(hello.user) % len(self._hashes)].decoy(hello.user)
-        right = await self._pool(stored, hello.password, address)
-        if known is None:
+        account = self._find_account(hello)
+        if account is not None and self._pool.is_verified(account.password, hello.password, peer.address):
+            return account.identity
+        return self._verify(hello, account, peer.address)
+
+    async def _verify(self, hello: Hello, account: _Account | None, address: str) -> Identity:
+        if account is not None:
+            stored = account.password
+        else:
+            template = self._hashes[hash(hello.user) % len(self._hashes)]
+            stored = template.decoy(hello.user)
+
+        is_correct = await self._pool(stored, hello.password, address)
+        if account is None:
             raise Declined(LOGIN_FAILED)  # another authenticator may know the user
-        if not right:
+        if not is_correct:
             raise Unauthenticated(LOGIN_FAILED)
-        return known.identity
+        return account.identity
 
-    def _find(self, hello: Hello) -> _Known | None:
-        of_name = self._users.get(hello.user, {})
-        if not hello.realm and len(of_name) == 1:
-            return next(iter(of_name.values()))
-        return of_name.get(hello.realm)
+    def _find_account(self, hello: Hello) -> _Account | None:
+        by_realm = self._users.get(hello.user, {})
+        if not hello.realm and len(by_realm) == 1:
+            return next(iter(by_realm.values()))
+        return by_realm.get(hello.realm)
 
 
-def _known(user: StaticUser) -> _Known:
+def _load_account(user: StaticUser) -> _Account:
     setting = f"auth.static, user {user.name!r}"
     check_permit(user.permissions, setting)
     check_configured(user.subscriptions, setting)
@@ -93,5 +100,6 @@ def _known(user: StaticUser) -> _Known:
         password = parse(secret_text(user.password_scrypt, setting))
     except (ValueError, BadName) as error:
         raise ConfigError(f"{setting}: {error}") from None
+
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
-    return _Known(identity_of(grant, method=NAME, permit=user.permissions), password)
+    return _Account(identity_of(grant, method=NAME, permit=user.permissions), password)

@@ -20,11 +20,12 @@ def issuer(entries: Iterable[Jwt], name: str) -> Jwt:
 
     ``name`` may be "" if only one entry has a secret.
     """
-    with_secret = [each for each in entries if each.secret is not None]
-    found = [each for each in with_secret if name in ("", each.name)]
-    if len(found) == 1:
-        return found[0]
-    names = ", ".join(each.name for each in with_secret)
+    with_secret = [entry for entry in entries if entry.secret is not None]
+    matching = [entry for entry in with_secret if name in ("", entry.name)]
+    if len(matching) == 1:
+        return matching[0]
+
+    names = ", ".join(entry.name for entry in with_secret)
     if not names:
         raise ConfigError("auth.jwt: no entry has a secret; relay cannot create tokens with only a public key")
     raise ConfigError(f"issuer: one of {names} is needed" + (f", not {name!r}" if name else ""))
@@ -46,11 +47,11 @@ def make_token(
         "exp": int(now + lifetime_s),
         "jti": secrets.token_urlsafe(ID_BYTES),
     }
-    more = {
+    optional_claims = {
         "aud": entry.audience,
         "iss": entry.issuer,
         entry.realm_claim: realm,
         entry.permissions_claim: {action: list(patterns) for action, patterns in permissions.items()},
     }
-    claims |= {name: value for name, value in more.items() if value}
+    claims |= {name: value for name, value in optional_claims.items() if value}
     return encode(claims, str(entry.secret), "HS256"), claims

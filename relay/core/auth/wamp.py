@@ -64,7 +64,7 @@ class WampAuthenticator:
     def __init__(self, users: tuple[WampUser, ...], unix_time: Callable[[], float], exclusive: bool = True) -> None:
         self._unix_time = unix_time
         self._exclusive = exclusive
-        self._decoy = os.urandom(16)
+        self._decoy_key = os.urandom(16)
         self._users: dict[str, WampCredentials] = {}
         for user in users:
             setting = f"auth.wamp, user {user.name!r}"
@@ -76,7 +76,7 @@ class WampAuthenticator:
                 check_user(user.name)
             except BadName as error:
                 raise ConfigError(f"{setting}: {error}") from None
-            self._users[user.name] = _known(user, setting)
+            self._users[user.name] = _load_credentials(user, setting)
 
     @property
     def names(self) -> frozenset[str]:
@@ -88,39 +88,47 @@ class WampAuthenticator:
         requested = challenge_request(hello)
         if requested is None or not self._users:
             return None
+
         method, extra = requested
-        known = self._users.get(hello.user)
+        credentials = self._users.get(hello.user)
         if method == CRYPTOSIGN and not hello.user:
             key = key_of(extra)
-            known = next((each for each in self._users.values() if key in each.keys), None)
-        if known is None and not self._exclusive:
+            credentials = next((candidate for candidate in self._users.values() if key in candidate.keys), None)
+        if credentials is None and not self._exclusive:
             return None
-        return self.prove(method, known, hello.user, extra, peer)
+        return self.prove(method, credentials, hello.user, extra, peer)
 
     def prove(
-        self, method: str, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer
+        self, method: str, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Coroutine[Any, Any, Identity]:
-        """Challenge the client to prove that it has the credentials in ``known``.
+        """Challenge the client to prove that it has ``credentials``.
 
-        If ``known`` is None, the challenge is a decoy that always fails.
+        If ``credentials`` is None, the challenge is a decoy that always fails.
         """
-        challenge = {WAMPCRA: self._cra, CRYPTOSIGN: self._sign, SCRAM: self._scram, scram.METHOD: self._scram_sha}[
-            method
-        ]
-        return challenge(known, user, extra, peer)
+        challenges = {
+            WAMPCRA: self._challenge_cra,
+            CRYPTOSIGN: self._challenge_cryptosign,
+            SCRAM: self._challenge_wamp_scram,
+            scram.METHOD: self._challenge_scram_sha,
+        }
+        return challenges[method](credentials, user, extra, peer)
 
-    def _salted(self, user: str) -> SaltedPassword | None:
+    def _decoy_salted_password(self, user: str) -> SaltedPassword | None:
         """Return made-up salt parameters for an unknown user. They are the same on every attempt.
 
         Returns None if no real user has a salted password.
         """
-        others = [each.salted for each in self._users.values() if each.salted is not None]
-        if not others:
+        real_passwords = [credentials.salted for credentials in self._users.values() if credentials.salted is not None]
+        if not real_passwords:
             return None
-        salt = hashlib.blake2b(user.encode(), key=self._decoy, digest_size=12).digest()
-        return SaltedPassword(others[0].iterations, others[0].keylen, base64.b64encode(salt).decode(), "")
+        salt = hashlib.blake2b(user.encode(), key=self._decoy_key, digest_size=12).digest()
+        return SaltedPassword(
+            real_passwords[0].iterations, real_passwords[0].keylen, base64.b64encode(salt).decode(), ""
+        )
 
-    async def _cra(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+    async def _challenge_cra(
+        self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
+    ) -> Identity:
         details = {
             "authid": user,
             "authrole": "user",
@@ -132,77 +140,99 @@ class WampAuthenticator:
         }
         challenge = json.dumps(details)
         prompt = AuthChallenge(WAMPCRA, {"challenge": challenge})
-        salted = self._salted(user) if known is None else known.salted
+        salted = self._decoy_salted_password(user) if credentials is None else credentials.salted
         if salted is not None:
             prompt.extra |= {"salt": salted.salt, "iterations": salted.iterations, "keylen": salted.keylen}
         signature = await peer.challenge(prompt)
-        secret = "" if known is None else known.secret
-        right = hmac.compare_digest(challenge_auth.cra_signature(secret, challenge).encode(), str(signature).encode())
-        if known is None or not secret or not right:
-            raise Unauthenticated(LOGIN_FAILED)
-        return known.identity
 
-    async def _sign(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+        secret = "" if credentials is None else credentials.secret
+        expected = challenge_auth.cra_signature(secret, challenge)
+        is_correct = hmac.compare_digest(expected.encode(), str(signature).encode())
+        if credentials is None or not secret or not is_correct:
+            raise Unauthenticated(LOGIN_FAILED)
+        return credentials.identity
+
+    async def _challenge_cryptosign(
+        self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
+    ) -> Identity:
         key = key_of(extra)
         if extra.get("channel_binding"):
             raise Unauthenticated("channel_binding: not supported on this transport")
+
         challenge = os.urandom(challenge_auth.CHALLENGE_BYTES)
         signature = await peer.challenge(
             AuthChallenge(CRYPTOSIGN, {"challenge": challenge.hex(), "channel_binding": None})
         )
-        if known is None or key not in known.keys or not challenge_auth.signed(key, challenge, str(signature)):
+        if (
+            credentials is None
+            or key not in credentials.keys
+            or not challenge_auth.signed(key, challenge, str(signature))
+        ):
             raise Unauthenticated(LOGIN_FAILED)
-        return known.identity
+        return credentials.identity
 
-    async def _scram(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
+    async def _challenge_wamp_scram(
+        self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
+    ) -> Identity:
         client_nonce = str(extra.get("nonce", ""))
         try:
             client_bytes = base64.b64decode(client_nonce, validate=True)
         except ValueError:
             raise Unauthenticated("nonce: expected base64") from None
-        credentials = known.scram if known is not None else None
-        if credentials is None:
-            salt = hashlib.blake2b(user.encode(), key=self._decoy, digest_size=16).digest()
-            credentials = ScramPassword(
+
+        password = credentials.scram if credentials is not None else None
+        if password is None:
+            salt = hashlib.blake2b(user.encode(), key=self._decoy_key, digest_size=16).digest()
+            password = ScramPassword(
                 ARGON2_ITERATIONS, ARGON2_KIB, base64.b64encode(salt).decode(), os.urandom(32), b""
             )
+
         nonce = base64.b64encode(client_bytes + os.urandom(challenge_auth.NONCE_BYTES)).decode()
         prompt = AuthChallenge(
             SCRAM,
             {
                 "nonce": nonce,
                 "kdf": challenge_auth.KDF,
-                "salt": credentials.salt,
-                "iterations": credentials.iterations,
-                "memory": credentials.memory,
+                "salt": password.salt,
+                "iterations": password.iterations,
+                "memory": password.memory,
             },
         )
         proof = await peer.challenge(prompt)
-        signature = challenge_auth.scram_answer(credentials, user, client_nonce, nonce, str(proof))
-        if known is None or signature is None:
+
+        signature = challenge_auth.scram_answer(password, user, client_nonce, nonce, str(proof))
+        if credentials is None or signature is None:
             raise Unauthenticated(LOGIN_FAILED)
         prompt.welcome["scram_server_signature"] = signature
-        return known.identity
+        return credentials.identity
 
-    async def _scram_sha(self, known: WampCredentials | None, user: str, extra: Extra, peer: IPeer) -> Identity:
-        salted = self._salted(user) if known is None else known.salted
+    async def _challenge_scram_sha(
+        self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
+    ) -> Identity:
+        salted = self._decoy_salted_password(user) if credentials is None else credentials.salted
         if salted is None or salted.keylen != scram.KEY_BYTES:
             raise Unauthenticated(LOGIN_FAILED)
+
         nonce = base64.b64encode(os.urandom(challenge_auth.NONCE_BYTES)).decode()
         exchange = scram.ScramExchange(extra["first"], salted, nonce)
         prompt = AuthChallenge(scram.METHOD, {"data": exchange.server_first})
-        final = str(await peer.challenge(prompt))
-        answer = exchange.answer(final) if salted.key else None
-        if known is None or answer is None:
+        client_final = str(await peer.challenge(prompt))
+
+        server_final = exchange.answer(client_final) if salted.key else None
+        if credentials is None or server_final is None:
             raise Unauthenticated(LOGIN_FAILED)
-        prompt.welcome["data"] = answer
-        return known.identity
+        prompt.welcome["data"] = server_final
+        return credentials.identity
 
 
 def challenge_request(hello: Hello) -> tuple[str, Extra] | None:
     """Return the method and details of a challenge-response login, or None for any other login."""
-    requested = hello.info.get("wamp") if isinstance(hello, Login) and isinstance(hello.info, dict) else None
-    return (requested["method"], requested["extra"]) if isinstance(requested, dict) else None
+    if not isinstance(hello, Login) or not isinstance(hello.info, dict):
+        return None
+    requested = hello.info.get("wamp")
+    if not isinstance(requested, dict):
+        return None
+    return requested["method"], requested["extra"]
 
 
 def key_of(extra: Extra) -> str:
@@ -210,19 +240,25 @@ def key_of(extra: Extra) -> str:
     return str(extra.get("pubkey", "")).lower()
 
 
-def _known(user: WampUser, setting: str) -> WampCredentials:
+def _load_credentials(user: WampUser, setting: str) -> WampCredentials:
     """Build the credentials of a configured user. Raises ``ConfigError`` if they are missing or invalid."""
     if user.secret is None and user.scram is None and not user.public_keys:
         raise ConfigError(f"{setting}: needs secret, scram or public_keys")
+
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
     secret = "" if user.secret is None else secret_text(user.secret, f"{setting}.secret")
     salted = challenge_auth.read_salted(secret)
+    identity = identity_of(grant, method=NAME, permit=user.permissions)
+    scram_password = None
+    if user.scram is not None:
+        scram_password = challenge_auth.read_scram(secret_text(user.scram, f"{setting}.scram"))
+
     return WampCredentials(
-        identity_of(grant, method=NAME, permit=user.permissions),
-        secret if salted is None else salted.key,
-        salted,
-        None if user.scram is None else challenge_auth.read_scram(secret_text(user.scram, f"{setting}.scram")),
-        frozenset(each.lower() for each in user.public_keys),
+        identity,
+        secret=secret if salted is None else salted.key,
+        salted=salted,
+        scram=scram_password,
+        keys=frozenset(key.lower() for key in user.public_keys),
     )
 
 
@@ -230,10 +266,12 @@ def derive_credentials(password: str) -> dict[str, str]:
     """Derive the ``secret`` and ``scram`` settings from a password. Neither reveals the password."""
     salt = base64.b64encode(os.urandom(12)).decode()
     key = challenge_auth.salted_key(password, salt, PBKDF2_ITERATIONS, 32)
-    raw = os.urandom(16)
-    kdf = Argon2id(salt=raw, length=32, iterations=ARGON2_ITERATIONS, lanes=1, memory_cost=ARGON2_KIB)
-    stored, server = challenge_auth.scram_keys(base64.b64encode(kdf.derive(password.encode())).rstrip(b"="))
-    parts = [base64.b64encode(each).decode() for each in (raw, stored, server)]
+
+    scram_salt = os.urandom(16)
+    kdf = Argon2id(salt=scram_salt, length=32, iterations=ARGON2_ITERATIONS, lanes=1, memory_cost=ARGON2_KIB)
+    salted_password = base64.b64encode(kdf.derive(password.encode())).rstrip(b"=")
+    stored_key, server_key = challenge_auth.scram_keys(salted_password)
+    parts = [base64.b64encode(part).decode() for part in (scram_salt, stored_key, server_key)]
     return {
         "secret": f"pbkdf2${PBKDF2_ITERATIONS}$32${salt}${key}",
         "scram": "$".join(["argon2id", str(ARGON2_ITERATIONS), str(ARGON2_KIB), *parts]),

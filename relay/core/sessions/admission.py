@@ -73,36 +73,38 @@ class ConnectionAdmission:
         self.on_closed: Callable[[IPeer, Session | None, int, str], None] | None = None
         """Called with the peer, session, close reason and text of each connection that the server closes."""
         self._networks: dict[str, NetworkFilter] = {}
-        self._stopping = False
+        self._is_stopping = False
         self.draining = Drain(self)
         self._log_throttle = LogThrottle(hub.clock)
         router.table[kinds.BIND] = self._bind
         router.table[kinds.REFRESH] = self._refresh
-        router.with_token = self._with_token
+        router.with_token = self._authenticate_token
 
     # --- IAdmission -----------------------------------------------------------------------------------------------
 
     def admit(self, address: str, listener: str) -> int:
         """Return 0 to accept a connection from ``address``, or the close reason with which to reject it."""
         limits = self.hub.config.limits
-        if self._stopping:
-            return self._refused(kinds.UNAVAILABLE, address, listener)
+        if self._is_stopping:
+            return self._record_rejection(kinds.UNAVAILABLE, address, listener)
         if len(self.connections) + self.addresses.in_other_workers >= limits.connections_max:
-            return self._refused(kinds.LIMIT, address, listener)
+            return self._record_rejection(kinds.LIMIT, address, listener)
         networks = self._networks.get(listener)
         if networks is not None and not networks.admits(address):
-            return self._refused(kinds.UNAUTHORIZED, address, listener)
+            return self._record_rejection(kinds.UNAUTHORIZED, address, listener)
         if self.addresses.of(address) >= limits.connections_per_address_max:
-            return self._refused(kinds.LIMIT, address, listener)
+            return self._record_rejection(kinds.LIMIT, address, listener)
         return 0
 
     def connected(self, peer: IPeer) -> IConnection:
         """Create the connection for a new peer and start its handshake timeout."""
-        connection = (Connection if peer.loose is None else LossyConnection)(self, peer)
+        connection_class = Connection if peer.loose is None else LossyConnection
+        connection = connection_class(self, peer)
         self.connections[connection] = None
         self.metrics.accepted[peer.listener] += 1
         self.hub.wheel.add(connection, self.hub.config.timing.handshake_timeout_s)
-        if self._stopping:
+
+        if self._is_stopping:
             # It was admitted before shutdown began and was still in protocol detection.
             self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
         elif self.hub.remote_nodes is not None and not self.hub.remote_nodes.meeting.over:
@@ -138,6 +140,7 @@ class ConnectionAdmission:
         if result is None:
             connection.proceed()
             return
+
         connection.asked = True
         connection.peer.pause("accept")
 
@@ -161,14 +164,14 @@ class ConnectionAdmission:
     def handshake_failed(self, peer: IPeer, error: errors.RelayError) -> None:
         """Count a failed handshake and log it, at most once a second for each kind of error."""
         self.metrics.refused[error.label] += 1
-        others = self._log_throttle.check(error.label)
-        if others is not None:
+        suppressed = self._log_throttle.check(error.label)
+        if suppressed is not None:
             log.warn(
                 "refused a session from {address} on {listener}: {error}{others}",
                 address=peer.address or "local",
                 listener=peer.listener,
                 error=str(error),
-                others=and_others(others),
+                others=and_others(suppressed),
             )
 
     def refused(self, peer: IPeer, text: str) -> None:
@@ -180,7 +183,7 @@ class ConnectionAdmission:
             text=text,
         )
 
-    def _refused(self, reason: int, address: str, listener: str) -> int:
+    def _record_rejection(self, reason: int, address: str, listener: str) -> int:
         self.metrics.refused[kinds.CLOSE_REASONS[reason][0]] += 1
         if self.on_rejected is not None:
             self.on_rejected(address, listener, reason)
@@ -191,7 +194,9 @@ class ConnectionAdmission:
     def listeners(self, listeners: tuple[Listener, ...]) -> None:
         """Load each listener's allowed and denied networks."""
         self._networks = {
-            each.label: NetworkFilter(each.allow, each.deny) for each in listeners if each.allow or each.deny
+            listener.label: NetworkFilter(listener.allow, listener.deny)
+            for listener in listeners
+            if listener.allow or listener.deny
         }
 
     def reconfigured(self) -> None:
@@ -208,38 +213,39 @@ class ConnectionAdmission:
         """
         options = read(message, BindOptions)
         if options.token:
-            self._with_token(session, message, options.token)
+            self._authenticate_token(session, message, options.token)
             return
         if options.user:
             authorize(session, "bind", "user", options.user)
         self.sessions.bind(session, options.user)
-        self._bound(session, message)
+        self._reply_with_identity(session, message)
 
     def _refresh(self, session: Session, message: Message) -> None:
         """Handle a refresh request, which carries a new token for the same user."""
         options = read(message, RefreshOptions)
         if not options.token:
             raise errors.BadBody("refresh needs a token")
-        self._with_token(session, message, options.token)
+        self._authenticate_token(session, message, options.token)
 
-    def _with_token(self, session: Session, message: Message, token: str) -> None:
+    def _authenticate_token(self, session: Session, message: Message, token: str) -> None:
         if session.peer is None:
             raise errors.Unavailable("the session has no connection")
+
         hello = Hello(realm=session.realm.name, token=token, device=session.device)
-        found = self.identify(hello, session.peer)
-        if isinstance(found, Identity):
-            self._apply_token(session, message, found)
+        result = self.identify(hello, session.peer)
+        if isinstance(result, Identity):
+            self._apply_token(session, message, result)
             return
 
         async def wait() -> None:
-            identity = await found
+            identity = await result
             if not session.ended:
                 self._apply_token(session, message, identity)
 
-        def then(session: Session, message: Message) -> None:
+        def do_nothing(session: Session, message: Message) -> None:
             """Do nothing, because ``wait`` finishes the request."""
 
-        self.router.suspend(session, message, wait(), then)
+        self.router.suspend(session, message, wait(), do_nothing)
 
     def _apply_token(self, session: Session, message: Message, identity: Identity) -> None:
         if message.kind == kinds.SUBSCRIBE:
@@ -252,17 +258,18 @@ class ConnectionAdmission:
             prefix = "" if beyond is True else beyond
             self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix)
             return
+
         if message.kind == kinds.REFRESH and identity.user != session.user:
             raise errors.Denied("the token is for another user: refresh keeps the user, bind changes it")
         self.sessions.rebind(session, identity)
-        self._bound(session, message)
+        self._reply_with_identity(session, message)
 
-    def _bound(self, session: Session, message: Message) -> None:
+    def _reply_with_identity(self, session: Session, message: Message) -> None:
         if not message.seq:
             return
         expires_at = session.identity.expires_at
-        left_ms = None if expires_at is None else max(0, int((expires_at - self.hub.wall()) * 1000))
-        reply = write(kinds.REPLY, {"user": session.user, "expires_in_ms": left_ms}, message.seq)
+        expires_in_ms = None if expires_at is None else max(0, int((expires_at - self.hub.wall()) * 1000))
+        reply = write(kinds.REPLY, {"user": session.user, "expires_in_ms": expires_in_ms}, message.seq)
         if self.hub.remote_nodes is None:
             session.send(reply)
         else:
@@ -272,7 +279,7 @@ class ConnectionAdmission:
 
     def active_connections(self) -> list[Connection]:
         """Return the connections that have a session or are being authenticated."""
-        return [each for each in self.connections if each.state in (CHECKING, OPEN)]
+        return [connection for connection in self.connections if connection.state in (CHECKING, OPEN)]
 
     def disconnect(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
         """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""
@@ -283,10 +290,12 @@ class ConnectionAdmission:
 
         The result fires when all connections have closed, or when the timeout expires.
         """
-        self._stopping = True
+        self._is_stopping = True
         self.draining.cancel()
         done: Deferred[None] = Deferred()
-        deadline = self.hub.clock.seconds() + self._disconnect_all() + self.hub.config.timing.close_timeout_s
+        started_s = self.hub.clock.seconds()
+        disconnect_s = self._disconnect_all()
+        deadline = started_s + disconnect_s + self.hub.config.timing.close_timeout_s
 
         def poll() -> None:
             if not self.connections or self.hub.clock.seconds() >= deadline:
@@ -304,19 +313,24 @@ class ConnectionAdmission:
         are disconnected only as fast as the other nodes can take over their sessions. Otherwise a client could time out
         while waiting for its session to arrive.
         """
-        clock, moves, timing = self.hub.clock, self.hub.migrations, self.hub.config.timing
-        if moves is not None and not (timing.handover_s and moves.has_successors()):
-            moves = None
-        duration_s = longest_s = timing.drain_s or 0.0
-        if timing.drain_s is None:
-            longest_s = max(GOODBYES_S_MAX, 0.0 if moves is None else timing.handover_max_s - timing.handover_s)
+        clock = self.hub.clock
+        timing = self.hub.config.timing
+        migrations = self.hub.migrations
+        if migrations is not None and not (timing.handover_s and migrations.has_successors()):
+            migrations = None
+
+        if timing.drain_s is not None:
+            duration_s = longest_s = timing.drain_s
+        else:
+            migration_s = 0.0 if migrations is None else timing.handover_max_s - timing.handover_s
+            longest_s = max(GOODBYES_S_MAX, migration_s)
             duration_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
 
-        def disconnect(connection: Connection, left_s: float) -> None:
-            self.disconnect(connection, "the node is stopping", after_s=left_s if moves is None else 0.0)
+        def disconnect(connection: Connection, remaining_s: float) -> None:
+            self.disconnect(connection, "the node is stopping", after_s=remaining_s if migrations is None else 0.0)
 
         disconnects = GradualDisconnect(clock, self.connections, duration_s, disconnect)
-        if moves is None:
+        if migrations is None:
             return duration_s
-        disconnects.pause_while(moves.congestion_check(), longest_s - duration_s)
+        disconnects.pause_while(migrations.congestion_check(), longest_s - duration_s)
         return longest_s

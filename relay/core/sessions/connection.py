@@ -64,7 +64,7 @@ CLIENT_CHARACTERS_MAX: Final = 100
 The names are interned, since thousands of clients may send the same name.
 """
 
-HELLO_EXPECTED: Final = 'a hello is expected first: {"kind":"hello"} in the JSON form'
+HELLO_EXPECTED: Final = 'a hello is is_announced first: {"kind":"hello"} in the JSON form'
 TOO_FAST: Final = "the client sends far more than its rate allows (limits.frames_per_s_max, limits.bytes_per_s_max)"
 
 PERIODS_TO_PING: Final = 2
@@ -81,13 +81,13 @@ class Connection(TimerEntry):
     """One client connection, from handshake to close. ``session`` is None until the client is authenticated."""
 
     __slots__ = (
-        "_counted",
-        "_early",
+        "_authenticating",
+        "_early_frames",
         "_gate",
-        "_half_s",
         "_pace",
-        "_silent",
-        "_waiting",
+        "_period_s",
+        "_received_at_last_check",
+        "_silent_periods",
         "asked",
         "client",
         "heard",
@@ -98,25 +98,25 @@ class Connection(TimerEntry):
         "state",
     )
 
-    def __init__(self, gate: ConnectionAdmission, peer: IPeer) -> None:
+    def __init__(self, admission: ConnectionAdmission, peer: IPeer) -> None:
         super().__init__()
-        self._gate = gate
+        self._gate = admission
         self.peer = peer
         self.session: Session | None = None
         self.state = WAITING
         self.opened_s = 0.0
         """When the connection was given its session."""
-        self._early: list[Message] | None = None
+        self._early_frames: list[Message] | None = None
         self.heard = True
-        self._silent = 0
-        self._half_s = 0.0
+        self._silent_periods = 0
+        self._period_s = 0.0
         self.client = ""
         """The client's self-reported name and version."""
         self.idle_s = 0.0
         """How long the client has been sending nothing but heartbeats, accurate to half a heartbeat interval."""
-        self._counted = 0
+        self._received_at_last_check = 0
         self._pace: ConnectionRateLimiter | None = None
-        self._waiting: Deferred[None] | None = None
+        self._authenticating: Deferred[None] | None = None
         self.asked = False
         """True while waiting for the ``accept`` hook or for node start-up. Incoming frames are buffered meanwhile."""
 
@@ -126,11 +126,12 @@ class Connection(TimerEntry):
         """Handle one decoded frame."""
         self.heard = True
         kind = message.kind
-        gate = self._gate
+        admission = self._gate
         size = len(message.body)
-        metrics = gate.metrics
+        metrics = admission.metrics
         metrics.frames_in[kind] += 1
         metrics.bytes_in[kind] += size
+
         session = self.session
         # Fast path: a session frame of an open connection.
         if kind >= kinds.SESSION_KIND_MIN and session is not None and self.state == OPEN:
@@ -140,24 +141,25 @@ class Connection(TimerEntry):
             session.received += 1
             if session.unacked is not None:
                 session.count_bytes(size)
-            gate.router.route(session, message)
+            admission.router.route(session, message)
         elif self.state == OPEN:
             self._connection_frame(message)
         elif self.state == WAITING and not self.asked:
-            self._first(message)
+            self._handle_hello(message)
         elif self.state != CLOSED:
-            if self._early is None:
-                self._early = []
-            if len(self._early) >= EARLY_FRAMES_MAX:
+            if self._early_frames is None:
+                self._early_frames = []
+            if len(self._early_frames) >= EARLY_FRAMES_MAX:
                 self.close(kinds.PROTOCOL, "too many frames before the welcome")
             else:
-                self._early.append(message)
+                self._early_frames.append(message)
 
     def proceed(self) -> None:
         """Process the frames that were buffered during admission or authentication."""
         self.asked = False
-        early, self._early = self._early, None
-        for message in early or ():
+        frames = self._early_frames
+        self._early_frames = None
+        for message in frames or ():
             if self.state != CLOSED:
                 self._gate.metrics.frames_in[message.kind] -= 1  # already counted on arrival
                 self._gate.metrics.bytes_in[message.kind] -= len(message.body)
@@ -189,17 +191,21 @@ class Connection(TimerEntry):
         """
         if self.state == CLOSED:
             return
+
         name, reconnect = kinds.CLOSE_REASONS[reason]
         self._gate.metrics.closes[name] += 1
         self._gate.metrics.goodbyes += 1
         if self._gate.on_closed is not None:
             self._gate.on_closed(self.peer, self.session, reason, text)
+
         goodbye = Goodbye(reason, name, reconnect, to, after_ms, text)
         self._gate.metrics.frames_out[kinds.GOODBYE] += 1
         peer = self.peer
         peer.send(peer.encode(write(kinds.GOODBYE, goodbye)), None, CONTROL)
-        awaited = reason == kinds.DRAIN and self._gate.hub.migrations is not None
-        self._shut_down(f"{name}: {text}" if text else name, reconnect, away_s_for(reason), awaited)
+
+        is_awaited = reason == kinds.DRAIN and self._gate.hub.migrations is not None
+        description = f"{name}: {text}" if text else name
+        self._shut_down(description, resumable=reconnect, away_s=away_s_for(reason), awaited=is_awaited)
         peer.close(reason, text)
 
     def attach(self, session: Session) -> None:
@@ -216,10 +222,12 @@ class Connection(TimerEntry):
     def _shut_down(self, text: str, resumable: bool, away_s: float = math.inf, awaited: bool = False) -> None:
         self.cancel()
         self.state = CLOSED
-        self._early = None
-        waiting, self._waiting = self._waiting, None
-        if waiting is not None:
-            waiting.cancel()
+        self._early_frames = None
+        authenticating = self._authenticating
+        self._authenticating = None
+        if authenticating is not None:
+            authenticating.cancel()
+
         session = self.session
         if session is not None:
             self.session = None
@@ -235,30 +243,35 @@ class Connection(TimerEntry):
         if self.state != OPEN:
             self.close(kinds.HANDSHAKE_TIMEOUT, "the client sent no hello in time (timing.handshake_timeout_s)")
             return
+
         if self.heard:
             self.heard = False
-            self._silent = 0
+            self._silent_periods = 0
         else:
-            self._silent += 1
-        if self._silent >= PERIODS_TO_CLOSE:
+            self._silent_periods += 1
+        if self._silent_periods >= PERIODS_TO_CLOSE:
             self.close(kinds.IDLE, "the client sent nothing for too long, not even an answer to a ping")
             return
+
         session = self.session
         assert session is not None
-        if session.received == self._counted:
-            self.idle_s += self._half_s
+        if session.received == self._received_at_last_check:
+            self.idle_s += self._period_s
         else:
-            self._counted, self.idle_s = session.received, 0.0
+            self._received_at_last_check = session.received
+            self.idle_s = 0.0
         if session.unacked is not None and not session.unacked:
             session.unacked = NO_RESUME_BUFFER
+
         # The pong also acknowledges received frames, which frees the resume buffer.
-        if session.unacked or (self._silent and self._silent % PERIODS_TO_PING == 0):
+        is_ping_due = self._silent_periods > 0 and self._silent_periods % PERIODS_TO_PING == 0
+        if session.unacked or is_ping_due:
             session.report(kinds.PING)
-        self._gate.hub.wheel.add(self, self._half_s)
+        self._gate.hub.wheel.add(self, self._period_s)
 
     # --- the handshake --------------------------------------------------------------------------------------------
 
-    def _first(self, message: Message) -> None:
+    def _handle_hello(self, message: Message) -> None:
         if message.kind != kinds.HELLO:
             self.close(kinds.PROTOCOL, HELLO_EXPECTED)
             return
@@ -267,6 +280,7 @@ class Connection(TimerEntry):
         except errors.BadBody as error:
             self.close(kinds.PROTOCOL, str(error))
             return
+
         if isinstance(hello, Login) and hello.key:
             self.peer.key = hello.key
         if hello.version.partition(".")[0] != kinds.VERSION.partition(".")[0]:
@@ -277,51 +291,60 @@ class Connection(TimerEntry):
         except errors.Unavailable as error:
             self.refuse(error)
             return
+
         self.state = CHECKING
-        self._early = []
-        if hello.resume is not None:
-            if stale_hellos.is_stale_resume(self._gate.hub, self.peer, hello.resume):
-                self.refuse(errors.Unavailable(stale_hellos.STALE))
-                return
-            session = self._gate.sessions.resumable(hello.resume, self.peer)
-            if session is not None:
-                if self._gate.draining.rejects(self, session.identity):
-                    return
-                self._gate.sessions.resume(session, self, hello)
-                if self._gate.hub.migrations is not None:
-                    self._gate.hub.migrations.resumes.note(session)
-                self._opened(session, hello)
-                return
-            if _fetch_session(self, hello, hello.resume):
-                return
-        self._identify(hello)
+        self._early_frames = []
+        if hello.resume is None:
+            self._identify(hello)
+        else:
+            self._resume_session(hello, hello.resume)
+
+    def _resume_session(self, hello: Hello, resume: Resume) -> None:
+        """Resume the requested session, or authenticate the client afresh if that is not possible."""
+        if stale_hellos.is_stale_resume(self._gate.hub, self.peer, resume):
+            self.refuse(errors.Unavailable(stale_hellos.STALE))
+            return
+
+        session = self._gate.sessions.resumable(resume, self.peer)
+        if session is None:
+            if not _fetch_session(self, hello, resume):
+                self._identify(hello)
+            return
+        if self._gate.draining.rejects(self, session.identity):
+            return
+
+        self._gate.sessions.resume(session, self, hello)
+        if self._gate.hub.migrations is not None:
+            self._gate.hub.migrations.resumes.note(session)
+        self._finish_handshake(session, hello)
 
     def _identify(self, hello: Hello) -> None:
         """Authenticate the client."""
         machine = self.peer.machine
-        known: Identity | None = None if machine is None else machine.identity
+        adapter_identity: Identity | None = None if machine is None else machine.identity
         try:
-            found = known or self._gate.identify(hello, self.peer)
+            result = adapter_identity or self._gate.identify(hello, self.peer)
         except errors.RelayError as error:
             self.refuse(error)
             return
-        if isinstance(found, Identity):
-            self._identified(found, hello)
+        if isinstance(result, Identity):
+            self._start_session(result, hello)
             return
+
         self.peer.pause("auth")
 
         async def wait() -> None:
-            identity = await found
-            self._waiting = None
+            identity = await result
+            self._authenticating = None
             self.peer.resume("auth")
             if self.state == CHECKING:
-                self._identified(identity, hello)
+                self._start_session(identity, hello)
 
-        self._waiting = Deferred.fromCoroutine(wait())
-        self._waiting.addErrback(self._not_identified)
+        self._authenticating = Deferred.fromCoroutine(wait())
+        self._authenticating.addErrback(self._authentication_failed)
 
-    def _not_identified(self, failure: Failure) -> None:
-        self._waiting = None
+    def _authentication_failed(self, failure: Failure) -> None:
+        self._authenticating = None
         if self.state == CLOSED:
             return  # cancelled because the connection closed
         if not isinstance(failure.value, errors.RelayError):
@@ -335,6 +358,7 @@ class Connection(TimerEntry):
         self._gate.handshake_failed(self.peer, error)
         if self.peer.machine is not None:
             self.peer.machine.refused = error
+
         reason = kinds.UNAVAILABLE if error.temporary else kinds.UNAUTHORIZED
         if isinstance(error, errors.Expired):
             reason = kinds.EXPIRED
@@ -344,65 +368,68 @@ class Connection(TimerEntry):
             reason = kinds.INTERNAL
         self.close(reason, str(error))
 
-    def _identified(
+    def _start_session(
         self,
         identity: Identity,
         hello: Hello,
-        expected: bool = False,
+        is_announced: bool = False,
         error: errors.RelayError | None = None,
-        fetched: bool = False,
+        has_tried_fetch: bool = False,
     ) -> None:
         """Start the authenticated client's session, coordinating with other nodes first if necessary.
 
         Args:
-            expected: Whether the other nodes have already been told that this user is logging in.
+            is_announced: Whether the other nodes have already been told that this user is logging in.
             error: The error with which another node objected to the login, or None.
-            fetched: Whether this node has already tried to fetch the client's earlier session from another node.
+            has_tried_fetch: Whether this node has tried to fetch the client's earlier session from another node.
         """
         if self._gate.draining.rejects(self, identity):
             return
         if stale_hellos.is_stale_device_hello(self._gate.hub, self.peer, identity, hello):
             self.refuse(errors.Unavailable(stale_hellos.STALE))
             return
+
         remote_nodes = self._gate.hub.remote_nodes
-        if remote_nodes is not None and not fetched and not expected and _fetch_device_session(self, identity, hello):
-            return
-        has_unique_device = isinstance(hello, Login) and hello.device  # such a device ID is unique even without a user
-        if remote_nodes is not None and (identity.user or has_unique_device) and not expected:
-            # The user must be reachable from every node by the time the client gets its welcome.
-            self.peer.pause("cluster")
-            device = identity.device or hello.device
-            remote_nodes.expect(
-                identity.realm,
-                identity.user,
-                device,
-                self._gate.hub.config.auth.duplicate_device == "refuse" or bool(device and self.peer.hung_up()),
-                partial(self._identified, identity, hello, True),
-            )
-            return
-        if expected:
+        if remote_nodes is not None and not is_announced:
+            if not has_tried_fetch and _fetch_device_session(self, identity, hello):
+                return
+
+            has_unique_device = isinstance(hello, Login) and hello.device  # it is unique even without a user
+            if identity.user or has_unique_device:
+                # The user must be reachable from every node by the time the client gets its welcome.
+                self.peer.pause("cluster")
+                device = identity.device or hello.device
+                refuses_duplicates = self._gate.hub.config.auth.duplicate_device == "refuse"
+                must_not_replace = refuses_duplicates or bool(device and self.peer.hung_up())
+                on_announced = partial(self._start_session, identity, hello, True)
+                remote_nodes.expect(identity.realm, identity.user, device, must_not_replace, on_announced)
+                return
+
+        if is_announced:
             if self.state != CHECKING:
                 return
             self.peer.resume("cluster")
             if error is not None:
                 self.refuse(error)
                 return
+
         try:
             session = self._gate.sessions.begin(identity, self, hello)
         except errors.RelayError as error:
             self.refuse(error)
             return
-        self._opened(session, hello)
+        self._finish_handshake(session, hello)
 
-    def _opened(self, session: Session, hello: Hello) -> None:
+    def _finish_handshake(self, session: Session, hello: Hello) -> None:
         """Start rate limits and heartbeats after the welcome, then process buffered frames."""
         self.client = sys.intern(hello.client[:CLIENT_CHARACTERS_MAX])
         self.set_pace()
-        self._half_s = self._gate.hub.config.timing.heartbeat_for(hello.heartbeat_ms) / 2
+
+        self._period_s = self._gate.hub.config.timing.heartbeat_for(hello.heartbeat_ms) / 2
         if isinstance(hello, Login) and hello.silence_s is not None:
-            self._half_s = hello.silence_s / PERIODS_TO_CLOSE
-        if self._half_s:
-            self._gate.hub.wheel.add(self, self._half_s)
+            self._period_s = hello.silence_s / PERIODS_TO_CLOSE
+        if self._period_s:
+            self._gate.hub.wheel.add(self, self._period_s)
         else:
             self.cancel()
         self.proceed()
@@ -414,6 +441,7 @@ class Connection(TimerEntry):
         session = self.session
         assert session is not None
         kind = message.kind
+
         if kind in (kinds.PING, kinds.PONG):
             received = message.get(kinds.RECEIVED)
             if received is not None and not session.acknowledge(received):
@@ -433,7 +461,7 @@ class Connection(TimerEntry):
             # Handle the client's earlier frames first, including those waiting for a store.
             self._gate.router.behind.after(session, partial(_handle_goodbye, self, session, goodbye))
         elif kind in kinds.KINDS:
-            self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
+            self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not is_announced now")
         elif message.seq:
             reason = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
             self._gate.hub.refuse(session, message, errors.Unsupported(reason))
@@ -480,24 +508,24 @@ class LossyConnection(Connection):
 
 def _fetch_session(connection: Connection, hello: Hello, resume: Resume) -> bool:
     """Ask another node for the session that the client wants to resume. Return False if no request was made."""
-    gate, peer = connection._gate, connection.peer
-    if gate.hub.migrations is None or peer.machine is not None:
+    admission = connection._gate
+    peer = connection.peer
+    if admission.hub.migrations is None or peer.machine is not None:
         return False
 
-    def done(found: Session | None) -> None:
+    def done(fetched_session: Session | None) -> None:
         if connection.state != CHECKING:
             return  # the session stays here for the client's next connection
         peer.resume("cluster")
-        session = None if found is None else gate.sessions.resumable(resume, peer)
+        session = None if fetched_session is None else admission.sessions.resumable(resume, peer)
         if session is None:
             connection._identify(hello)
-        elif not gate.draining.rejects(connection, session.identity):
-            gate.sessions.resume(session, connection, hello)
-            connection._opened(session, hello)
+        elif not admission.draining.rejects(connection, session.identity):
+            admission.sessions.resume(session, connection, hello)
+            connection._finish_handshake(session, hello)
 
-    if not gate.hub.migrations.fetch(
-        TakeoverRequest(resume.session, hash_of(resume.secret), resume.received), done, connection
-    ):
+    request = TakeoverRequest(resume.session, hash_of(resume.secret), resume.received)
+    if not admission.hub.migrations.fetch(request, done, connection):
         return False
     peer.pause("cluster")
     return True
@@ -508,26 +536,30 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
 
     Clients of third-party protocols, such as MQTT, identify their earlier session by device instead of by session ID.
     """
-    gate, peer = connection._gate, connection.peer
+    admission = connection._gate
+    peer = connection.peer
     device = identity.device or hello.device
-    if gate.hub.migrations is None or not device:
+    if admission.hub.migrations is None or not device:
         return False
 
-    def done(found: Session | errors.RelayError | None) -> None:
+    def done(result: Session | errors.RelayError | None) -> None:
         if connection.state != CHECKING:
             return
         peer.resume("cluster")
-        if isinstance(found, errors.RelayError):
-            connection.refuse(found)
+        if isinstance(result, errors.RelayError):
+            connection.refuse(result)
         else:
-            connection._identified(identity, hello, fetched=True)
+            connection._start_session(identity, hello, has_tried_fetch=True)
 
-    continues = isinstance(hello, Login) and hello.go_on
-    device_key, replicated = (identity.realm, identity.user, device), gate.sessions.stored.replicated
+    wants_to_continue = isinstance(hello, Login) and hello.go_on
+    device_key = (identity.realm, identity.user, device)
+    replicated = admission.sessions.stored.replicated
     if replicated is not None:
-        if not replicated.find(device_key, continues, done):
+        if not replicated.find(device_key, wants_to_continue, done):
             return False
-    elif not continues or not gate.hub.migrations.fetch(TakeoverRequest(device=device_key), done, connection):
+    elif not wants_to_continue or not admission.hub.migrations.fetch(
+        TakeoverRequest(device=device_key), done, connection
+    ):
         return False
     peer.pause("cluster")
     return True
@@ -535,13 +567,14 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
 
 def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
     """Handle the client's goodbye. The connection may already have closed."""
-    gate = connection._gate
-    gate.metrics.closes["client"] += 1
+    admission = connection._gate
+    admission.metrics.closes["client"] += 1
     text = f"the client left: {goodbye.text}" if goodbye.text else "the client left"
     if not goodbye.reconnect and goodbye.reason == kinds.NORMAL:
-        gate.sessions.discard_will(session)
+        admission.sessions.discard_will(session)
+
     if connection.session is session:
         connection._shut_down(text, goodbye.reconnect, away_s_for(goodbye.reason))
         connection.peer.close(kinds.NORMAL)
     elif session.peer is None and not goodbye.reconnect:
-        gate.sessions.end(session, text)
+        admission.sessions.end(session, text)

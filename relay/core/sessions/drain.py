@@ -51,11 +51,11 @@ class GradualDisconnect:
         disconnect: Callable[[Connection, float], None],
     ) -> None:
         self._clock = clock
-        self._waiting = list(connections)
+        self._connections = list(connections)
         self._duration_s = duration_s
         self._disconnect = disconnect
         self._started_s = clock.seconds()
-        self._next: IDelayedCall | None = None
+        self._timer: IDelayedCall | None = None
         self._is_congested: Callable[[], bool] = lambda: False
         self._pause_budget_s = 0.0
         self.disconnected = 0
@@ -63,31 +63,36 @@ class GradualDisconnect:
 
     def pause_while(self, is_congested: Callable[[], bool], budget_s: float) -> None:
         """Pause whenever ``is_congested()`` is true, for at most ``budget_s`` seconds in total."""
-        self._is_congested, self._pause_budget_s = is_congested, budget_s
+        self._is_congested = is_congested
+        self._pause_budget_s = budget_s
 
     def cancel(self) -> None:
         """Stop, leaving the remaining connections open."""
-        self._waiting = []
-        if self._next is not None and self._next.active():
-            self._next.cancel()
+        self._connections = []
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
 
     def _disconnect_due(self) -> None:
         if self._pause_budget_s > 0 and self._is_congested():
-            self._next = self._clock.callLater(STEP_S_MIN, self._paused, self._clock.seconds())
+            self._timer = self._clock.callLater(STEP_S_MIN, self._resume_after_pause, self._clock.seconds())
             return
-        waiting, duration_s = self._waiting, self._duration_s
-        step_s = duration_s / len(waiting) if waiting else 0.0
-        now_s = self._clock.seconds() - self._started_s
-        until = min(len(waiting), self.disconnected + BATCH_MAX)
-        while self.disconnected < until and self.disconnected * step_s <= now_s:
-            connection = waiting[self.disconnected]
-            self.disconnected += 1
-            self._disconnect(connection, duration_s - (self.disconnected - 1) * step_s)
-        if self.disconnected < len(self._waiting):
-            due_s = self.disconnected * step_s - now_s
-            self._next = self._clock.callLater(max(due_s, STEP_S_MIN) if due_s > 0 else 0, self._disconnect_due)
 
-    def _paused(self, since_s: float) -> None:
+        connections = self._connections
+        duration_s = self._duration_s
+        step_s = duration_s / len(connections) if connections else 0.0
+        elapsed_s = self._clock.seconds() - self._started_s
+        batch_end = min(len(connections), self.disconnected + BATCH_MAX)
+        while self.disconnected < batch_end and self.disconnected * step_s <= elapsed_s:
+            connection = connections[self.disconnected]
+            remaining_s = duration_s - self.disconnected * step_s
+            self.disconnected += 1
+            self._disconnect(connection, remaining_s)
+
+        if self.disconnected < len(self._connections):
+            due_s = self.disconnected * step_s - elapsed_s
+            self._timer = self._clock.callLater(max(due_s, STEP_S_MIN) if due_s > 0 else 0, self._disconnect_due)
+
+    def _resume_after_pause(self, since_s: float) -> None:
         paused_s = self._clock.seconds() - since_s
         self._started_s += paused_s
         self._pause_budget_s -= paused_s
@@ -103,8 +108,8 @@ class Drain:
         ends_at: When it is expected to finish, in Unix seconds.
     """
 
-    def __init__(self, gate: ConnectionAdmission) -> None:
-        self._admission = gate
+    def __init__(self, admission: ConnectionAdmission) -> None:
+        self._admission = admission
         self._disconnects: GradualDisconnect | None = None
         self.exempt: set[Connection] = set()
         """The operator connections, which the drain leaves open.
@@ -120,25 +125,34 @@ class Drain:
 
         Clients are asked to reconnect to the address ``to``, if one is given.
         """
-        gate = self._admission
+        admission = self._admission
         remaining = self._remaining()
-        now = gate.hub.wall()
+        now = admission.hub.wall()
         if not self.on:
-            self.on, self.total, self.began_at = True, len(remaining), now
+            self.on = True
+            self.total = len(remaining)
+            self.began_at = now
         self.ends_at = now + (duration_s if remaining else 0.0)
+
         if self._disconnects is not None:
             self._disconnects.cancel()
         self._disconnects = GradualDisconnect(
-            gate.hub.clock, remaining, duration_s, lambda each, _: gate.disconnect(each, DRAINING, to)
+            admission.hub.clock,
+            remaining,
+            duration_s,
+            lambda connection, _: admission.disconnect(connection, DRAINING, to),
         )
 
     def disconnect_clients(self, duration_s: float, text: str) -> None:
         """Ask the connected clients to reconnect, but keep admitting new ones. Do nothing during a drain."""
         if not self.on:
-            gate = self._admission
+            admission = self._admission
             self.cancel()
             self._disconnects = GradualDisconnect(
-                gate.hub.clock, self._remaining(), duration_s, lambda each, _: gate.disconnect(each, text)
+                admission.hub.clock,
+                self._remaining(),
+                duration_s,
+                lambda connection, _: admission.disconnect(connection, text),
             )
 
     def cancel(self) -> None:
@@ -170,13 +184,16 @@ class Drain:
         """
         if connection not in self.exempt:
             return False
-        guards = map(self._admission.hub.guards.get, OPERATOR_NAMESPACES)
-        if any(isinstance(each, SystemProcedureGuard) and each.opens_to(identity, connection.peer) for each in guards):
-            return False
+
+        for namespace in OPERATOR_NAMESPACES:
+            guard = self._admission.hub.guards.get(namespace)
+            if isinstance(guard, SystemProcedureGuard) and guard.opens_to(identity, connection.peer):
+                return False
+
         self.exempt.remove(connection)
         if self.on:
             connection.refuse(Unavailable(DRAINING))
         return self.on
 
     def _remaining(self) -> list[Connection]:
-        return [each for each in self._admission.active_connections() if each not in self.exempt]
+        return [connection for connection in self._admission.active_connections() if connection not in self.exempt]

@@ -76,12 +76,14 @@ class GapFill:
         self._done = done
         self._live_bytes = 0
         self._give_up_at_s = self._hub.clock.seconds() + GIVE_UP_S
-        gaps = {channel: _Gap(channel, each.epoch, each.offset) for channel, each in positions}
-        for name, since_ms in sorted(positions.start_times(), key=lambda each: each[1]):
-            found = histories.recent.find(session.realm.name, name, since_ms) if names.is_pattern(name) else [name]
-            for channel in found:
+
+        gaps = {channel: _Gap(channel, position.epoch, position.offset) for channel, position in positions}
+        for name, since_ms in sorted(positions.start_times(), key=lambda name_and_time: name_and_time[1]):
+            channels = histories.recent.find(session.realm.name, name, since_ms) if names.is_pattern(name) else [name]
+            for channel in channels:
                 if channel not in gaps and pattern_reaches(name, channel):
                     gaps[channel] = _Gap(channel, since_ms=since_ms)
+
         # The session may have lost subscriptions since it was stored, because its permissions have changed.
         self._gaps = {name: gap for name, gap in gaps.items() if is_durable(session, name) and receives(session, name)}
         self._unread = list(self._gaps.values())
@@ -91,7 +93,7 @@ class GapFill:
         if self._gaps:
             self._session.moving = self
             for _ in range(READS_MAX):
-                self._next()
+                self._read_next_gap()
 
     # --- MigrationBuffer ------------------------------------------------------------------------------------------
 
@@ -119,100 +121,115 @@ class GapFill:
 
     # --- reading --------------------------------------------------------------------------------------------------
 
-    def _next(self) -> None:
+    def _read_next_gap(self) -> None:
         if self._unread:
             self._hub.clock.callLater(0, self._read, self._unread.pop())
 
     def _read(self, gap: _Gap) -> None:
         if self._session.ended:
             return
+
         limits = self._hub.config.history
         query = HistoryQuery(
             self._session.realm.name,
             gap.channel,
-            gap.offset or 0,
-            0,
-            gap.since_ms if gap.offset is None else 0,
-            limits.page_messages_max,
-            limits.page_bytes_max,
+            after=gap.offset or 0,
+            since_ms=gap.since_ms if gap.offset is None else 0,
+            limit=limits.page_messages_max,
+            bytes_max=limits.page_bytes_max,
         )
-        try:
-            plan = self._histories.plan(gap.channel)
-            if plan is None:
-                raise errors.Unsupported("the channel no longer has a history")
-            store = self._histories.store(plan)
-        except errors.RelayError as error:
-            self._retry(gap, error)
-        else:
-            store.read(query, partial(self._page, gap))
 
-    def _page(self, gap: _Gap, page: HistoryResult) -> None:
+        try:
+            policy = self._histories.plan(gap.channel)
+            if policy is None:
+                raise errors.Unsupported("the channel no longer has a history")
+            store = self._histories.store(policy)
+        except errors.RelayError as error:
+            self._retry_or_give_up(gap, error)
+        else:
+            store.read(query, partial(self._on_page, gap))
+
+    def _on_page(self, gap: _Gap, page: HistoryResult) -> None:
         if self._session.ended:
             return
         if page.error is not None:
-            self._retry(gap, page.error)
+            self._retry_or_give_up(gap, page.error)
             return
         if gap.offset and page.epoch != gap.epoch:
             # The history was purged, so everything in the new one was missed.
-            gap.epoch, gap.offset = page.epoch, 0
+            gap.epoch = page.epoch
+            gap.offset = 0
             if gap.newest is not None and gap.newest.get(kinds.EPOCH) != page.epoch:
                 gap.newest = None
             self._read(gap)
             return
+
         gap.epoch = page.epoch
         if gap.offset is not None and gap.offset < page.last and page.first > gap.offset + 1:
-            self._report(gap, errors.Gone("the history no longer has all that the session missed in a takeover"))
+            self._report_loss(gap, errors.Gone("the history no longer has all that the session missed in a takeover"))
+
         now_ms = int(self._hub.wall() * 1000)
         for publication in page.publications:
-            self._add(event_of(publication, page.epoch, now_ms))
+            self._buffer_event(event_of(publication, page.epoch, now_ms))
         # An empty page means that any remaining publications have expired.
         offset = page.publications[-1].offset if page.publications else max(page.last, gap.offset or 0)
-        while gap.live and gap.live[0].get(kinds.OFFSET) <= offset + 1:
-            event = self._pop(gap)
-            if event.get(kinds.OFFSET) == offset + 1 and gap.epoch in ("", event.get(kinds.EPOCH)):
-                gap.epoch, offset = event.get(kinds.EPOCH), offset + 1
-                self._add(event)
+        offset = self._add_consecutive_live_events(gap, offset)
         gap.offset = offset
+
         # The history can be ahead of the live events. If the gap were closed too early, live delivery would repeat
         # events from this page. It is safe to close once the live events have reached the same offset, or once a later
         # read finds nothing new, because a read waits for the live events.
-        newest = 0 if gap.newest is None else gap.newest.get(kinds.OFFSET)
-        if newest == offset or (not page.publications and newest < offset):
-            self._close(gap)
+        newest_live_offset = 0 if gap.newest is None else gap.newest.get(kinds.OFFSET)
+        if newest_live_offset == offset or (not page.publications and newest_live_offset < offset):
+            self._close_gap(gap)
         elif page.publications:
             self._hub.clock.callLater(0, self._read, gap)
         else:
-            self._retry(gap, errors.Unavailable("the history is behind the live events"))
+            self._retry_or_give_up(gap, errors.Unavailable("the history is behind the live events"))
 
-    def _retry(self, gap: _Gap, error: errors.RelayError) -> None:
+    def _add_consecutive_live_events(self, gap: _Gap, offset: int) -> int:
+        """Add the live events that directly follow ``offset``, and return the offset that the session has reached."""
+        while gap.live and gap.live[0].get(kinds.OFFSET) <= offset + 1:
+            event = self._pop_live_event(gap)
+            if event.get(kinds.OFFSET) == offset + 1 and gap.epoch in ("", event.get(kinds.EPOCH)):
+                gap.epoch = event.get(kinds.EPOCH)
+                offset += 1
+                self._buffer_event(event)
+        return offset
+
+    def _retry_or_give_up(self, gap: _Gap, error: errors.RelayError) -> None:
         if error.temporary and self._hub.clock.seconds() < self._give_up_at_s:
             self._hub.wheel.after(RETRY_S, partial(self._read, gap))
             return
-        self._report(gap, errors.Gone(f"what the session missed in a takeover cannot be read: {error}"))
-        while gap.live:
-            event = self._pop(gap)
-            if event.get(kinds.EPOCH) != gap.epoch or event.get(kinds.OFFSET) > (gap.offset or 0):
-                gap.epoch, gap.offset = event.get(kinds.EPOCH), event.get(kinds.OFFSET)
-                self._add(event)
-        self._close(gap)
 
-    def _close(self, gap: _Gap) -> None:
+        self._report_loss(gap, errors.Gone(f"what the session missed in a takeover cannot be read: {error}"))
         while gap.live:
-            self._pop(gap)
+            event = self._pop_live_event(gap)
+            if event.get(kinds.EPOCH) != gap.epoch or event.get(kinds.OFFSET) > (gap.offset or 0):
+                gap.epoch = event.get(kinds.EPOCH)
+                gap.offset = event.get(kinds.OFFSET)
+                self._buffer_event(event)
+        self._close_gap(gap)
+
+    def _close_gap(self, gap: _Gap) -> None:
+        while gap.live:
+            self._pop_live_event(gap)
         del self._gaps[gap.channel]
+
         subscription = self._session.subscriptions.get(gap.channel)
         if subscription is not None and subscription.recovery is None and gap.offset:
             continue_from(self._session, subscription, (gap.epoch, gap.offset))
-        self._next()
+
+        self._read_next_gap()
         if not self._gaps:
             self._session.moving = None
             self._done()
 
-    def _pop(self, gap: _Gap) -> Message:
+    def _pop_live_event(self, gap: _Gap) -> Message:
         self._live_bytes -= buffered_bytes(gap.live[0])
         return gap.live.popleft()
 
-    def _add(self, event: Message) -> None:
+    def _buffer_event(self, event: Message) -> None:
         """Add an event to the session's resume buffer.
 
         Unreliable events are skipped, as are the session's own publications if it asked for no echo.
@@ -227,5 +244,5 @@ class GapFill:
         else:
             session.sent += 1
 
-    def _report(self, gap: _Gap, error: errors.RelayError) -> None:
+    def _report_loss(self, gap: _Gap, error: errors.RelayError) -> None:
         self._session.report_drop(error, gap.channel)

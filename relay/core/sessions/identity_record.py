@@ -11,7 +11,7 @@ from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 
-FIELDS: Final = tuple(each.name for each in attrs.fields(Identity))
+FIELDS: Final = tuple(field.name for field in attrs.fields(Identity))
 
 
 class IdentityRecord(msgspec.Struct, frozen=True):

@@ -31,16 +31,16 @@ SEQ = 1
 class InternalSession(Session):
     """Makes requests on behalf of ``identity``, one at a time. ``free`` is true when it can be reused."""
 
-    __slots__ = ("_answer", "_parts", "_waiting", "free")
+    __slots__ = ("_partial_replies", "_reply", "_waiter", "free")
 
     def __init__(self, hub: Hub, identity: Identity) -> None:
         # A realm exists only while it has sessions, so use an empty one if necessary.
         realm = hub.realms.get(identity.realm) or Realm(identity.realm, hub.directory)
-        super().__init__(hub, "", identity, realm, "", 0.0, _ignore_close)
+        super().__init__(hub, id_="", identity=identity, realm=realm, device="", started_at=0.0, end=_ignore_close)
         self.free = True
-        self._answer: Message | None = None
-        self._parts: list[Message] | None = None
-        self._waiting: Deferred[Message] | None = None
+        self._reply: Message | None = None
+        self._partial_replies: list[Message] | None = None
+        self._waiter: Deferred[Message] | None = None
 
     def request(
         self,
@@ -59,33 +59,35 @@ class InternalSession(Session):
         Raises:
             RelayError: If the reply is an error.
         """
-        self._parts = parts
+        self._partial_replies = parts
         self.free = False
-        self._answer = None
+        self._reply = None
         self.hub.check_size(message)
+
         hub = self.hub
-        if hub.on_accepted is None or not (hub.is_observed is None or hub.is_observed(message)):
-            handle(self, message)
-        else:
+        if hub.on_accepted is not None and (hub.is_observed is None or hub.is_observed(message)):
             hub.on_accepted(self, message, handle)
-        answer = self._answer
-        if answer is None:
+        else:
+            handle(self, message)
+
+        reply = self._reply
+        if reply is None:
             return self._wait_for_reply()
         self.free = True  # answered synchronously, so nothing still refers to this request
-        if answer.kind == kinds.ERROR:
-            raise error_of(answer)
-        return answer
+        if reply.kind == kinds.ERROR:
+            raise error_of(reply)
+        return reply
 
     async def _wait_for_reply(self) -> Message:
-        self._waiting = Deferred()
+        self._waiter = Deferred()
         try:
-            answer = self._answer or await self._waiting
+            reply = self._reply or await self._waiter
         finally:
             for pending in list(self.calls.values()):
                 pending.forget()
-        if answer.kind == kinds.ERROR:
-            raise error_of(answer)
-        return answer
+        if reply.kind == kinds.ERROR:
+            raise error_of(reply)
+        return reply
 
     def act_for(self, identity: Identity | None) -> None:
         """Prepare the session for reuse by ``identity``, which must be in the same realm.
@@ -104,13 +106,15 @@ class InternalSession(Session):
         for observer in self.hub.on_sent:
             observer(self, message)
         if message.flags & kinds.MORE:
-            if self._parts is not None:
-                self._parts.append(message)
+            if self._partial_replies is not None:
+                self._partial_replies.append(message)
             return
-        self._answer = message
-        waiting, self._waiting = self._waiting, None
-        if waiting is not None and not waiting.called:
-            waiting.callback(message)
+
+        self._reply = message
+        waiter = self._waiter
+        self._waiter = None
+        if waiter is not None and not waiter.called:
+            waiter.callback(message)
 
 
 def _ignore_close(session: Session, reason: int, text: str) -> None:

@@ -84,27 +84,29 @@ class SessionManager:
     def begin(self, identity: Identity, connection: Connection, hello: Hello) -> Session:
         """Start a session, or continue the device's existing one, and send the welcome. Raises ``RelayError``."""
         hub = self._hub
-        identity = self._as_login(identity)
+        identity = self._revalidate_login(identity)
         device = identity.device or hello.device
         if device:
             check_user(device, "device")
         self.wills.check(identity, connection.peer)
+
         realm = realm_of(hub, identity.realm)
-        known = _continued_session(realm, identity, device, connection.peer, hello)
-        if known is not None:
-            self.replace_identity(known, identity)
-            self.rights.discard_undelivered(known)
-            self.resume(known, connection, hello)
-            return known
+        existing = _continued_session(realm, identity, device, connection.peer, hello)
+        if existing is not None:
+            self.replace_identity(existing, identity)
+            self.rights.discard_undelivered(existing)
+            self.resume(existing, connection, hello)
+            return existing
+
         try:
             self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login))
         except errors.RelayError:
-            _drop_realm(hub, realm)
+            _drop_realm_if_empty(hub, realm)
             raise
+
         # If the replaced session was the realm's only one, the realm was removed with it.
         realm = hub.realms.setdefault(identity.realm, realm)
-        self._count += 1
-        session = Session(hub, f"{self._prefix}-{self._count:x}", identity, realm, device, hub.wall(), self.close)
+        session = self._create_session(identity, realm, device)
         timing = hub.config.timing
         secret = ""
         if "resume" in hello.features and timing.resume_window_s > 0:
@@ -113,15 +115,18 @@ class SessionManager:
             session.unacked = NO_RESUME_BUFFER
         session.filters = filters_of(hello)
         session.placed = isinstance(hello, Login)
+
         hub.sessions[session.id] = session
         _emit_event(hub, "session_started", session)
         if realm.enter(session):
             self._router.presence.users.user_connected(realm, session.user)
         hub.metrics.sessions_started += 1
+
         self._attach(session, connection)
         subscriptions = self.server_subscriptions(session)
         session.control(write(kinds.WELCOME, welcome(hub, self._node, session, hello, secret, tuple(subscriptions))))
         self.tokens.watch(session)
+
         try:
             for name, role in subscriptions.items():
                 self._router.channels.join(session, name, SubscribeOptions(role=role))
@@ -129,6 +134,7 @@ class SessionManager:
             self.close(session, kinds.LIMIT, str(error))
             self.end(session, str(error))
             raise
+
         peer = connection.peer
         log.info(
             "session {id} of {user!r} in {realm} begins: {method} over {transport} ({dialect}) from {address}",
@@ -146,16 +152,22 @@ class SessionManager:
             hub.hooks.session_started(session)
         return session
 
-    def _enforce_session_limits(self, realm: Realm, user: str, device: str, placed: bool = False) -> None:
+    def _create_session(self, identity: Identity, realm: Realm, device: str) -> Session:
+        self._count += 1
+        session_id = f"{self._prefix}-{self._count:x}"
+        return Session(self._hub, session_id, identity, realm, device, started_at=self._hub.wall(), end=self.close)
+
+    def _enforce_session_limits(self, realm: Realm, user: str, device: str, has_unique_device: bool = False) -> None:
         """Enforce the duplicate-device policy and the limit on sessions per user."""
-        if not user and not placed:
+        if not user and not has_unique_device:
             return
+
         sessions = realm.users.get(user, {})
-        old = realm.devices.get((user, device)) if device else None
-        if old is not None:
-            if self._hub.config.auth.duplicate_device == "refuse" and old.peer is not None:
+        same_device = realm.devices.get((user, device)) if device else None
+        if same_device is not None:
+            if self._hub.config.auth.duplicate_device == "refuse" and same_device.peer is not None:
                 raise errors.Conflict(f"device {device} of {user} is connected already")
-            self.close(old, kinds.REPLACED, "the same device connected again")
+            self.close(same_device, kinds.REPLACED, "the same device connected again")
         elif user and len(sessions) >= self._hub.config.limits.sessions_per_user_max:
             raise errors.LimitExceeded(
                 f"user {user} has {len(sessions)} sessions, the limit (limits.sessions_per_user_max)"
@@ -185,6 +197,7 @@ class SessionManager:
         self._hub.has_out_of_band |= bool(peer.apart)
         # A bound method takes 190 bytes less per connection than a partial.
         peer.watch(connection.overflowed, MethodType(self._skip_frame, peer))
+
         if peer.machine is not None:
             peer.machine.identity = session.identity
             session.memory = peer.machine.recall(session.memory)
@@ -192,11 +205,13 @@ class SessionManager:
                 session.unacked = None
             elif session.unacked is None:
                 session.unacked = deque()
+
         if self._hub.migrations is not None and session.memory is not None:
             self._hub.migrations.announce_persistent(session, peer.dialect)
         self.stored.attached(session)
         if self.stored.replicated is not None:
             self.stored.replicated.attached(session)
+
         if session in self._router.held:
             peer.pause("hook")
         self._router.behind.attached(session)
@@ -212,6 +227,7 @@ class SessionManager:
             return None
         if not hmac.compare_digest(session.secret_hash, hash_of(resume.secret)):
             return None
+
         received = resume.received
         if peer.machine is not None:
             if session.memory is None or not peer.machine.knows(session.memory):
@@ -219,6 +235,7 @@ class SessionManager:
             received = session.memory.received
         elif session.memory is not None:
             return None  # the session uses another protocol's acknowledgements
+
         if not self.rights.review(session):
             return None
         if can_resume(session, received):
@@ -233,27 +250,30 @@ class SessionManager:
         self.wills.cancel_waiting(session)
         if session.asleep:
             self._router.presence.unhide(session)
+
         if hello.resume is not None and session.memory is None:
             session.acknowledge(hello.resume.received)
         session.settle()
         session.filters = filters_of(hello)
         self._attach(session, connection)
         self._hub.metrics.resumed += 1
-        answer = welcome(self._hub, self._node, session, hello, "", tuple(self.server_subscriptions(session)))
+
+        response = welcome(self._hub, self._node, session, hello, "", tuple(self.server_subscriptions(session)))
         session.received_bytes = 0
-        session.control(write(kinds.WELCOME, msgspec.structs.replace(answer, resumed=True)))
+        session.control(write(kinds.WELCOME, msgspec.structs.replace(response, resumed=True)))
         session.resend()
+
         self._router.queues.sessions.resumed(session)
         if self._hub.hooks.session_resumed is not None:
             self._hub.hooks.session_resumed(session)
 
     def release_connection(self, session: Session) -> None:
         """Prepare a session for a new connection, by closing its old connection or cancelling its resume timer."""
-        old = self.connections.pop(session, None)
-        if old is not None:
+        old_connection = self.connections.pop(session, None)
+        if old_connection is not None:
             # The old connection is presumably dead but has not timed out yet.
-            self.wills.lost(session, old.peer)
-            old.taken_over()
+            self.wills.lost(session, old_connection.peer)
+            old_connection.taken_over()
         else:
             self.detached -= 1
         if session.window is not None:
@@ -286,6 +306,7 @@ class SessionManager:
         session.peer = None
         unsent = peer.unsent()
         session.handed = session.sent - unsent
+
         window_s = hub.config.timing.resume_window_s
         if peer.machine is not None and peer.machine.window_s is not None:
             window_s = peer.machine.window_s
@@ -296,6 +317,7 @@ class SessionManager:
         if self.detached >= hub.config.limits.detached_sessions_max:
             self.end(session, f"{text}; too many sessions are waiting to be resumed")
             return
+
         self.detached += 1
         self._router.queues.sessions.away(session)
         window = hub.wheel.after(window_s, lambda: self.end(session, f"{text}; not resumed", window_s))
@@ -306,6 +328,7 @@ class SessionManager:
             self._router.procedures.provider_disconnected(session, unsent)
         if hub.hooks.session_lost is not None:
             hub.hooks.session_lost(session, text)
+
         if not (awaited or session.pending):
             return
         grace_s = self.grace_s(session)
@@ -318,27 +341,32 @@ class SessionManager:
         self,
         identity: Identity,
         device: str,
-        memory: SessionState | None,
+        protocol_state: SessionState | None,
         sent: int,
-        waiting: deque[Message],
-        left_s: float,
+        unacked: deque[Message],
+        remaining_s: float,
     ) -> Session:
         """Recreate a session that was stored before a restart, or by a node that has failed.
 
-        The session ends unless its client reconnects within ``left_s`` seconds.
+        The session ends unless its client reconnects within ``remaining_s`` seconds.
         """
         hub = self._hub
         realm = realm_of(hub, identity.realm)
-        self._count += 1
-        session = Session(hub, f"{self._prefix}-{self._count:x}", identity, realm, device, hub.wall(), self.close)
-        session.placed = session.asleep = True
-        session.memory, session.sent, session.unacked = memory, sent, waiting
+        session = self._create_session(identity, realm, device)
+        session.placed = True
+        session.asleep = True
+        session.memory = protocol_state
+        session.sent = sent
+        session.unacked = unacked
         session.handed = sent
-        session.unacked_bytes = sum(map(buffered_bytes, waiting))
+        session.unacked_bytes = sum(map(buffered_bytes, unacked))
+
         hub.sessions[session.id] = session
         realm.enter(session)
         self.detached += 1
-        session.window = hub.wheel.after(left_s, lambda: self.end(session, "its client did not reconnect", left_s))
+        session.window = hub.wheel.after(
+            remaining_s, lambda: self.end(session, "its client did not reconnect", remaining_s)
+        )
         return session
 
     def grace_s(self, session: Session) -> float:
@@ -371,6 +399,7 @@ class SessionManager:
         """Remove a session from all tables and fail its pending calls. See ``Presence.left`` for ``away_s``."""
         if session.ended:
             return
+
         if session.peer is not None:
             self.wills.lost(session, session.peer)
             self._router.channels.groups.lost(session, session.peer)
@@ -378,14 +407,16 @@ class SessionManager:
         session.ended = True
         if session.peer is not None:
             session.handed = session.sent
+
         hub = self._hub
         if self.connections.pop(session, None) is None and session.window is not None:
             self.detached -= 1
         session.peer = None
-        for timed in (session.window, session.expiry):
-            if timed is not None:
-                timed.cancel()
+        for timer in (session.window, session.expiry):
+            if timer is not None:
+                timer.cancel()
         session.window = session.expiry = None
+
         router = self._router
         for name in list(session.subscriptions):
             router.channels.part(session, name, away_s)
@@ -399,9 +430,11 @@ class SessionManager:
         router.behind.forget(session)
         self.stored.ended(session)
         session.unacked = None
+
         if session.realm.leave(session):
             router.presence.users.went(session.realm, session.user)
         self.forget(session)
+
         _emit_event(hub, "session_ended", session, text)
         if hub.watch is not None:
             hub.watch.session(session, False)
@@ -419,7 +452,7 @@ class SessionManager:
 
     def forget(self, session: Session) -> None:
         """Remove a session that has already left its realm from the node's remaining indexes."""
-        _drop_realm(self._hub, session.realm)
+        _drop_realm_if_empty(self._hub, session.realm)
         del self._hub.sessions[session.id]
         self.tokens.unwatch(session)
         if self._hub.migrations is not None:
@@ -431,18 +464,20 @@ class SessionManager:
         """Bind a session to ``user``, or unbind it if that is "". Its permission patterns stay the same."""
         if user:
             check_user(user)
-        before = session.identity
-        permissions = before.permissions.bound_to(user)
-        self.replace_identity(session, attrs.evolve(before, user=user, permissions=permissions, subject=before.owner))
+        previous = session.identity
+        permissions = previous.permissions.bound_to(user)
+        self.replace_identity(
+            session, attrs.evolve(previous, user=user, permissions=permissions, subject=previous.owner)
+        )
 
     def rebind(self, session: Session, identity: Identity) -> None:
         """Continue a session with a new credential.
 
         Raises ``Unauthenticated``, or any error that ``replace_identity`` raises.
         """
-        self.replace_identity(session, self._as_login(identity))
+        self.replace_identity(session, self._revalidate_login(identity))
 
-    def _as_login(self, identity: Identity) -> Identity:
+    def _revalidate_login(self, identity: Identity) -> Identity:
         """Check an identity again just before a session adopts it.
 
         The configuration may have been reloaded, or the token revoked, since the client was authenticated.
@@ -462,36 +497,42 @@ class SessionManager:
             raise errors.Denied(
                 f"the token is for realm {identity.realm}; this session belongs to realm {session.realm.name}"
             )
-        if identity.user != session.user:
+        changes_user = identity.user != session.user
+        if changes_user:
             self._enforce_session_limits(session.realm, identity.user, session.device)
             self._router.queues.sessions.rebound(session)
+
         presence = self._router.presence
-        other = identity.user != session.user
-        known = presence.member_entries(session) if other else []
-        old_user, sender = session.user, session.sender
-        previous, before = session.identity, self.server_subscriptions(session)
+        old_members = presence.member_entries(session) if changes_user else []
+        old_user = session.user
+        old_sender = session.sender
+        previous = session.identity
+        old_channels = self.server_subscriptions(session)
+
         self.tokens.unwatch(session)
-        last = session.realm.leave(session)
+        went_offline = session.realm.leave(session)
         if session.identity.permissions.rooms:
             permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
             identity = attrs.evolve(identity, permissions=permissions)
         session.bind(identity)
-        first = session.realm.enter(session)
+        came_online = session.realm.enter(session)
         self.tokens.watch(session)
-        if other:
-            presence.bound(session, known, sender)
-            if last:
+
+        if changes_user:
+            presence.bound(session, old_members, old_sender)
+            if went_offline:
                 presence.users.went(session.realm, old_user)
-            if first:
+            if came_online:
                 presence.users.user_connected(session.realm, identity.user)
-        after = self.server_subscriptions(session)
-        for name in before.keys() - after.keys():
+
+        new_channels = self.server_subscriptions(session)
+        for name in old_channels.keys() - new_channels.keys():
             self._router.channels.part(session, name)
         if session.stored is not None:
             session.stored.names_changed()
         self.wills.changed(session)
-        self.rights.recheck(session, previous, after)
-        for name, role in after.items():
+        self.rights.recheck(session, previous, new_channels)
+        for name, role in new_channels.items():
             self._router.channels.join(session, name, SubscribeOptions(role=role))
 
     def revoke(self, realm: str, token_id: str) -> int:
@@ -534,7 +575,7 @@ def realm_of(hub: Hub, name: str) -> Realm:
     return realm
 
 
-def _drop_realm(hub: Hub, realm: Realm) -> None:
+def _drop_realm_if_empty(hub: Hub, realm: Realm) -> None:
     if not realm.sessions and hub.realms.get(realm.name) is realm:
         del hub.realms[realm.name]
 
@@ -546,10 +587,10 @@ def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPee
     """
     if not isinstance(hello, Login) or not hello.go_on or peer.machine is None:
         return None
-    known = realm.devices.get((identity.user, device))
-    if known is None or known.memory is None or not peer.machine.knows(known.memory):
+    existing = realm.devices.get((identity.user, device))
+    if existing is None or existing.memory is None or not peer.machine.knows(existing.memory):
         return None
-    return known if can_resume(known, known.memory.received) else None
+    return existing if can_resume(existing, existing.memory.received) else None
 
 
 def can_resume(session: Session, received: int) -> bool:

@@ -93,6 +93,9 @@ SKIPS_MIN: Final = 64
 SKIP: Final = 0x40
 """Internal flag for an entry that represents ``count`` dropped frames. Its ``key`` is None."""
 
+_NOT_SWEPT: Final = -1.0
+"""The progress time of a stalled outbox that ``Flusher.sweep`` has not seen yet."""
+
 _NO_FRAMES: Final[list[bytes]] = []
 """The frame list of every empty outbox. It must never be modified.
 
@@ -112,7 +115,7 @@ class Flusher:
             ``scheduled`` is already true.
     """
 
-    __slots__ = ("_calls", "at_turn_end", "dirty", "scheduled", "seconds", "stalled")
+    __slots__ = ("_before_flush", "at_turn_end", "dirty", "scheduled", "seconds", "stalled")
 
     def __init__(
         self, at_turn_end: Callable[[Callable[[], None]], object], seconds: Callable[[], float] = lambda: 0.0
@@ -120,7 +123,7 @@ class Flusher:
         self.at_turn_end = at_turn_end
         self.seconds = seconds
         self.scheduled = False
-        self._calls: dict[Callable[[], object], None] = {}
+        self._before_flush: dict[Callable[[], object], None] = {}
         self.dirty: list[Outbox] = []
         # Outboxes whose transport is paused, with the time of their last progress (set by ``sweep``).
         self.stalled: dict[Outbox, float] = {}
@@ -135,18 +138,19 @@ class Flusher:
 
         A function that is passed several times is called only once.
         """
-        self._calls[function] = None
+        self._before_flush[function] = None
         if not self.scheduled:
             self.schedule()
 
     def flush(self) -> None:
         """Flush the outboxes in ``dirty``, with one write each."""
-        while self._calls:
-            function, _ = self._calls.popitem()
+        while self._before_flush:
+            function, _ = self._before_flush.popitem()
             try:
                 function()
             except Exception:  # noqa: BLE001 - logged; the outboxes must still be flushed
                 log.failure("a call before flushing the outboxes failed")
+
         self.scheduled = False
         dirty = self.dirty
         self.dirty = []
@@ -159,15 +163,15 @@ class Flusher:
         A peer is stalled if at least ``stall_bytes`` are queued for it and it has made no progress for
         ``stalled_s_max``. Call this once a second.
         """
-        for outbox, since in list(self.stalled.items()):
-            if since < 0 or outbox.has_progressed():
+        for outbox, progressed_at in list(self.stalled.items()):
+            if progressed_at == _NOT_SWEPT or outbox.has_progressed():
                 self.stalled[outbox] = now
-            elif now - since > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.stall_bytes:
+            elif now - progressed_at > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.stall_bytes:
                 self.stalled.pop(outbox, None)
                 outbox.overflow()
 
 
-class _Held:
+class _HeldFrame:
     """A frame waiting for a paused transport, or a skip entry that represents ``count`` dropped frames."""
 
     __slots__ = ("count", "flags", "frame", "key")
@@ -189,16 +193,16 @@ class Outbox:
     """
 
     __slots__ = (
-        "_ahead",
         "_dirty",
+        "_exempt_bytes",
         "_flusher",
         "_frames",
         "_held",
-        "_large",
-        "_latest",
-        "_left",
+        "_last_backlog_bytes",
+        "_latest_by_key",
         "_overflowed",
-        "_skips",
+        "_oversized",
+        "_unmerged_skips",
         "_unsent",
         "_write",
         "on_overflow",
@@ -223,15 +227,15 @@ class Outbox:
         """With fewer bytes than this queued, a stalled peer is disconnected only by the heartbeat timeout."""
         self.queued_bytes = 0
         self.skipped = 0
-        self._ahead = 0  # the part of queued_bytes that is exempt from the slow-consumer limit
+        self._exempt_bytes = 0  # the part of queued_bytes that is exempt from the slow-consumer limit
         self._dirty = False
         self._frames = _NO_FRAMES
-        self._held: deque[_Held] | None = None
-        self._large: _Held | None = None
-        self._latest: dict[str, _Held] | None = None
+        self._held: deque[_HeldFrame] | None = None
+        self._oversized: _HeldFrame | None = None
+        self._latest_by_key: dict[str, _HeldFrame] | None = None
         self._overflowed = False
-        self._left = 0
-        self._skips = 0
+        self._last_backlog_bytes = 0
+        self._unmerged_skips = 0
         self._unsent = 0
 
     @property
@@ -274,9 +278,9 @@ class Outbox:
 
         A large frame can keep a slow link paused for a long time even though it is making progress.
         """
-        left = _transport_backlog(self._write)
-        before, self._left = self._left, left
-        return left < before
+        previous = self._last_backlog_bytes
+        self._last_backlog_bytes = _transport_backlog(self._write)
+        return self._last_backlog_bytes < previous
 
     def unsent(self) -> int:
         """Return the number of session frames that were definitely never passed to the transport.
@@ -303,8 +307,8 @@ class Outbox:
         self.on_overflow = None
         self.skip_frame = None
         self._frames = _NO_FRAMES
-        self._held = self._latest = self._large = None
-        self.queued_bytes = self._ahead = 0
+        self._held = self._latest_by_key = self._oversized = None
+        self.queued_bytes = self._exempt_bytes = 0
         self._flusher.stalled.pop(self, None)
 
     def overflow(self) -> None:
@@ -319,11 +323,11 @@ class Outbox:
         """Start buffering, because the transport's buffer is full."""
         if not self.paused and self._write is not None:
             self.paused = True
-            self._flusher.stalled[self] = -1.0
+            self._flusher.stalled[self] = _NOT_SWEPT
             if self._frames:
                 # Their flags were not recorded, so these frames are never dropped or counted as unsent.
-                self._held = deque(_Held(frame, None, CONTROL) for frame in self._frames)
-                self._ahead = self.queued_bytes  # they would have been written in this iteration
+                self._held = deque(_HeldFrame(frame, None, CONTROL) for frame in self._frames)
+                self._exempt_bytes = self.queued_bytes  # they would have been written in this iteration
                 self._frames = _NO_FRAMES
 
     def resumeProducing(self) -> None:
@@ -346,43 +350,46 @@ class Outbox:
             return
         if self._held is None:
             self._held = deque()
-        held = _Held(frame, key, flags)
+
+        held = _HeldFrame(frame, key, flags)
         if flags & DROPPABLE and key is not None and (not flags & HAS_HISTORY or self._policy(flags) == LATEST):
-            if self._latest is None:
-                self._latest = {}
-            older = self._latest.get(key)
+            if self._latest_by_key is None:
+                self._latest_by_key = {}
+            older = self._latest_by_key.get(key)
             if older is not None:
                 self._skip(older)
-            self._latest[key] = held
+            self._latest_by_key[key] = held
+
         self._held.append(held)
-        if self._skips > SKIPS_MIN and self._skips * 2 > len(self._held):
+        if self._unmerged_skips > SKIPS_MIN and self._unmerged_skips * 2 > len(self._held):
             self._merge_skips()
+
         self.queued_bytes += len(frame)
         if flags & AHEAD:
-            self._ahead += len(frame)
+            self._exempt_bytes += len(frame)
         # After an overflow the connection is about to close, so do not scan the long queue for each new frame.
-        elif self.queued_bytes - self._ahead > self.slow.queue_bytes_max and not self._overflowed:
+        elif self.queued_bytes - self._exempt_bytes > self.slow.queue_bytes_max and not self._overflowed:
             self._drop(held)
 
     def _policy(self, flags: int) -> int:
         policy = flags & POLICY_MASK or POLICIES[self.slow.policy]
         return DROP_OLDEST if policy == DISCONNECT and flags & LOSSY else policy
 
-    def _skip(self, held: _Held) -> None:
+    def _skip(self, held: _HeldFrame) -> None:
         """Drop a buffered frame, leaving an entry that reports it as skipped."""
         self.queued_bytes -= len(held.frame)
         if held.flags & AHEAD:
-            self._ahead -= len(held.frame)
-        if held is self._large:
-            self._large = None
+            self._exempt_bytes -= len(held.frame)
+        if held is self._oversized:
+            self._oversized = None
         held.frame = b""
         held.flags = SKIP
         held.key = None
         held.count = 1
-        self._skips += 1
+        self._unmerged_skips += 1
         self.skipped += 1
 
-    def _drop(self, newest: _Held) -> None:
+    def _drop(self, newest: _HeldFrame) -> None:
         """Drop the oldest droppable frames, and overflow if that does not free enough space.
 
         ``newest`` is the frame that was just buffered. If it is a droppable frame that alone exceeds the queue limit,
@@ -394,33 +401,39 @@ class Outbox:
         """
         assert self._held is not None
         target_bytes = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
-        large = bool(newest.flags & DROPPABLE) and len(newest.frame) > self.slow.queue_bytes_max
+        is_oversized = bool(newest.flags & DROPPABLE) and len(newest.frame) > self.slow.queue_bytes_max
+
         for held in self._held:
-            if self.queued_bytes - self._ahead <= target_bytes or (large and held is newest):
+            if self.queued_bytes - self._exempt_bytes <= target_bytes or (is_oversized and held is newest):
                 break
             if held.flags & DROPPABLE and self._policy(held.flags) != DISCONNECT:
-                if held.key is not None and self._latest is not None and self._latest.get(held.key) is held:
-                    del self._latest[held.key]
+                if (
+                    held.key is not None
+                    and self._latest_by_key is not None
+                    and self._latest_by_key.get(held.key) is held
+                ):
+                    del self._latest_by_key[held.key]
                 self._skip(held)
         self._merge_skips()
-        if large and self._large is None:
-            self._large = newest
+
+        if is_oversized and self._oversized is None:
+            self._oversized = newest
             newest.flags |= AHEAD
-            self._ahead += len(newest.frame)
-        if self.queued_bytes - self._ahead > target_bytes:
+            self._exempt_bytes += len(newest.frame)
+        if self.queued_bytes - self._exempt_bytes > target_bytes:
             self.overflow()
 
     def _merge_skips(self) -> None:
         """Merge adjacent skip entries, so that dropped frames use no memory."""
         assert self._held is not None
-        merged: deque[_Held] = deque()
+        merged: deque[_HeldFrame] = deque()
         for held in self._held:
             if held.flags == SKIP and merged and merged[-1].flags == SKIP:
                 merged[-1].count += held.count
             else:
                 merged.append(held)
         self._held = merged
-        self._skips = 0
+        self._unmerged_skips = 0
 
     def _release(self) -> None:
         """Move the buffered entries back to the frame list, dropping those that have expired."""
@@ -430,14 +443,15 @@ class Outbox:
             if 0 < held.flags >> UNTIL_SHIFT <= now_ms:
                 self._skip(held)
         self._merge_skips()
+
         self._frames = [*self._frames]  # copy, because the list may be the shared _NO_FRAMES
         for held in self._held:
             if held.flags != SKIP:
                 self._frames.append(held.frame)
             elif self.skip_frame is not None:
                 self._frames.append(self.skip_frame(held.count))
-        self._held = self._latest = self._large = None
-        self._ahead = 0
+        self._held = self._latest_by_key = self._oversized = None
+        self._exempt_bytes = 0
 
 
 class WriteThroughOutbox(Outbox):
@@ -473,16 +487,19 @@ class AlignedOutbox(Outbox):
     def flush(self) -> None:
         """Write all queued frames, in as few calls as the limit allows."""
         self._dirty = False
-        write, frames = self._write, self._frames
+        write = self._write
+        frames = self._frames
         if not frames or write is None or self.paused:
             return
+
         self._frames = _NO_FRAMES
         self.queued_bytes = 0
         start = size = 0
-        for at, frame in enumerate(frames):
+        for index, frame in enumerate(frames):
             if size and size + len(frame) > ALIGNED_BYTES_MAX:
-                write(b"".join(frames[start:at]))
-                start, size = at, 0
+                write(b"".join(frames[start:index]))
+                start = index
+                size = 0
             size += len(frame)
         write(b"".join(frames[start:]))
 
@@ -504,10 +521,14 @@ def _transport_backlog(write: Callable[[bytes], object] | None) -> int:
 
     ``write`` is the transport's write method.
     """
-    io: Any = getattr(write, "__self__", None)
-    io = getattr(io, "below", io)
-    unsent = getattr(io, "unsent", None)
+    transport: Any = getattr(write, "__self__", None)
+    transport = getattr(transport, "below", transport)
+    unsent = getattr(transport, "unsent", None)
     if isinstance(unsent, int):
         return unsent
-    buffer = getattr(io, "dataBuffer", b"")
-    return len(buffer) - getattr(io, "offset", 0) + getattr(io, "_tempDataLen", 0) if buffer else 0
+
+    # Twisted's own transports keep their unsent data in two buffers.
+    buffer = getattr(transport, "dataBuffer", b"")
+    if not buffer:
+        return 0
+    return len(buffer) - getattr(transport, "offset", 0) + getattr(transport, "_tempDataLen", 0)

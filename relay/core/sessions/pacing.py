@@ -61,7 +61,8 @@ def _poll(session: Session, polls: int) -> None:
     try:
         while waiting and (session.ended or has_capacity(session)):
             polls = 0
-            waiting.popleft()()
+            send = waiting.popleft()
+            send()
     finally:
         if waiting:
             session.hub.clock.callLater(backoff_s(POLL_S_MIN, POLL_S_MAX, polls), _poll, session, polls + 1)

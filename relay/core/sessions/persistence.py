@@ -85,10 +85,10 @@ class PersistedState(msgspec.Struct, array_like=True):
     credential: dict[str, Any] = {}
     grants: dict[str, IdentityRecord] = {}
 
-    def identity(self, found: StoredSession) -> Identity:
-        """Rebuild the identity of the stored session ``found``."""
-        known = {"user": found.user, "realm": found.realm, "method": "stored"}
-        return IdentityRecord(self.permit, known | self.credential).identity()
+    def identity(self, record: StoredSession) -> Identity:
+        """Rebuild the identity of the stored session ``record``."""
+        defaults = {"user": record.user, "realm": record.realm, "method": "stored"}
+        return IdentityRecord(self.permit, defaults | self.credential).identity()
 
 
 def credential_of(identity: Identity) -> dict[str, Any]:
@@ -105,12 +105,12 @@ core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
 class WriteBarrier:
     """Holds back a connection's output until the state that it depends on has been stored."""
 
-    __slots__ = ("_frames", "_open", "_stored", "bytes", "output", "until")
+    __slots__ = ("_frames", "_is_releasing", "_persistence", "bytes", "output", "until")
 
     def __init__(self, stored: SessionPersistence, output: Any) -> None:
-        self._stored = stored
+        self._persistence = stored
         self._frames: deque[tuple[int, tuple[Any, ...]]] = deque()
-        self._open = False
+        self._is_releasing = False
         self.output = output
         self.until = 0
         self.bytes = 0
@@ -118,7 +118,7 @@ class WriteBarrier:
 
     def holds(self, *frame: Any) -> bool:
         """If ``frame`` has to wait for the store, buffer it and return True. Otherwise return False."""
-        if self._open or self.until <= self._stored.done:
+        if self._is_releasing or self.until <= self._persistence.done:
             return False
         self._frames.append((self.until, frame))
         self.bytes += len(frame[0]) + len(frame[1])
@@ -126,17 +126,17 @@ class WriteBarrier:
 
     def release(self) -> None:
         """Write, in order, the buffered frames whose batch has been stored."""
-        self._open = True
+        self._is_releasing = True
         # Waiting for the store has turned these frames into a burst. If the client was keeping up, the burst must not
         # count towards the slow-consumer limit.
-        ahead = 0 if self.output.outbox.paused else AHEAD
+        pacing_flag = 0 if self.output.outbox.paused else AHEAD
         try:
-            while self._frames and self._frames[0][0] <= self._stored.done:
-                head, body, key, flags = self._frames.popleft()[1]
-                self.bytes -= len(head) + len(body)
-                self.output.write(head, body, key, flags | ahead)
+            while self._frames and self._frames[0][0] <= self._persistence.done:
+                header, body, key, flags = self._frames.popleft()[1]
+                self.bytes -= len(header) + len(body)
+                self.output.write(header, body, key, flags | pacing_flag)
         finally:
-            self._open = False
+            self._is_releasing = False
 
 
 class PersistentSession:
@@ -153,7 +153,7 @@ class PersistentSession:
     """
 
     __slots__ = (
-        "_names",
+        "_has_core_changes",
         "_owner",
         "_parts",
         "adoptable",
@@ -172,7 +172,7 @@ class PersistentSession:
         self._owner = owner
         self.dialect = dialect
         self._parts: dict[str, bytes] = {}
-        self._names = True
+        self._has_core_changes = True
         self.away_s = 0.0
         self.ends_ms = 0
         self.known = False
@@ -183,16 +183,16 @@ class PersistentSession:
         self.positions = None if owner.replicated is None else ChannelPositions(session)
         self.adoptable = self.adopted = False
 
-    def restored(self, found: StoredSession, away_s: float, ends_ms: int) -> None:
+    def restored(self, record: StoredSession, away_s: float, ends_ms: int) -> None:
         """Initialize from a stored session. Its client may have been connected when the session was last stored."""
         self.away_s = away_s
         self.ends_ms = ends_ms
         self.known = True
-        self._parts = found.parts
-        self._names = False
+        self._parts = record.parts
+        self._has_core_changes = False
         if self.positions is not None:
-            self.positions.load(found.parts, stored=True)
-        if not found.ends_ms:
+            self.positions.load(record.parts, stored=True)
+        if not record.ends_ms:
             self.names_changed()
 
     def frame_buffered(self) -> None:
@@ -208,7 +208,7 @@ class PersistentSession:
 
     def names_changed(self) -> None:
         """Record a change to the core's state, such as the subscriptions."""
-        self._names = True
+        self._has_core_changes = True
         self.changed()
 
     def changed(self) -> None:
@@ -222,7 +222,7 @@ class PersistentSession:
         """Serialize the session's positions in durable channels, as a mapping from part name to bytes."""
         if self.positions is None:
             return {}
-        if self._names:
+        if self._has_core_changes:
             self.positions.subscriptions_changed()
         return self.positions.dump()
 
@@ -233,26 +233,28 @@ class PersistentSession:
         if session.ended or session.unacked is None:
             change.ended = True
             return change
+
         session.settle()
-        memory = session.memory
-        assert isinstance(memory, PersistentSessionState)
-        parts = {**memory.dump(), **self.dump_positions()}
-        parts[CORE] = self._core() if self._names else self._parts[CORE]
-        self._names = False
+        protocol_state = session.memory
+        assert isinstance(protocol_state, PersistentSessionState)
+        parts = {**protocol_state.dump(), **self.dump_positions()}
+        parts[CORE] = self._encode_core_state() if self._has_core_changes else self._parts[CORE]
+        self._has_core_changes = False
+
         if not self.known:
             self.known = True
             self._parts = {}
             self.written = session.sent - len(session.unacked)
             change.owner = self.dialect, session.realm.name, session.user, session.device
+
         change.parts = {name: value for name, value in parts.items() if self._parts.get(name) != value}
         change.parts |= dict.fromkeys(self._parts.keys() - parts.keys(), b"")
         self._parts = parts
-        unacked = session.unacked
-        change.done = session.sent - len(unacked)
-        new = min(session.sent - self.written, len(unacked))
-        index = session.sent - new
-        for message in islice(unacked, len(unacked) - new, None):
-            index += 1
+
+        change.done = session.sent - len(session.unacked)
+        unwritten_count = min(session.sent - self.written, len(session.unacked))
+        unwritten = islice(session.unacked, len(session.unacked) - unwritten_count, None)
+        for index, message in enumerate(unwritten, start=session.sent - unwritten_count + 1):
             if message.kind == kinds.EVENT and not message.flags & kinds.UNRELIABLE:
                 frame = frames.get(id(message))
                 if frame is None:
@@ -262,15 +264,23 @@ class PersistentSession:
         self.written = session.sent
         return change
 
-    def _core(self) -> bytes:
+    def _encode_core_state(self) -> bytes:
         session = self.session
-        names = {name: each.options for name, each in session.subscriptions.items() if not name.startswith("$")}
-        groups = self._owner.groups.of(session)
-        left = self._owner.wills.dump(session)
-        wills = tuple((delay_s, due_at, encode_frame(will)) for delay_s, due_at, will in left)
-        permit = session.identity.permissions.permit
-        grants = {name: IdentityRecord.of(each.token) for name, each in (session.grants or {}).items()}
-        state = PersistedState(permit, self.away_s, names, groups, wills, credential_of(session.identity), grants)
+        subscriptions = {
+            name: subscription.options
+            for name, subscription in session.subscriptions.items()
+            if not name.startswith("$")
+        }
+        wills = self._owner.wills.dump(session)
+        state = PersistedState(
+            permit=session.identity.permissions.permit,
+            away_s=self.away_s,
+            subscriptions=subscriptions,
+            groups=self._owner.groups.of(session),
+            wills=tuple((delay_s, due_at, encode_frame(will)) for delay_s, due_at, will in wills),
+            credential=credential_of(session.identity),
+            grants={name: IdentityRecord.of(grant.token) for name, grant in (session.grants or {}).items()},
+        )
         return msgspec.msgpack.encode(state)
 
 
@@ -290,11 +300,11 @@ class SessionPersistence:
         self.wills = wills
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
-        self._held: dict[WriteBarrier, None] = {}
+        self._barriers: dict[WriteBarrier, None] = {}
         self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
         """Set if the store is shared by a cluster."""
-        self._batch = 1
+        self._batch_number = 1
         self._number = 0
         self._count = 0
         self._log_throttle = LogThrottle(hub.clock, 60.0)
@@ -317,18 +327,22 @@ class SessionPersistence:
         machine = peer.machine
         if self._store is None or machine is None:
             return
+
         options = self._hub.config.stored_sessions
         away_s = self._hub.config.timing.resume_window_s if machine.window_s is None else machine.window_s
-        row = ROWS.get(peer.dialect)
-        can = row is not None and row.restored is not None and isinstance(session.memory, PersistentSessionState)
-        persistent = can and away_s >= options.away_s_min
+        dialect = ROWS.get(peer.dialect)
+        can_restore = (
+            dialect is not None and dialect.restored is not None and isinstance(session.memory, PersistentSessionState)
+        )
+        should_persist = can_restore and away_s >= options.away_s_min
+
         stored = session.stored
         if stored is not None and session.memory is None:
             self.ended(session)  # the session now ends with its connection
             session.stored = None
             return
         if stored is None:
-            if not persistent:
+            if not should_persist:
                 return
             if self._count >= options.sessions_max:
                 if self._log_throttle.check("full") is not None:
@@ -340,6 +354,7 @@ class SessionPersistence:
                 return
             self._count += 1
             stored = session.stored = PersistentSession(self, session, peer.dialect, self.number())
+
         machine.line.session = session
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = 0
@@ -350,15 +365,16 @@ class SessionPersistence:
 
         If that is longer than the normal resume window, the session appears offline once the normal window has passed.
         """
-        others_s = self._hub.config.timing.resume_window_s
-        if window_s > others_s:
+        normal_window_s = self._hub.config.timing.resume_window_s
+        if window_s > normal_window_s:
             window = session.window
 
-            def sleep() -> None:
+            def hide_from_presence() -> None:
                 if session.window is window and not session.asleep:
-                    self._router.presence.hide(session, others_s)
+                    self._router.presence.hide(session, normal_window_s)
 
-            self._hub.wheel.after(others_s, sleep)
+            self._hub.wheel.after(normal_window_s, hide_from_presence)
+
         if session.stored is not None:
             session.stored.ends_ms = int((self._hub.wall() + min(window_s, FOREVER_S)) * 1000)
             session.stored.names_changed()
@@ -382,6 +398,7 @@ class SessionPersistence:
         """
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
+
         self._count += 1
         stored = session.stored = PersistentSession(self, session, dialect, self.number())
         stored.away_s = min(away_s, FOREVER_S)
@@ -413,61 +430,67 @@ class SessionPersistence:
         if not self._changed:
             self._hub.flusher.at_turn_end(self.submit)
             if self._store is not None:
-                self._hub.on_sent += (self._sent,)
+                self._hub.on_sent += (self._hold_reply,)
                 if self._hub.migrations is not None:
                     self._hub.migrations.source.when_stored = self._after_write.append
         self._changed[stored] = None
         if stored.session.peer is not None:
-            self._hold(stored.session)
+            self._hold_output(stored.session)
 
     def write_then(self, stored: PersistentSession, then: Callable[[], object]) -> None:
         """Write a session even if it has not changed, and call ``then`` once that has succeeded or failed."""
         self.changed(stored)
         self._after_write.append(then)
 
-    def _sent(self, session: Session, message: Message) -> None:
+    def _hold_reply(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""
         if message.seq and session.stored is None:
-            self._hold(session)
+            self._hold_output(session)
 
-    def _hold(self, session: Session) -> None:
+    def _hold_output(self, session: Session) -> None:
         peer = session.peer
         if peer is None or peer.machine is None:
             return
         output = peer.machine.line
         if output.gate is None:
             output.gate = WriteBarrier(self, output)
-        output.gate.until = self._batch
-        self._held[output.gate] = None
+        output.gate.until = self._batch_number
+        self._barriers[output.gate] = None
 
     def submit(self) -> None:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
         if self._store is None or not self._changed:
             return
-        self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._sent)
-        changed, self._changed = self._changed, {}
-        held, self._held = self._held, {}
-        callbacks, self._after_write = self._after_write, []
+
+        self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._hold_reply)
+        changed = self._changed
+        barriers = self._barriers
+        callbacks = self._after_write
+        self._changed = {}
+        self._barriers = {}
+        self._after_write = []
         if self._hub.migrations is not None:
             self._hub.migrations.source.when_stored = None
-        number = self._batch
-        self._batch += 1
+
+        batch_number = self._batch_number
+        self._batch_number += 1
         frames: dict[int, bytes] = {}
-        batch = [each.change(frames) for each in changed]
+        batch = [stored.change(frames) for stored in changed]
 
         def done(error: RelayError | None) -> None:
-            self.done = number
+            self.done = batch_number
             if error is not None:
-                for each in changed:
-                    each.known = False  # rewrite the whole session on its next change
+                for stored in changed:
+                    stored.known = False  # rewrite the whole session on its next change
                 if self._log_throttle.check("store") is not None:
                     log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
             if self.replicated is not None:
                 self.replicated.stored(changed, error)
-            for gate in held:
-                gate.release()
-            for function in callbacks:
-                function()
+
+            for barrier in barriers:
+                barrier.release()
+            for callback in callbacks:
+                callback()
 
         self._store.change(batch, done)
 
@@ -495,38 +518,41 @@ class SessionPersistence:
             self._number = max(self._number, stored.number)
             self.restore(stored)
 
-    def restore(self, found: StoredSession) -> Session | None:
+    def restore(self, record: StoredSession) -> Session | None:
         """Restore one session. If it is expired, revoked or unreadable, delete it from the store and return None."""
         assert self._store is not None
         session = None
         try:
-            session = self._restore(found, int(self._hub.wall() * 1000))
+            session = self._restore(record, int(self._hub.wall() * 1000))
         except Exception:  # noqa: BLE001 - one unreadable session must not prevent restoring the others
-            log.failure("restoring the session of {device!r} of {user!r}", device=found.device, user=found.user)
+            log.failure("restoring the session of {device!r} of {user!r}", device=record.device, user=record.user)
         if session is None:
-            self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
+            self._store.change([SessionChange(record.number, ended=True)], lambda error: None)
         return session
 
-    def _restore(self, found: StoredSession, now_ms: int) -> Session | None:
-        row = ROWS.get(found.dialect)
-        if row is None or row.restored is None:
+    def _restore(self, record: StoredSession, now_ms: int) -> Session | None:
+        dialect = ROWS.get(record.dialect)
+        if dialect is None or dialect.restored is None:
             return None
-        state = core_state(found.parts[CORE])
+
+        state = core_state(record.parts[CORE])
         # Cap at the full expiry interval, in case the system clock has gone back since the previous run.
-        left_s = min((found.ends_ms - now_ms) / 1000, state.away_s) if found.ends_ms else state.away_s
-        identity = state.identity(found)
-        if left_s <= 0 or (identity.expires_at is not None and identity.expires_at * 1000 <= now_ms):
+        remaining_s = min((record.ends_ms - now_ms) / 1000, state.away_s) if record.ends_ms else state.away_s
+        identity = state.identity(record)
+        if remaining_s <= 0 or (identity.expires_at is not None and identity.expires_at * 1000 <= now_ms):
             return None
-        memory = row.restored({name: value for name, value in found.parts.items() if name != CORE})
-        received = memory.received
-        messages = dict(found.messages)
-        sent = max([memory.seen, *messages])
-        waiting = deque(
+
+        protocol_state = dialect.restored({name: value for name, value in record.parts.items() if name != CORE})
+        received = protocol_state.received
+        messages = dict(record.messages)
+        sent = max([protocol_state.seen, *messages])
+        unacked = deque(
             decode_frame(messages[index]) if index in messages else FILLER for index in range(received + 1, sent + 1)
         )
-        session = self._sessions.restore(identity, found.device, memory, sent, waiting, left_s)
+        session = self._sessions.restore(identity, record.device, protocol_state, sent, unacked, remaining_s)
         # Backdate it, so that a session the device has since started on another node takes precedence.
-        session.started_at = (found.ends_ms or now_ms) / 1000 - state.away_s
+        session.started_at = (record.ends_ms or now_ms) / 1000 - state.away_s
+
         for name, options in state.subscriptions.items():
             self._router.channels.join(session, name, options)  # the review below checks the permissions
         for name, token in state.grants.items():
@@ -535,10 +561,11 @@ class SessionPersistence:
             self.groups.join(session, name)
         for delay_s, due_at, will in state.wills:
             self.wills.restore(session, delay_s, due_at, decode_frame(will))
+
         self._count += 1
-        session.stored = PersistentSession(self, session, found.dialect, found.number)
+        session.stored = PersistentSession(self, session, record.dialect, record.number)
         if self._hub.migrations is not None:
-            self._hub.migrations.announce_persistent(session, found.dialect)
-        session.stored.restored(found, state.away_s, int(now_ms + left_s * 1000))
+            self._hub.migrations.announce_persistent(session, record.dialect)
+        session.stored.restored(record, state.away_s, int(now_ms + remaining_s * 1000))
         self._sessions.tokens.watch(session)
         return session if self._sessions.rights.review(session) else None

@@ -76,7 +76,10 @@ class ChannelPositions:
         If a channel of the subscription has no position, its history is read from that time.
         """
         for name, since_ms in self._since_ms.items():
-            yield name, max(since_ms, self._evicted_ms + 1) if names.is_pattern(name) else since_ms
+            if names.is_pattern(name):
+                yield name, max(since_ms, self._evicted_ms + 1)
+            else:
+                yield name, since_ms
 
     def received(self, event: Message) -> None:
         """Advance the position in the event's channel, if the channel is durable and ``_is_in_order`` is true."""
@@ -90,19 +93,21 @@ class ChannelPositions:
 
     def subscriptions_changed(self) -> None:
         """Add start times for new subscriptions, and delete the times and positions of those that have ended."""
-        session, before = self._session, self._since_ms
-        patterns = any(rule.history and rule.history.kind == "durable" for rule in session.hub.config.channels)
-        self._since_ms = {
-            name: before.get(name, each.since)
-            for name, each in session.subscriptions.items()
-            if (patterns if each.channel.pattern else is_durable(session, name))
-        }
+        session = self._session
+        has_durable_rules = any(rule.history and rule.history.kind == "durable" for rule in session.hub.config.channels)
+        previous = self._since_ms
+        self._since_ms = {}
+        for name, subscription in session.subscriptions.items():
+            may_be_durable = has_durable_rules if subscription.channel.pattern else is_durable(session, name)
+            if may_be_durable:
+                self._since_ms[name] = previous.get(name, subscription.since)
         self._encoded.pop(PART, None)
-        if before.keys() <= self._since_ms.keys():
+        if previous.keys() <= self._since_ms.keys():
             return
-        wild = [name for name in self._since_ms if names.is_pattern(name)]
+
+        patterns = [name for name in self._since_ms if names.is_pattern(name)]
         for channel, _ in list(self):
-            if channel not in self._since_ms and not any(names.matches(each, channel) for each in wild):
+            if channel not in self._since_ms and not any(names.matches(pattern, channel) for pattern in patterns):
                 del self._buckets[_part_of(channel)][channel]
                 self._encoded.pop(_part_of(channel), None)
 
@@ -130,6 +135,7 @@ class ChannelPositions:
                 self._since_ms, self._evicted_ms = _decode_times(value)
             elif part.startswith(PART):
                 self._buckets[part] = _decode_bucket(value)
+
         if not (stored and PART in parts):
             for message in self._session.unacked or ():
                 self.received(message)
@@ -138,15 +144,17 @@ class ChannelPositions:
     def _advance(self, channel: str, epoch: str, offset: int) -> None:
         part = _part_of(channel)
         bucket = self._buckets.setdefault(part, {})
-        before = bucket.pop(channel, None)
-        if before is not None and before.epoch == epoch:
-            offset = max(offset, before.offset)
+        previous = bucket.pop(channel, None)
+        if previous is not None and previous.epoch == epoch:
+            offset = max(offset, previous.offset)
+
         subscribed = self._session.subscriptions
         if len(bucket) >= BUCKET_CHANNELS_MAX + len(subscribed) // BUCKETS:
-            oldest = next((each for each in bucket if each not in subscribed), None)
+            oldest = next((name for name in bucket if name not in subscribed), None)
             if oldest is not None:
                 self._evicted_ms = max(self._evicted_ms, bucket.pop(oldest).at_ms)
                 self._encoded.pop(PART, None)
+
         bucket[channel] = Position(epoch, offset, int(self._session.hub.wall() * 1000))
         self._encoded.pop(part, None)
 
@@ -158,8 +166,10 @@ def covered_by(parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
     def covered(message: Message) -> bool:
         if not buckets or not _is_in_order(message):
             return False
-        at = buckets.get(_part_of(message.name), {}).get(message.name)
-        return at is not None and at.epoch == message.get(kinds.EPOCH) and message.get(kinds.OFFSET) <= at.offset
+        position = buckets.get(_part_of(message.name), {}).get(message.name)
+        if position is None or position.epoch != message.get(kinds.EPOCH):
+            return False
+        return bool(message.get(kinds.OFFSET) <= position.offset)
 
     return covered
 
@@ -179,9 +189,11 @@ def renewed(parts: Mapping[str, bytes], successor: Callable[[str, str], tuple[st
     for part, value in parts.items():
         if part.startswith(f"{PART}."):
             bucket = _decode_bucket(value)
-            for channel, old in bucket.items():
-                if (new := successor(channel, old.epoch)) is not None:
-                    bucket[channel] = Position(new[0], min(old.offset, new[1]), old.at_ms)
+            for channel, position in bucket.items():
+                restored = successor(channel, position.epoch)
+                if restored is not None:
+                    epoch, last_offset = restored
+                    bucket[channel] = Position(epoch, min(position.offset, last_offset), position.at_ms)
             result[part] = msgspec.msgpack.encode(bucket)
     return result
 
@@ -194,9 +206,11 @@ def is_durable(session: Session, channel: str) -> bool:
 
 def receives(session: Session, name: str) -> bool:
     """Return whether ``session`` subscribes to the channel ``name``, directly or by pattern."""
-    return name in session.subscriptions or (
-        session.subscribed_patterns > 0 and any(session in each.members for each in session.realm.patterns.match(name))
-    )
+    if name in session.subscriptions:
+        return True
+    if not session.subscribed_patterns:
+        return False
+    return any(session in pattern.members for pattern in session.realm.patterns.match(name))
 
 
 def _is_in_order(message: Message) -> bool:

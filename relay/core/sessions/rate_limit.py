@@ -35,9 +35,10 @@ class ConnectionRateLimiter:
     def use(self, limits: Limits) -> None:
         """Apply the configured rate limits."""
         now = self._wheel.clock.seconds()
-        frames, size = limits.frames_per_s_max, limits.bytes_per_s_max
-        self._frames = TokenBucket(frames, frames * limits.rate_burst_s, now) if frames else None
-        self._bytes = TokenBucket(size, size * limits.rate_burst_s, now) if size else None
+        frame_rate = limits.frames_per_s_max
+        byte_rate = limits.bytes_per_s_max
+        self._frames = TokenBucket(frame_rate, frame_rate * limits.rate_burst_s, now) if frame_rate else None
+        self._bytes = TokenBucket(byte_rate, byte_rate * limits.rate_burst_s, now) if byte_rate else None
         self._delay_s_max = limits.rate_delay_s_max
 
     def charge_message(self, message: Message) -> bool:
@@ -57,6 +58,7 @@ class ConnectionRateLimiter:
         wait_s = self._frames.take(frames, now) if self._frames is not None else 0.0
         if self._bytes is not None:
             wait_s = max(wait_s, self._bytes.take(size + frames * HEAD_BYTES, now))
+
         if wait_s > self._delay_s_max:
             return False
         if wait_s > 0:

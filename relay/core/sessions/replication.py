@@ -50,7 +50,7 @@ WILLS: Final = ""
 UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster"
 
 Device = tuple[str, str, str]
-Found = Callable[[RelayError | None], object]
+LookupCallback = Callable[[RelayError | None], object]
 
 
 @implementer(ISessionHolder)
@@ -61,7 +61,7 @@ class ReplicatedSessions:
         self._hub = hub
         self._sessions = sessions
         self._store = store
-        self._held: dict[int, Session] = {}
+        self._sessions_by_number: dict[int, Session] = {}
         """This node's sessions that are in the store, by number."""
         self._wills: dict[Session, tuple[int, bytes]] = {}
         """The number and stored state of each non-persistent session that has wills."""
@@ -69,22 +69,22 @@ class ReplicatedSessions:
         """The numbers of the stored sessions that have migrated away but whose new nodes have not stored them yet."""
         self._changed: dict[Session, None] = {}
         self._failed: dict[PersistentSession | Session, None] = {}
-        self._unreachable = False
+        self._is_cluster_unreachable = False
         """Whether the most recent batch failed because the cluster was unavailable."""
         sessions.stored.replicated = self
 
     def start(self) -> None:
         """Restore the sessions that this node had stored locally, and write them to the cluster."""
         self._sessions.stored.load(self._store, self._store.first)
-        for each in self._hub.sessions.values():
-            if each.stored is not None:
-                each.stored.known = False
-                each.stored.changed()
+        for session in self._hub.sessions.values():
+            if session.stored is not None:
+                session.stored.known = False
+                session.stored.changed()
 
     def settled(self) -> Deferred[None]:
         """Return a Deferred that fires when all changes so far have been stored or have failed."""
         self._sessions.stored.submit()
-        self._submit()
+        self._submit_wills()
         done: Deferred[None] = Deferred(lambda _: None)
         self._store.change([], lambda error: None if done.called else done.callback(None))
         return done
@@ -110,81 +110,108 @@ class ReplicatedSessions:
         messages that the copy does not record, it would receive them again from that node. Output is therefore
         held back until its batch is stored. If the write fails, the client is disconnected without that output.
         """
-        for each in batch:
-            if each.session.ended or each.session.stored is not each or each.session.unacked is None:
-                if self._held.get(each.number) is each.session:
-                    del self._held[each.number]
-            else:
-                self._held[each.number] = each.session
-                each.adoptable = each.adoptable or error is None or error.outcome == "unknown"
-                connection = self._sessions.connections.get(each.session)
-                if connection is not None and each.adoptable and isinstance(error, Unavailable):
-                    connection.close(kinds.UNAVAILABLE, f"the session cannot be stored: {error}")
+        may_be_stored = error is None or error.outcome == "unknown"
+        for stored in batch:
+            session = stored.session
+            if session.ended or session.stored is not stored or session.unacked is None:
+                if self._sessions_by_number.get(stored.number) is session:
+                    del self._sessions_by_number[stored.number]
+                continue
+
+            self._sessions_by_number[stored.number] = session
+            if may_be_stored:
+                stored.adoptable = True
+            connection = self._sessions.connections.get(session)
+            if connection is not None and stored.adoptable and isinstance(error, Unavailable):
+                connection.close(kinds.UNAVAILABLE, f"the session cannot be stored: {error}")
+
         if error is not None:
             self._retry(batch)
-        self._unreachable = isinstance(error, Unavailable)
+        self._is_cluster_unreachable = isinstance(error, Unavailable)
 
     def will_changed(self, session: Session) -> None:
         """Schedule a check of the session's wills for the end of this reactor iteration."""
         if not self._changed:
-            self._hub.flusher.at_turn_end(self._submit)
+            self._hub.flusher.at_turn_end(self._submit_wills)
         self._changed[session] = None
 
-    def _submit(self) -> None:
-        changed, self._changed = self._changed, {}
-        batch, submitted = [], []
+    def _submit_wills(self) -> None:
+        changed = self._changed
+        self._changed = {}
+
+        batch = []
+        submitted = []
         for session in changed:
-            number, known = self._wills.get(session, (0, b""))
-            state = self._state(session)
-            if state == known and (state or not number):
+            number, stored_state = self._wills.get(session, (0, b""))
+            state = self._encode_wills(session)
+            needs_deletion = number and not state
+            if state == stored_state and not needs_deletion:
                 continue
+
             number = number or self._sessions.stored.number()
-            self._wills[session], self._held[number] = (number, state), session
-            owner = WILLS, session.realm.name, session.user, session.device
-            batch.append(SessionChange(number, owner, {CORE: state}) if state else SessionChange(number, ended=True))
             submitted.append((session, number))
-            if not state:
-                del self._wills[session], self._held[number]
+            if state:
+                self._wills[session] = (number, state)
+                self._sessions_by_number[number] = session
+                owner = (WILLS, session.realm.name, session.user, session.device)
+                batch.append(SessionChange(number, owner, {CORE: state}))
+            else:
+                self._wills.pop(session, None)
+                self._sessions_by_number.pop(number, None)
+                batch.append(SessionChange(number, ended=True))
 
         def done(error: RelayError | None) -> None:
             if error is not None:
                 for session, number in submitted:
-                    if self._wills.setdefault(session, (number, b""))[0] == number:
+                    current_number, _ = self._wills.get(session, (number, b""))
+                    if current_number == number:
                         self._wills[session] = number, b""
                 self._retry([session for session, _ in submitted])
 
         if batch:
             self._store.change(batch, done)
 
-    def _state(self, session: Session) -> bytes:
+    def _encode_wills(self, session: Session) -> bytes:
         """Encode the wills of a non-persistent session, or return b"" if there is nothing to store."""
         if session.stored is not None or self._hub.sessions.get(session.id) is not session:
             return b""
-        frame_of, peer = self._sessions.stored.frame_of, session.peer
-        left = [(delay_s, due_at, frame_of(will)) for delay_s, due_at, will in self._sessions.wills.dump(session)]
-        wills = tuple(each for each in left if each[2])
+
+        wills = []
+        for delay_s, due_at, will in self._sessions.wills.dump(session):
+            frame = self._sessions.stored.frame_of(will)
+            if frame:
+                wills.append((delay_s, due_at, frame))
         if not wills:
             return b""
+
+        peer = session.peer
         away_s = self._hub.config.timing.resume_window_s if session.unacked is not None else 0.0
         if peer is not None and peer.machine is not None and peer.machine.window_s is not None:
             away_s = peer.machine.window_s
         identity = session.identity
-        state = PersistedState(identity.permissions.permit, away_s, {}, (), wills, credential_of(identity))
+        state = PersistedState(
+            identity.permissions.permit,
+            away_s,
+            subscriptions={},
+            wills=tuple(wills),
+            credential=credential_of(identity),
+        )
         return msgspec.msgpack.encode(state)
 
     def _retry(self, sessions: Iterable[PersistentSession | Session]) -> None:
         def retry() -> None:
-            failed, self._failed = self._failed, {}
-            for each in failed:
-                if isinstance(each, PersistentSession):
-                    each.known = False
-                    each.changed()
+            failed = self._failed
+            self._failed = {}
+            for session in failed:
+                if isinstance(session, PersistentSession):
+                    session.known = False
+                    session.changed()
                 else:
-                    self.will_changed(each)
+                    self.will_changed(session)
 
-        waits = bool(self._failed)
+        is_scheduled = bool(self._failed)
         self._failed.update(dict.fromkeys(sessions))
-        if self._failed and not waits:
+        if self._failed and not is_scheduled:
             self._hub.wheel.after(RETRY_S, retry)
 
     def release(self, session: Session) -> None:
@@ -199,9 +226,11 @@ class ReplicatedSessions:
         stored = session.stored
         if stored is None or not (stored.adoptable and stored.number and session.device):
             return
-        number, stored.number = stored.number, 0  # so that ending the session here does not delete the copy
+
+        number = stored.number
+        stored.number = 0  # so that ending the session here does not delete the copy
         device = session.realm.name, session.user, session.device
-        self._held.pop(number, None)
+        self._sessions_by_number.pop(number, None)
         self._released.add(number)
 
         def check() -> None:
@@ -210,8 +239,8 @@ class ReplicatedSessions:
                 alive = self._find_local(device) or self._hub.remote_nodes.find("-", Target(SESSION, name_of(*device)))
                 self._store.claim(device, checked, 0 if alive else number)
 
-        def checked(found: OwnedSession | RelayError | None) -> None:
-            if isinstance(found, RelayError) or (found is not None and found.number == number):
+        def checked(result: OwnedSession | RelayError | None) -> None:
+            if isinstance(result, RelayError) or (result is not None and result.number == number):
                 self._hub.wheel.after(RETRY_S, check)
             elif number in self._released:
                 self._released.remove(number)
@@ -221,7 +250,7 @@ class ReplicatedSessions:
 
     # --- clients that come back -------------------------------------------------------------------------------------
 
-    def find(self, device: Device, continues: bool, done: Found) -> bool:
+    def find(self, device: Device, continues: bool, done: LookupCallback) -> bool:
         """Fetch a device's session from another node, if that is necessary.
 
         It is necessary if the client wants to continue the session (``continues``), or if the session's node has
@@ -231,26 +260,23 @@ class ReplicatedSessions:
             True if ``done`` will be called later, or False if no lookup is needed.
         """
         local = self._find_local(device)
-        if (
-            continues
-            and local is not None
-            and local.moving is None
-            and local.stored is not None
-            and local.stored.adoptable
-        ):
+        if local is not None and local.moving is None:
+            if not continues or local.stored is None or not local.stored.adoptable:
+                return False
             # Another node may have adopted the session during a partition, and resuming the local copy would end the
             # adopted one. A write to the cluster reveals whether that has happened.
-            self._sessions.stored.write_then(local.stored, partial(self._confirmed, device, done))
+            self._sessions.stored.write_then(local.stored, partial(self._on_ownership_checked, device, done))
             return True
-        if (local is not None and local.moving is None) or not (continues or self._store.troubled):
+
+        if not continues and not self._store.troubled:
             return False
         if continues:
             self._hub.clock.callLater(0, self._poll, device, done, self._hub.clock.seconds() + FETCH_S)
         else:
-            self._hub.clock.callLater(0, self._store.claim, device, lambda found: done(None))
+            self._hub.clock.callLater(0, self._store.claim, device, lambda result: done(None))
         return True
 
-    def _confirmed(self, device: Device, done: Found) -> None:
+    def _on_ownership_checked(self, device: Device, done: LookupCallback) -> None:
         """Finish ``find`` for a device that already has a session on this node.
 
         ``find`` has just tried to store that session in the cluster, to learn whether another node has adopted it.
@@ -259,25 +285,24 @@ class ReplicatedSessions:
         if local is None or local.moving is not None:
             self._poll(device, done, self._hub.clock.seconds() + FETCH_S)
         else:
-            done(Unavailable(UNSTORED) if self._unreachable else None)
+            done(Unavailable(UNSTORED) if self._is_cluster_unreachable else None)
 
     def _find_local(self, device: Device) -> Session | None:
-        realm = self._hub.realms.get(device[0])
-        return None if realm is None else realm.devices.get(device[1:])
+        realm_name, user, device_id = device
+        realm = self._hub.realms.get(realm_name)
+        return None if realm is None else realm.devices.get((user, device_id))
 
-    def _poll(self, device: Device, done: Found, until_s: float) -> None:
-        def claimed(found: OwnedSession | RelayError | None) -> None:
+    def _poll(self, device: Device, done: LookupCallback, until_s: float) -> None:
+        def claimed(result: OwnedSession | RelayError | None) -> None:
             local = self._find_local(device)
-            if (
-                found is None
-                or (local and local.moving is None)
-                or (isinstance(found, OwnedSession) and found.dialect == WILLS)
-            ):
+            has_arrived = local is not None and local.moving is None
+            has_only_wills = isinstance(result, OwnedSession) and result.dialect == WILLS
+            if result is None or has_arrived or has_only_wills:
                 done(None)
             elif self._hub.clock.seconds() < until_s:
                 self._hub.wheel.after(POLL_S, partial(self._poll, device, done, until_s))
             else:  # fail, because a new session would overwrite the existing one
-                reason = "its node has not handed it over" if isinstance(found, OwnedSession) else found
+                reason = "its node has not handed it over" if isinstance(result, OwnedSession) else result
                 done(Unavailable(f"the device's session is currently unavailable: {reason}"))
 
         def fetched(session: Session | None) -> None:
@@ -299,20 +324,23 @@ class ReplicatedSessions:
         if found.device and self._find_local((found.realm, found.user, found.device)) is not None:
             self._store.change([SessionChange(found.number, ended=True)], lambda error: None)
             return
-        session = self._placeholder(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
+
+        session = self._create_placeholder(found) if found.dialect == WILLS else self._sessions.stored.restore(found)
         if session is not None:
             session.started_at = self._hub.wall()  # outranks any copy on a partitioned node
-            self._held[found.number] = session
-            review, stored = partial(self._sessions.rights.review, session), session.stored
+            self._sessions_by_number[found.number] = session
+            review = partial(self._sessions.rights.review, session)
+            stored = session.stored
             if review() and stored is not None and stored.positions is not None:
                 stored.adoptable = stored.adopted = True
                 GapFill(session, stored.positions, self._sessions.stored.histories, review).start()
 
-    def _placeholder(self, found: StoredSession) -> Session:
+    def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
-        state, now_s = core_state(found.parts[CORE]), self._hub.wall()
-        session = self._sessions.restore(state.identity(found), found.device, None, 0, deque(), state.away_s)
-        self._wills[session] = found.number, found.parts[CORE]
+        state = core_state(record.parts[CORE])
+        now_s = self._hub.wall()
+        session = self._sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
+        self._wills[session] = record.number, record.parts[CORE]
         waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
         self._sessions.wills.import_wills(session, None, waiting)
         self._sessions.tokens.watch(session)
@@ -324,16 +352,18 @@ class ReplicatedSessions:
         That node now owns the session's wills, and the client must reconnect.
         """
         self._released.discard(number)
-        session = self._held.pop(number, None)
+        session = self._sessions_by_number.pop(number, None)
         if session is None or self._hub.sessions.get(session.id) is not session:
             return
         if session.moving is not None and not isinstance(session.moving, GapFill):
             return
+
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)
         sessions = self._sessions
         self._wills.pop(session, None)
         if session.stored is not None:
             session.stored.number = 0  # so that ending it here does not delete it from the store
+
         connection = sessions.connections.pop(session, None)
         if connection is not None:
             connection.session = session.peer = None

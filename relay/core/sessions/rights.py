@@ -74,7 +74,9 @@ class SessionRights:
 
         Raises ``Unauthenticated`` if the credential is no longer valid.
         """
-        return (self.reviewers.get(identity.source.partition(":")[0]) or self.reviewers[""])(identity)
+        kind = identity.source.partition(":")[0]
+        review = self.reviewers.get(kind) or self.reviewers[""]
+        return review(identity)
 
     def review(self, session: Session) -> bool:
         """Check the session's credentials again and update its permissions. Return False if the session was closed."""
@@ -89,11 +91,13 @@ class SessionRights:
                 return True
             self.close(session, str(error))
             return False
+
         if session.moving is not None:
             return True  # it is reviewed again when it arrives or is resumed
         if identity is session.identity:
             self._recheck_grants(session)
             return True
+
         try:
             self._sessions.replace_identity(session, identity)
         except errors.LimitExceeded as error:  # the configuration gives it more subscriptions than it may have
@@ -143,6 +147,7 @@ class SessionRights:
         self._recheck_grants(session)
         if session.identity.permissions is before.permissions and session.identity.method == before.method:
             return
+
         self._recheck_subscriptions(session, before, server_side)
         self._recheck_registrations(session)
         self._recheck_consumers(session)
@@ -155,9 +160,12 @@ class SessionRights:
 
         Messages that are already in flight are kept, because the client may have partly acknowledged them.
         """
-        permissions, buffered, state = session.identity.permissions, session.unacked, session.memory
+        permissions = session.identity.permissions
+        buffered = session.unacked
+        state = session.memory
         if not buffered or not isinstance(state, PersistentSessionState) or allows_everything(permissions, "subscribe"):
             return
+
         for number in range(session.sent - len(buffered) + 1, session.sent + 1):
             message = buffered.popleft()
             if number > state.seen and message.kind == kinds.EVENT and not _may_read(session, message.name):
@@ -171,14 +179,20 @@ class SessionRights:
         This affects users who were removed from the rule's ``subscribe_for``. A subscription stays if the session is
         allowed to have it for another reason.
         """
-        before, self._rules = self._rules, self._hub.config.channels
-        if before is self._rules:
+        previous_rules = self._rules
+        self._rules = self._hub.config.channels
+        if previous_rules is self._rules:
             return
-        for name, user in {(rule.pattern, user) for rule in before for user in rule.subscribe_for}:
-            for session in [each for realm in self._hub.realms.values() for each in realm.users.get(user, ())]:
-                still_allowed = name in self._sessions.server_subscriptions(session) or name in (session.grants or ())
-                if not still_allowed and (action := _missing(session, session.identity.permissions, name)):
-                    self._router.channels.revoke(session, name, _lost(action, name))
+
+        previously_granted = {(rule.pattern, user) for rule in previous_rules for user in rule.subscribe_for}
+        for name, user in previously_granted:
+            sessions = [session for realm in self._hub.realms.values() for session in realm.users.get(user, ())]
+            for session in sessions:
+                if name in self._sessions.server_subscriptions(session) or name in (session.grants or ()):
+                    continue
+                action = _missing_action(session, session.identity.permissions, name)
+                if action:
+                    self._router.channels.revoke(session, name, _permission_lost_error(action, name))
 
     def _recheck_grants(self, session: Session) -> None:
         """Check the session's subscription tokens again. Each token can be revoked independently of the login."""
@@ -190,11 +204,15 @@ class SessionRights:
                 reason = errors.Expired if isinstance(error, KeyReplaced) else errors.Denied  # expiry prompts a renewal
                 channels.revoke(session, name, reason(f"the subscription token is no longer valid: {error}"))
                 continue
+
             renewed = grant if token is grant.token else SubscriptionGrant.of(token, name)
             if token.user not in ("", session.user):
                 channels.revoke(session, name, errors.Denied("the subscription token is for the previous user"))
-            elif action := _missing(session, renewed.permissions, name):
-                channels.revoke(session, name, _lost(action, name))
+                continue
+
+            action = _missing_action(session, renewed.permissions, name)
+            if action:
+                channels.revoke(session, name, _permission_lost_error(action, name))
             elif renewed is not grant:
                 channels.permits.set(session, name, renewed)
 
@@ -203,16 +221,17 @@ class SessionRights:
         for name in (*session.subscriptions, *channels.groups.of(session)):
             if name in server_side or name in (session.grants or ()):
                 continue
-            action = _missing(session, session.identity.permissions, name)
+            action = _missing_action(session, session.identity.permissions, name)
             if action and is_allowed(before.permissions, *subscription_request(name)):
-                channels.revoke(session, name, _lost(action, name))
+                channels.revoke(session, name, _permission_lost_error(action, name))
 
     def _recheck_registrations(self, session: Session) -> None:
         for key, registration in list(session.registrations.items()):
-            name, prefix = registration.procedure.name, registration.procedure.prefix
+            name = registration.procedure.name
+            prefix = registration.procedure.prefix
             try:
                 if not session_may(session, "register", "procedure", name):
-                    raise _lost("register", name)
+                    raise _permission_lost_error("register", name)
                 check_provider(self._hub.config.auth.procedures, session, name, prefix)
             except errors.Denied as error:
                 self._router.procedures.withdraw(session, key)
@@ -223,7 +242,7 @@ class SessionRights:
         for name in list(consumers.sessions.get(session, ())):
             if name != INBOX and not session_may(session, "consume", "queue", name):
                 consumers.left(session, name, "its consumer lost the permission")
-                notify(session, kinds.UNCONSUME, name, _lost("consume", name))
+                notify(session, kinds.UNCONSUME, name, _permission_lost_error("consume", name))
 
     def _recheck_calls(self, session: Session) -> None:
         """Recheck the session's open calls to the node's own procedures.
@@ -233,8 +252,9 @@ class SessionRights:
         for call in list(session.calls.values()):
             if not isinstance(call, HandlerCall) or not call.name.startswith("$"):
                 continue
+            namespace = call.name.partition(".")[0]
             try:
-                self._hub.guards[call.name.partition(".")[0]](session, call.name)
+                self._hub.guards[namespace](session, call.name)
             except errors.RelayError as error:
                 call.abort(error)
 
@@ -251,18 +271,21 @@ def notify(session: Session, kind: int, name: str, reason: errors.RelayError, pr
     session.send(message)
 
 
-def _lost(action: str, name: str) -> errors.Denied:
+def _permission_lost_error(action: str, name: str) -> errors.Denied:
     return errors.Denied(f"the session no longer has the permission `{action}` for {name}")
 
 
-def _missing(session: Session, permissions: Permissions, name: str) -> str:
+def _missing_action(session: Session, permissions: Permissions, name: str) -> str:
     """Return the action that ``permissions`` lack for a subscription to ``name``, or "" if they allow it."""
     request = subscription_request(name)
     if not is_allowed(permissions, *request):
         return request.action
+
     subscription = session.subscriptions.get(name)
-    watches = subscription is not None and subscription.options.presence
-    return "presence" if watches and not is_allowed(permissions, "presence", "channel", name) else ""
+    watches_presence = subscription is not None and subscription.options.presence
+    if watches_presence and not is_allowed(permissions, "presence", "channel", name):
+        return "presence"
+    return ""
 
 
 def _may_read(session: Session, channel: str) -> bool:

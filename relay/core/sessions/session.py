@@ -47,7 +47,7 @@ PLACEHOLDER_BYTES = 8
 THINNED_AFTER = 64
 """If a scan for stale messages frees little space, at least this many frames must be sent before the next scan."""
 _SIZED: Final = (str, bytes)
-_JOINED: Final = (BINARY_STREAM, WS_BINARY)
+_JOINABLE_ENCODINGS: Final = (BINARY_STREAM, WS_BINARY)
 """Encodings in which a ``BufferedPeer`` accepts several concatenated frames."""
 
 
@@ -269,6 +269,7 @@ class Session:
         """
         if self.ended:
             return
+
         peer = self.peer
         if peer is None:
             if self.moving is not None and self.moving.sends(message):
@@ -279,9 +280,11 @@ class Session:
             if message.flags & peer.apart:
                 message = counted(message, peer.apart)
             frame = peer.encode(message)
+
         if self.unacked is not None:
             self.keep(message)
         self.sent += 1
+
         hub = self.hub
         if hub.on_sent:
             for observer in hub.on_sent:
@@ -297,11 +300,13 @@ class Session:
 
     def send_batch(self, replies: list[Message]) -> None:
         """Send several small replies of equal size and without flags, in one write if possible."""
-        peer, unacked, hub = self.peer, self.unacked, self.hub
+        peer = self.peer
+        unacked = self.unacked
+        hub = self.hub
         cost = buffered_bytes(replies[0]) * len(replies)
         if (
             not isinstance(peer, BufferedPeer)
-            or peer.encoding not in _JOINED
+            or peer.encoding not in _JOINABLE_ENCODINGS
             or peer.outbox.paused
             or self.ended
             or hub.on_sent
@@ -312,6 +317,7 @@ class Session:
             for reply in replies:
                 self.send(reply)
             return
+
         frames = b"".join(map(peer.encode, replies))
         if unacked is not None:
             unacked.extend(replies)
@@ -321,22 +327,23 @@ class Session:
         hub.metrics.bytes_out[kinds.REPLY] += len(frames)
         peer.send(frames)
 
-    def missed(self, message: Message, unwritten: bool) -> bool:
+    def missed(self, message: Message, needs_validation: bool) -> bool:
         """Buffer a message for a disconnected session, and return whether it was accepted.
 
         A message is rejected if the session cannot be resumed. A session of a third-party protocol also rejects
         unreliable messages, because its client may be offline for days.
 
-        ``unwritten`` means that the message has not been encoded yet. It is then validated here, which can raise the
-        same errors as ``send``.
+        Pass ``needs_validation`` if the message has not been encoded yet. It is then validated here, which can raise
+        the same errors as ``send``.
         """
         if self.moving is not None:
-            gets = self.moving.misses(message)
-            if gets is not None:
-                return gets
+            is_reached = self.moving.misses(message)
+            if is_reached is not None:
+                return is_reached
         if self.unacked is None or (self.memory is not None and message.flags & kinds.UNRELIABLE):
             return False
-        if unwritten:
+
+        if needs_validation:
             encode_frame(message)
         self.keep(message)
         self.sent += 1
@@ -365,6 +372,7 @@ class Session:
             unacked = self.unacked = deque()
         unacked.append(message)
         self.unacked_bytes += buffered_bytes(message)
+
         if self.stored is not None:
             self.stored.frame_buffered()
             return
@@ -392,10 +400,12 @@ class Session:
         """
         if received > self.sent:
             return False
+
         self.acked = received
         unacked = self.unacked
         if unacked:
-            count = received - (self.sent + uncounted - len(unacked))
+            already_released = self.sent + uncounted - len(unacked)
+            count = received - already_released
             if release is not None and count > 0:
                 self.unacked_bytes -= release(unacked, count, _entry_bytes)
                 return True
@@ -424,22 +434,25 @@ class Session:
         encode = peer.encode
         if isinstance(self.memory, PersistentSessionState):
             self.memory.expect(len(self.unacked))
+
         skipped = 0
         for message in self.unacked:
-            if message is not PLACEHOLDER:
-                try:
-                    # Clear any out-of-band flag: the message was numbered when buffered, so it must be counted.
-                    frame = encode(counted(message, peer.apart))
-                except errors.RelayError:
-                    pass  # not encodable in this protocol; skip it so that later frames keep their numbers
-                else:
-                    if skipped:
-                        peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
-                        skipped = 0
-                    # The replay is bounded by the buffer size, so exempt it from the slow-consumer limit.
-                    peer.send(frame, None, AHEAD)
-                    continue
-            skipped += 1
+            if message is PLACEHOLDER:
+                skipped += 1
+                continue
+            try:
+                # Clear any out-of-band flag: the message was numbered when buffered, so it must be counted.
+                frame = encode(counted(message, peer.apart))
+            except errors.RelayError:
+                skipped += 1  # not encodable in this protocol; skip it so that later frames keep their numbers
+                continue
+
+            if skipped:
+                peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
+                skipped = 0
+            # The replay is bounded by the buffer size, so exempt it from the slow-consumer limit.
+            peer.send(frame, None, AHEAD)
+
         if skipped:
             peer.send(skip_frame(self.hub, peer, skipped), None, AHEAD)
 
@@ -476,9 +489,9 @@ class Session:
     def report_later(self) -> None:
         """Send one acknowledgement for all the frames of this reactor iteration, at its end."""
         self.received_bytes = 0
-        self.hub.flusher.call_before_flush(self._report_unless_ended)
+        self.hub.flusher.call_before_flush(self._send_ack_unless_ended)
 
-    def _report_unless_ended(self) -> None:
+    def _send_ack_unless_ended(self) -> None:
         if not self.ended:
             self.report()
 
@@ -498,7 +511,7 @@ def skip_frame(hub: Hub, peer: IPeer, count: int) -> Frame:
     return peer.encode(Message(kinds.PONG, fields={kinds.SKIPPED: count}))
 
 
-def shorten(session: Session, memory: PersistentSessionState) -> None:
+def shorten(session: Session, protocol_state: PersistentSessionState) -> None:
     """Drop the oldest messages until the resume buffer fits in ``stored_sessions.session_bytes_max``.
 
     The session stays resumable. Call this before the newest frame is counted in ``sent``.
@@ -508,10 +521,12 @@ def shorten(session: Session, memory: PersistentSessionState) -> None:
     limit = session.hub.config.stored_sessions.session_bytes_max
     if session.unacked_bytes <= limit:
         return
+
     while session.unacked_bytes > limit:
         session.unacked_bytes -= buffered_bytes(unacked.popleft())
         session.hub.metrics.drops += 1
-    memory.skip(session.sent + 1 - len(unacked))
+    protocol_state.skip(session.sent + 1 - len(unacked))
+
     if session.sent >= session.thinned:
         session.thinned = session.sent + THINNED_AFTER
         text = "the session's oldest messages were dropped to make room (stored_sessions.session_bytes_max)"
@@ -526,5 +541,6 @@ def _drop_stale(session: Session) -> None:
     if session.memory is None:  # third-party protocols acknowledge every message, so none can be skipped
         for dropped in replace_stale(buffer, session.hub.clock.seconds()):
             session.unacked_bytes -= buffered_bytes(dropped) - PLACEHOLDER_BYTES
+
     freed_enough = session.unacked_bytes * 4 <= resume_bytes_max * 3
     session.thinned = 0 if freed_enough else session.sent + max(THINNED_AFTER, len(buffer) // 4)

@@ -53,14 +53,16 @@ def is_stale_device_hello(hub: Hub, peer: IPeer, identity: Identity, hello: Hell
         return False
     if _was_paused(hub) or (hello.resume is not None and peer.hung_up()):
         return True
+
     realm = hub.realms.get(identity.realm)
     local = None if realm is None else realm.devices.get((identity.user, device))
     if local is not None:
         return local.peer is not None and peer.hung_up() and not local.peer.hung_up()
+
     if hub.remote_nodes is None or not (isinstance(hello, Login) and hello.go_on):
         return False  # the device claim finds out whether another node has a connected session
-    stored = Target(SESSION, name_of(identity.realm, identity.user, device))
-    return bool(hub.remote_nodes.find("-", stored)) and peer.hung_up()
+    persistent_session = Target(SESSION, name_of(identity.realm, identity.user, device))
+    return bool(hub.remote_nodes.find("-", persistent_session)) and peer.hung_up()
 
 
 def _was_paused(hub: Hub) -> bool:

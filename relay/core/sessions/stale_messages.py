@@ -28,20 +28,21 @@ def replace_stale(buffer: deque[Message], now: float) -> list[Message]:
 
     ``now`` is the current time on the clock used for message expiry (``WORTH_UNTIL``).
     """
-    newer: set[str] = set()
+    newer_keys: set[str] = set()
     replaced: list[Message] = []
-    left: list[Message] = []
+    newest_first: list[Message] = []
     for message in reversed(buffer):
         fields = message.fields
         # Fast path: most messages have neither a TTL nor a conflation key.
-        if (fields is not None or message.flags & kinds.LATEST) and _is_stale(message, now, newer):
+        if (fields is not None or message.flags & kinds.LATEST) and _is_stale(message, now, newer_keys):
             replaced.append(message)
-            left.append(PLACEHOLDER)
+            newest_first.append(PLACEHOLDER)
         else:
-            left.append(message)
+            newest_first.append(message)
+
     if replaced:
         buffer.clear()
-        buffer.extend(reversed(left))
+        buffer.extend(reversed(newest_first))
     return replaced
 
 
@@ -55,6 +56,7 @@ def _is_stale(message: Message, now: float, newer: set[str]) -> bool:
     fields = message.fields or {}
     if kinds.QUEUE in fields:
         return False
+
     if kinds.OFFSET not in fields and (kinds.CONFLATION_KEY in fields or message.flags & kinds.LATEST):
         key = place_of(message)
         if key in newer:

@@ -24,37 +24,38 @@ class TokenIndex:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._tokens: dict[tuple[str, str], dict[Session, None]] = {}
-        self._rebound: dict[tuple[str, str], dict[Session, None]] = {}
+        self._by_token: dict[tuple[str, str], dict[Session, None]] = {}
+        self._by_original_user: dict[tuple[str, str], dict[Session, None]] = {}
         """The sessions that ``bind`` has assigned to a different user.
 
         The key is the realm and the user that the session originally logged in as.
         """
-        hub.clock_watch.listeners.append(self._clock_set)
+        hub.clock_watch.listeners.append(self._on_clock_jump)
 
     def of_token(self, realm: str, token_id: str) -> list[Session]:
         """Return the sessions that authenticated with a token."""
-        return list(self._tokens.get((realm, token_id), ()))
+        return list(self._by_token.get((realm, token_id), ()))
 
     def of_user(self, realm: str, user: str) -> list[Session]:
         """Return the sessions that are bound to a user or that authenticated as that user."""
-        found = self._hub.realms.get(realm)
-        return [*(() if found is None else found.users.get(user, ())), *self._rebound.get((realm, user), ())]
+        local_realm = self._hub.realms.get(realm)
+        bound = () if local_realm is None else local_realm.users.get(user, ())
+        return [*bound, *self._by_original_user.get((realm, user), ())]
 
     def watch(self, session: Session) -> None:
         """Start tracking a session. Call this whenever it gets a new identity."""
         identity = session.identity
         if identity.token_id:
-            self._tokens.setdefault((identity.realm, identity.token_id), {})[session] = None
+            self._by_token.setdefault((identity.realm, identity.token_id), {})[session] = None
         if identity.owner != identity.user:
-            self._rebound.setdefault((identity.realm, identity.owner), {})[session] = None
+            self._by_original_user.setdefault((identity.realm, identity.owner), {})[session] = None
         self._start_timer(session, paced=True)
 
     def unwatch(self, session: Session) -> None:
         """Stop tracking a session. Call this before its identity changes, and when it ends."""
         self._cancel_timer(session)
         identity = session.identity
-        for index, name in ((self._tokens, identity.token_id), (self._rebound, identity.owner)):
+        for index, name in ((self._by_token, identity.token_id), (self._by_original_user, identity.owner)):
             sessions = index.get((identity.realm, name))
             if sessions is not None:
                 sessions.pop(session, None)
@@ -63,50 +64,55 @@ class TokenIndex:
 
     def expire(self, session: Session, within_s: float) -> None:
         """Require new credentials within ``within_s`` seconds, unless the current ones expire sooner."""
-        before, until = session.identity.expires_at, self._hub.clock_watch.now() + within_s
-        if before is None or until < before:
+        old_expiry = session.identity.expires_at
+        new_expiry = self._hub.clock_watch.now() + within_s
+        if old_expiry is None or new_expiry < old_expiry:
             self._cancel_timer(session)
-            session.identity = attrs.evolve(session.identity, expires_at=until, expires_in=True)
+            session.identity = attrs.evolve(session.identity, expires_at=new_expiry, expires_in=True)
             self._start_timer(session)
             if session.stored is not None:
                 session.stored.names_changed()
 
-    def _start_timer(self, session: Session, left_s_min: float = 0.0, paced: bool = False) -> None:
-        """Schedule the refresh request and the expiry, leaving the client at least ``left_s_min`` seconds.
+    def _start_timer(self, session: Session, remaining_s_min: float = 0.0, paced: bool = False) -> None:
+        """Schedule the refresh request and the expiry, leaving the client at least ``remaining_s_min`` seconds.
 
         If ``paced`` is true, the refresh request is not sent until at least half of the remaining time has passed.
         """
         expires_at = session.identity.expires_at
         if expires_at is None:
             return
-        left_s = max(expires_at - self._hub.clock_watch.now(), left_s_min)
+
+        remaining_s = max(expires_at - self._hub.clock_watch.now(), remaining_s_min)
         warning_s = self._hub.config.auth.expiry_warning_s
         if paced:
-            warning_s = min(warning_s, left_s / 2)
-        deadline = self._hub.wheel.clock.seconds() + left_s
-        if left_s > warning_s:
-            session.expiry = self._hub.wheel.after(left_s - warning_s, lambda: self._warn(session, warning_s, deadline))
+            warning_s = min(warning_s, remaining_s / 2)
+
+        deadline = self._hub.wheel.clock.seconds() + remaining_s
+        if remaining_s > warning_s:
+            session.expiry = self._hub.wheel.after(
+                remaining_s - warning_s, lambda: self._request_refresh(session, warning_s, deadline)
+            )
         else:
-            self._warn(session, left_s, deadline)
+            self._request_refresh(session, remaining_s, deadline)
 
     def _cancel_timer(self, session: Session) -> None:
         if session.expiry is not None:
             session.expiry.cancel()
             session.expiry = None
 
-    def _warn(self, session: Session, left_s: float, deadline: float) -> None:
+    def _request_refresh(self, session: Session, remaining_s: float, deadline: float) -> None:
         """Ask the client for new credentials, and schedule the session's expiry.
 
         The session expires at ``deadline``, even if this method was called late.
         """
-        session.send(write(kinds.REFRESH, {"expires_in_ms": int(left_s * 1000)}))
+        session.send(write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)}))
         wheel = self._hub.wheel
         session.expiry = wheel.after(max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session))
 
     def _close_expired(self, session: Session) -> None:
         session.close(kinds.EXPIRED, "the credentials have expired")
 
-    def _clock_set(self, by_s: float) -> None:
+    def _on_clock_jump(self, by_s: float) -> None:
         """Adjust to a jump of the wall clock by ``by_s`` seconds.
 
         A credential with an absolute expiry time expires when the new clock reaches that time, but the client still

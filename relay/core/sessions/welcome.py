@@ -57,12 +57,12 @@ def welcome(
 
 def filters_of(hello: Hello) -> frozenset[int]:
     """Return the transfer filters that the client supports."""
-    known = filters.known()
-    return _shared(frozenset(known[name] for name in hello.filters if name in known))
+    numbers_by_name = filters.known()
+    return _intern_filters(frozenset(numbers_by_name[name] for name in hello.filters if name in numbers_by_name))
 
 
 @functools.lru_cache(maxsize=64)
-def _shared(numbers: frozenset[int]) -> frozenset[int]:
+def _intern_filters(numbers: frozenset[int]) -> frozenset[int]:
     """Intern a set of filters, which saves 216 bytes per session."""
     return numbers
 
@@ -78,4 +78,7 @@ def _frame_bytes_max(config: Config, peer: IPeer | None) -> int:
     limit = config.limits.frame_bytes_max
     if peer is None or peer.transport not in ("ws", "wss"):
         return limit
-    return min([limit, *(each.websocket.message_bytes_max for each in config.listeners if each.name == peer.listener)])
+    websocket_limits = [
+        listener.websocket.message_bytes_max for listener in config.listeners if listener.name == peer.listener
+    ]
+    return min([limit, *websocket_limits])

@@ -93,14 +93,16 @@ class Wills:
             self._left.pop(session, None)
             self._hub.answer(session, message.seq)
             return
+
         self._hub.rule(message.name)
         authorize(session, "publish", "channel", message.name)
         limit = self._hub.config.limits.will_bytes_max
         if buffered_bytes(message) > limit:
             raise errors.LimitExceeded(f"a will may have at most {limit} bytes (limits.will_bytes_max)")
+
         fields = dict(message.fields or ())
         delay_ms = fields.pop(kinds.DELAY_MS, None)
-        will = Message(kinds.PUBLISH, message.name, message.body, message.codec, message.flags, 0, fields or None)
+        will = Message(kinds.PUBLISH, message.name, message.body, message.codec, message.flags, fields=fields or None)
         self._left[session] = (math.inf if delay_ms is None else delay_ms / 1000, will)
         self._hub.answer(session, message.seq)
 
@@ -114,7 +116,9 @@ class Wills:
 
         This checks the wills that a third-party protocol supplies at login.
         """
-        for _, message in peer.machine.will_messages() if peer.machine is not None else ():
+        if peer.machine is None:
+            return
+        for _, message in peer.machine.will_messages():
             require(identity.permissions, "publish", "channel", message.name)
 
     def lost(self, session: Session, peer: IPeer) -> None:
@@ -124,7 +128,7 @@ class Wills:
             if delay_s <= 0:
                 self._publish(session, message)
             else:
-                self._wait(session, message, delay_s)
+                self._schedule(session, message, delay_s)
 
     def _wills_of(self, session: Session, peer: IPeer) -> Iterable[tuple[float, Message]]:
         if peer.machine is not None:
@@ -132,7 +136,7 @@ class Wills:
         will = self._left.get(session)
         return () if will is None else (will,)
 
-    def _wait(self, session: Session, message: Message, delay_s: float) -> None:
+    def _schedule(self, session: Session, message: Message, delay_s: float) -> None:
         will = Will(self, session, message, self._hub.wall() + delay_s)
         self._waiting.setdefault(session, []).append(will)
         self.changed(session)
@@ -142,7 +146,7 @@ class Wills:
     def dump(self, session: Session) -> list[tuple[float, float, Message]]:
         """Return the session's wills as (delay, due time, message). The due time is 0 while the client is connected."""
         if session.peer is None:
-            return [(0.0, each.due_at, each.message) for each in self._waiting.get(session, ())]
+            return [(0.0, will.due_at, will.message) for will in self._waiting.get(session, ())]
         return [(delay_s, 0.0, message) for delay_s, message in self._wills_of(session, session.peer)]
 
     def restore(self, session: Session, delay_s: float, due_at: float, message: Message) -> None:
@@ -152,9 +156,9 @@ class Wills:
         gives the client time to reconnect.
         """
         if due_at:
-            self._wait(session, message, max(due_at - self._hub.wall(), 0.0))
+            self._schedule(session, message, max(due_at - self._hub.wall(), 0.0))
         else:
-            self._wait(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
+            self._schedule(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
 
     def cancel_waiting(self, session: Session) -> None:
         """Cancel the session's waiting wills, because its client has returned."""
@@ -175,12 +179,12 @@ class Wills:
             will.cancel()
         return self._left.pop(session, None), [(will.due_at, will.message) for will in waiting]
 
-    def import_wills(self, session: Session, left: Left | None, waiting: Iterable[Left]) -> None:
+    def import_wills(self, session: Session, registered: Left | None, waiting: Iterable[Left]) -> None:
         """Install the wills that ``export_wills`` returned on another node."""
-        if left is not None:
-            self._left[session] = left
+        if registered is not None:
+            self._left[session] = registered
         for due_at, message in waiting:
-            self._wait(session, message, max(due_at - self._hub.wall(), 0.0))
+            self._schedule(session, message, max(due_at - self._hub.wall(), 0.0))
 
     def ended(self, session: Session) -> None:
         """Publish all waiting wills, because the session is ending."""
@@ -196,6 +200,7 @@ class Wills:
         waiting.remove(will)
         if not waiting:
             del self._waiting[will.session]
+
         self.changed(will.session)
         if will.session.stored is not None:
             will.session.stored.names_changed()
