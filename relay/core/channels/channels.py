@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from relay.core.channels.last_values import LastValueCache
     from relay.core.channels.presence import Others, Presence
     from relay.core.hub import Hub
+    from relay.core.realm import Realm
     from relay.core.sessions.session import Session
 
 
@@ -62,70 +63,74 @@ class Channels:
         self.permits = SubscriptionGrants(hub, self.revoke)
         self.pending_replies: dict[Session, int] = {}
         """For each session, the number of subscribe requests that are waiting for other nodes."""
-        self._count = 0
+        self._channel_count = 0
         histories.continuity.on_gap.append(self._fill_gap)
 
     def _fill_gap(self, session: Session, subscription: Subscription, position: Position) -> None:
         """Read the events after ``position`` from the channel's history, and send them to the subscription."""
-        plan = self._histories.plan(subscription.channel.name)
-        if plan is not None:
-            Recovery(self._histories, self._read_slots, self.part, plan, session, subscription, 0, dict).fill(position)
+        policy = self._histories.plan(subscription.channel.name)
+        if policy is not None:
+            recovery = Recovery(
+                self._histories, self._read_slots, self.part, policy, session, subscription, seq=0, answer=dict
+            )
+            recovery.fill(position)
 
     def publish(self, session: Session, message: Message) -> None:
         """Publish a client's message to the subscribers of its channel and of all matching patterns."""
         authorize(session, "publish", "channel", message.name)
         rule = self._hub.rule(message.name)
-        event, skip = self._event(rule, message, session)
-        if (counter := self._hub.metrics.publications) is not None:
+        event, skip = self._build_event(rule, message, session)
+        counter = self._hub.metrics.publications
+        if counter is not None:
             counter.end_batch(1)
             counter.add((session.realm.name, message.name))
+
         if rule.history is None:
             if rule.retained or message.flags & kinds.RETAINED:
-                self._publish_last(session, rule, event, message, skip)
+                self._publish_retained(session, rule, event, message, skip)
                 return
         elif not self._histories.try_fast_append(session.realm.name, rule, event, message):
             if event.get(kinds.AUDIENCE) is None:
                 self._histories.publish(session.realm.name, rule, event, message, session, skip)
                 return
             rule = _without_history(rule)
+
         realm = session.realm
         stored_fields = event.fields if rule.history is not None else None
-        reached = deliver_locally(self._hub, realm, event, skip, rule.slow, is_accepted=stored_fields is not None)
+        is_stored = stored_fields is not None
+        reached = deliver_locally(self._hub, realm, event, skip, rule.slow, is_stored)
         if self._hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
-        if self._hub.remote_nodes is not None and publish_remote(
-            self._hub,
-            realm.name,
-            event,
-            message,
-            stored_fields is not None,
-            session,
-            answer_with(session, message, None, reached, stored_fields) if message.seq else None,
-        ):
-            return
+
+        if self._hub.remote_nodes is not None:
+            reply = answer_with(session, message, None, reached, stored_fields) if message.seq else None
+            if publish_remote(self._hub, realm.name, event, message, is_stored, session, reply):
+                return  # the reply is sent once the other nodes have reported their counts
         if message.seq:
             fields = {kinds.REACHED: reached}
             if stored_fields is not None:
                 fields |= stored_fields
-            session.send(Message(kinds.REPLY, "", b"", 0, 0, message.seq, fields))
+            session.send(Message(kinds.REPLY, seq=message.seq, fields=fields))
 
-    def _publish_last(
+    def _publish_retained(
         self, session: Session, rule: ChannelRule, event: Message, message: Message, skip: Session | None
     ) -> None:
         """Publish an event and make it the channel's last value on every node."""
-        hub, realm = self._hub, session.realm
+        hub = self._hub
+        realm = session.realm
         self._last_values.publish(realm.name, event)
         reached = deliver_locally(hub, realm, event, skip, rule.slow, is_accepted=True)
         if hub.grouped:
             reached += self.groups.publish(realm.name, event, skip)
-        answer: Done | None = answer_with(session, message, None, reached) if message.seq else None
-        if answer is not None and self._last_values.store is not None:
-            answer = self._last_values.when_stored(session, message, answer)
-        forwarded = hub.remote_nodes is not None and publish_remote(
-            hub, realm.name, event, message, True, session, answer
+
+        reply: Done | None = answer_with(session, message, None, reached) if message.seq else None
+        if reply is not None and self._last_values.store is not None:
+            reply = self._last_values.when_stored(session, message, reply)
+        is_forwarded = hub.remote_nodes is not None and publish_remote(
+            hub, realm.name, event, message, True, session, reply
         )
-        if answer is not None and not forwarded:
-            answer(EMPTY_TALLY)
+        if reply is not None and not is_forwarded:
+            reply(EMPTY_TALLY)
 
     def send(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
         """Publish a message. ``arrived`` is true if it came from another node.
@@ -134,30 +139,35 @@ class Channels:
             The number of local sessions reached, as a Deferred if the message must be stored first.
         """
         rule = self._hub.rule(message.name)
-        event, skip = self._event(rule, message, None)
-        if (counter := self._hub.metrics.publications) is not None and not arrived:
+        event, skip = self._build_event(rule, message, None)
+        counter = self._hub.metrics.publications
+        if counter is not None and not arrived:
             counter.add((realm, message.name))
-        last = self._last_values.applies_to(rule, message)
+
+        is_retained = self._last_values.applies_to(rule, message)
         if rule.history is not None and not self._histories.try_fast_append(realm, rule, event, message):
             if event.get(kinds.AUDIENCE) is None:
                 return self._histories.publish(realm, rule, event, message, None, skip, arrived)
             rule = _without_history(rule)
-        if last:
+        if is_retained:
             self._last_values.publish(realm, event, arrived)
         if self._hub.remote_nodes is not None and not arrived:
-            publish_remote(self._hub, realm, event, message, last or rule.history is not None, None, None)
-        local = self._hub.realms.get(realm)
+            publish_remote(self._hub, realm, event, message, is_retained or rule.history is not None, None, None)
+
+        local_realm = self._hub.realms.get(realm)
         reached = 0
-        if local is not None:
+        if local_realm is not None:
             migrations = self._hub.migrations
             fences = migrations.fences if arrived and migrations is not None else None
-            is_accepted = last or rule.history is not None
-            reached = deliver_locally(self._hub, local, event, skip, rule.slow, is_accepted, fences)
+            is_accepted = is_retained or rule.history is not None
+            reached = deliver_locally(self._hub, local_realm, event, skip, rule.slow, is_accepted, fences)
         if self._hub.grouped and not arrived:
             reached += self.groups.publish(realm, event, skip)
         return reached
 
-    def _event(self, rule: ChannelRule, message: Message, publisher: Session | None) -> tuple[Message, Session | None]:
+    def _build_event(
+        self, rule: ChannelRule, message: Message, publisher: Session | None
+    ) -> tuple[Message, Session | None]:
         """Build the event that subscribers receive for a publication.
 
         Returns:
@@ -171,17 +181,12 @@ class Channels:
         if rule.timestamp:
             fields = {} if fields is None else fields
             fields[kinds.ACCEPTED_AT] = int(hub.wall() * 1000)
-        event = Message(
-            kinds.EVENT,
-            message.name,
-            message.body,
-            message.codec,
-            message.flags & FORWARDED_FLAGS,
-            0,
-            fields,
-            message.sender if publisher is None else publisher.sender,
-        )
-        return event, publisher if message.flags & kinds.NO_ECHO or not rule.echo else None
+
+        flags = message.flags & FORWARDED_FLAGS
+        sender = message.sender if publisher is None else publisher.sender
+        event = Message(kinds.EVENT, message.name, message.body, message.codec, flags, 0, fields, sender)
+        skip = publisher if message.flags & kinds.NO_ECHO or not rule.echo else None
+        return event, skip
 
     def subscribe(
         self,
@@ -189,14 +194,14 @@ class Channels:
         name: str,
         options: SubscribeOptions,
         seq: int = 0,
-        permit: SubscriptionGrant | None = None,
+        grant: SubscriptionGrant | None = None,
         prefix: str = "",
     ) -> None:
         """Check permissions, subscribe ``session``, and send it any events that it missed.
 
         Args:
             seq: If non-zero, a reply is sent. It lists the members if presence was requested.
-            permit: Permissions for this subscription only, used instead of the session's.
+            grant: Permissions for this subscription only, used instead of the session's.
             prefix: Restricts a pattern to the names that start with this prefix.
 
         Raises:
@@ -213,13 +218,15 @@ class Channels:
         if name.startswith(names.GROUP_PREFIX):
             self._join_group(session, name, options, seq)
             return
+
         names.refuse_own(name)
-        permissions = session.identity.permissions if permit is None else permit.permissions
+        permissions = session.identity.permissions if grant is None else grant.permissions
         require(permissions, "subscribe", "channel", name)
         if options.presence:
             require(permissions, "presence", "channel", name)
         if options.presence and not names.is_pattern(name) and not self._hub.rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
+
         if options.role:
             check_user(options.role, "role")
         if options.info is not None:
@@ -227,15 +234,16 @@ class Channels:
             options = msgspec.structs.replace(options, info=info)
         check_options(options, self._hub.config.history.tags_max, self._hub.config.limits.metadata_bytes_max)
         check_ms("since_time", options.since_time)
-        pattern = names.is_pattern(name)
-        recovers = options.since is not None or options.last or options.since_time
-        if pattern and recovers:
+
+        is_pattern = names.is_pattern(name)
+        wants_recovery = options.since is not None or options.last or options.since_time
+        if is_pattern and wants_recovery:
             raise errors.Unsupported(f"{name} is a pattern; a history belongs to one channel: subscribe to it by name")
-        plan = None if pattern else self._histories.plan(name)
-        if plan is not None:
-            self._histories.store(plan)
-        self._subscribe_and_reply(session, name, options, seq, plan, bool(recovers), prefix, permit)
-        self.permits.set(session, name, permit)
+        policy = None if is_pattern else self._histories.plan(name)
+        if policy is not None:
+            self._histories.store(policy)
+        self._subscribe_and_reply(session, name, options, seq, policy, bool(wants_recovery), prefix, grant)
+        self.permits.set(session, name, grant)
 
     def _join_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
         """Join a shared subscription, and reply once the other nodes know about it."""
@@ -253,43 +261,52 @@ class Channels:
         name: str,
         options: SubscribeOptions,
         seq: int,
-        plan: HistoryPolicy | None,
-        recovers: bool,
+        policy: HistoryPolicy | None,
+        wants_recovery: bool,
         prefix: str,
-        permit: SubscriptionGrant | None,
+        grant: SubscriptionGrant | None,
     ) -> None:
         """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
         # An MQTT client may subscribe again to a channel that it already receives. It cannot request missed events, so
         # none may be lost while the new request is handled.
-        renewed = plan is not None and session.placed and not recovers and receives(session, name)
+        is_renewal = policy is not None and session.placed and not wants_recovery and receives(session, name)
         channel = self.join(session, name, options, prefix)
-        others: list[Others] = []
+        remote_members: list[Others] = []
 
-        def answer() -> dict[str, object]:
-            lifetime = {} if permit is None else permit.lifetime(self._hub.wall())
+        def build_result() -> dict[str, object]:
+            lifetime = {} if grant is None else grant.lifetime(self._hub.wall())
             if not options.presence:
                 return lifetime
-            members = self._presence.members(session.realm, name, True, others[0]())
+            members = self._presence.members(session.realm, name, True, remote_members[0]())
             return {"count": members.count, "presence": members.members, **lifetime}
 
-        def with_others(then: Callable[[], None]) -> None:
+        def after_presence_query(then: Callable[[], None]) -> None:
             if not options.presence:
                 then()
                 return
 
-            def on_members(found: Others, unanswered: int) -> None:
-                others.append(found)
+            def on_members(members: Others, unanswered: int) -> None:
+                remote_members.append(members)
                 when_ready(session, then)
 
             self._presence.query_other_nodes(session.realm, name, True, on_members, watch=True)
 
-        if plan is not None:
+        if policy is not None:
             subscription = channel.members[session]
             recovery = Recovery(
-                self._histories, self._read_slots, self.part, plan, session, subscription, seq, answer, renewed
+                self._histories,
+                self._read_slots,
+                self.part,
+                policy,
+                session,
+                subscription,
+                seq,
+                build_result,
+                is_renewal,
             )
-            recovery.start(with_others)
+            recovery.start(after_presence_query)
             return
+
         last_values = None
         if options.retained:
             last_values = LastValueReplay(
@@ -301,7 +318,9 @@ class Channels:
             if waiting > 1:
                 self.pending_replies[session] = waiting - 1
             if seq:
-                result = answer() | {"recovered": False} if recovers else answer()
+                result = build_result()
+                if wants_recovery:
+                    result["recovered"] = False  # the channel has no history
                 message = write(kinds.REPLY, result, seq) if result else Message(kinds.REPLY, seq=seq)
                 session.send(message, ahead=options.presence)
             if last_values is not None:
@@ -311,91 +330,105 @@ class Channels:
             self.pending_replies[session] = self.pending_replies.get(session, 0) + 1
             # Once the client has the reply, publications from every node must reach it. That also applies to a second
             # subscriber immediately after the first. Channels with history reach all nodes anyway.
-            self._hub.remote_nodes.when_told(partial(with_others, reply))
+            self._hub.remote_nodes.when_told(partial(after_presence_query, reply))
         else:
-            with_others(reply)
+            after_presence_query(reply)
 
     def join(self, session: Session, name: str, options: SubscribeOptions, prefix: str = "") -> Channel:
         """Subscribe ``session``, or update its options, without checking permissions. Raises ``LimitExceeded``."""
         hub = self._hub
         realm = session.realm
-        known = session.subscriptions.get(name)
+        existing = session.subscriptions.get(name)
         limits = hub.config.limits
         size = options_bytes(options)
-        before = 0 if known is None else options_bytes(known.options)
-        if size > before and session.subscribed_bytes + size - before > limits.subscription_bytes_max:
+        previous_size = 0 if existing is None else options_bytes(existing.options)
+        if size > previous_size and session.subscribed_bytes + size - previous_size > limits.subscription_bytes_max:
             raise errors.LimitExceeded(
                 f"the options of all subscriptions take more than {limits.subscription_bytes_max} bytes "
                 "(limits.subscription_bytes_max)"
             )
+
         if session.stored is not None:
             session.stored.names_changed()
-        if known is not None:
-            session.subscribed_bytes += size - before
-            self._resubscribe(session, known, options, prefix)
-            return known.channel
+        if existing is not None:
+            session.subscribed_bytes += size - previous_size
+            self._resubscribe(session, existing, options, prefix)
+            return existing.channel
+
         if len(session.subscriptions) >= limits.subscriptions_max:
             raise errors.LimitExceeded(
                 f"at most {limits.subscriptions_max} subscriptions per session (limits.subscriptions_max)"
             )
-        pattern = names.is_pattern(name)
-        if pattern and session.subscribed_patterns >= limits.patterns_max:
+        is_pattern = names.is_pattern(name)
+        if is_pattern and session.subscribed_patterns >= limits.patterns_max:
             raise errors.LimitExceeded(
                 f"at most {limits.patterns_max} subscribed patterns per session (limits.patterns_max)"
             )
-        channel = realm.channels.get(name)
-        if channel is None:
-            if self._count >= limits.channels_max:
-                raise errors.LimitExceeded(
-                    f"the node's limit of {limits.channels_max} channels is reached (limits.channels_max)"
-                )
-            self._count += 1
-            channel = realm.channels[name] = Channel(name)
-            if channel.pattern:
-                realm.patterns.add(name, channel)
-            realm.directory.channel_interest(realm.name, name, True)
-        elif len(channel.members) >= limits.channel_members_max:
-            raise errors.LimitExceeded(
-                f"channel {name} has {limits.channel_members_max} members, its limit (limits.channel_members_max)"
-            )
+
+        channel = self._channel_for_new_member(realm, name)
         subscription = Subscription(channel, options, int(hub.wall() * 1000), session.id)
         channel.members[session] = subscription
-        channel.asleep += session.asleep and not pattern
         session.subscriptions[name] = subscription
         session.subscribed_bytes += size
-        session.subscribed_patterns += pattern
+        if is_pattern:
+            session.subscribed_patterns += 1
+        elif session.asleep:
+            channel.asleep += 1
         if prefix:
             subscription.prefixes = (prefix,)
+
         if hub.watch is not None:
             hub.watch.interest(session, channel, prefix, True)
         if options.tags or options.max_rate or options.skip_own:
             select(hub, session, subscription)
-        if not pattern:
+        if not is_pattern:
             self._presence.joined(session, subscription)
         self._presence.watch(channel, session, options.presence)
         return channel
 
-    def _resubscribe(self, session: Session, known: Subscription, options: SubscribeOptions, prefix: str) -> None:
+    def _channel_for_new_member(self, realm: Realm, name: str) -> Channel:
+        """Return a channel, creating it if necessary. Raises ``LimitExceeded`` if it cannot take another member."""
+        limits = self._hub.config.limits
+        channel = realm.channels.get(name)
+        if channel is not None:
+            if len(channel.members) >= limits.channel_members_max:
+                raise errors.LimitExceeded(
+                    f"channel {name} has {limits.channel_members_max} members, its limit (limits.channel_members_max)"
+                )
+            return channel
+
+        if self._channel_count >= limits.channels_max:
+            raise errors.LimitExceeded(
+                f"the node's limit of {limits.channels_max} channels is reached (limits.channels_max)"
+            )
+        self._channel_count += 1
+        channel = realm.channels[name] = Channel(name)
+        if channel.pattern:
+            realm.patterns.add(name, channel)
+        realm.directory.channel_interest(realm.name, name, True)
+        return channel
+
+    def _resubscribe(
+        self, session: Session, subscription: Subscription, options: SubscribeOptions, prefix: str
+    ) -> None:
         """Update an existing subscription with new options."""
-        if prefix not in known.prefixes:
-            known.prefixes += (prefix,)
+        if prefix not in subscription.prefixes:
+            subscription.prefixes += (prefix,)
             if self._hub.watch is not None:
-                self._hub.watch.interest(session, known.channel, prefix, True)
-        if known.recovery is not None:
-            known.recovery.cancel()
-            known.recovery = None
-        known.options = options
-        select(self._hub, session, known)
-        self._presence.watch(known.channel, session, options.presence)
+                self._hub.watch.interest(session, subscription.channel, prefix, True)
+        if subscription.recovery is not None:
+            subscription.recovery.cancel()
+            subscription.recovery = None
+        subscription.options = options
+        select(self._hub, session, subscription)
+        self._presence.watch(subscription.channel, session, options.presence)
 
     def unsubscribe(self, session: Session, message: Message) -> None:
         """Handle an unsubscribe request."""
-        own = self._hub.topics.get(message.name)
-        if own is not None:
-            own(session, False)
-        elif self._remove_prefix(session, message.name, message.get(kinds.BEYOND, "")):
-            pass
-        elif not (self.part(session, message.name) or self.groups.part(session, message.name)):
+        system_handler = self._hub.topics.get(message.name)
+        if system_handler is not None:
+            system_handler(session, False)
+        elif not self._end_subscription(session, message.name, message.get(kinds.BEYOND, "")):
             raise errors.NotFound(f"this session is not subscribed to {message.name}")
         self._hub.answer(session, message.seq)
 
@@ -407,13 +440,13 @@ class Channels:
                 end them all.
         """
         if prefix is None:
-            known = session.subscriptions.get(name)
-            ended = [self.revoke(session, name, reason, each) for each in (("",) if known is None else known.prefixes)]
+            subscription = session.subscriptions.get(name)
+            prefixes = ("",) if subscription is None else subscription.prefixes
+            ended = [self.revoke(session, name, reason, subscribed_prefix) for subscribed_prefix in prefixes]
             return any(ended)
-        if not (
-            self._remove_prefix(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
-        ):
+        if not self._end_subscription(session, name, prefix):
             return False
+
         message = error_message(reason, 0, name)
         message.kind = kinds.UNSUBSCRIBE
         if prefix:
@@ -421,14 +454,18 @@ class Channels:
         session.send(message)
         return True
 
+    def _end_subscription(self, session: Session, name: str, prefix: str) -> bool:
+        """End one prefix of a subscription, a whole subscription or a shared one. Return False if there is none."""
+        return self._remove_prefix(session, name, prefix) or self.part(session, name) or self.groups.part(session, name)
+
     def _remove_prefix(self, session: Session, name: str, prefix: str) -> bool:
         """Remove ``prefix`` from a subscription that also has other prefixes. Return whether it was removed."""
-        known = session.subscriptions.get(name)
-        if known is None or len(known.prefixes) < 2 or prefix not in known.prefixes:
+        subscription = session.subscriptions.get(name)
+        if subscription is None or len(subscription.prefixes) < 2 or prefix not in subscription.prefixes:
             return False
-        known.prefixes = tuple(each for each in known.prefixes if each != prefix)
+        subscription.prefixes = tuple(other for other in subscription.prefixes if other != prefix)
         if self._hub.watch is not None:
-            self._hub.watch.interest(session, known.channel, prefix, False)
+            self._hub.watch.interest(session, subscription.channel, prefix, False)
         return True
 
     def part(self, session: Session, name: str, away_s: float = 0.0) -> bool:
@@ -436,23 +473,28 @@ class Channels:
         subscription = session.subscriptions.pop(name, None)
         if subscription is None:
             return False
+
         channel = subscription.channel
         self.permits.forget(session, name)
         session.subscribed_bytes -= options_bytes(subscription.options)
         forget(session, subscription)
-        session.subscribed_patterns -= channel.pattern
         del channel.members[session]
-        channel.asleep -= session.asleep and not channel.pattern
+        if channel.pattern:
+            session.subscribed_patterns -= 1
+        elif session.asleep:
+            channel.asleep -= 1
         if session.stored is not None:
             session.stored.names_changed()
+
         self._presence.watch(channel, session, False)
         if not channel.members:
             realm = session.realm
-            self._count -= 1
+            self._channel_count -= 1
             del realm.channels[channel.name]
             if channel.pattern:
                 realm.patterns.remove(channel.name, channel)
             realm.directory.channel_interest(realm.name, channel.name, False)
+
         if not channel.pattern:
             self._presence.left(session, subscription, away_s)
         if self._hub.watch is not None:
@@ -479,9 +521,9 @@ def check_info(info: Any, bytes_max: int) -> msgspec.Raw:
         LimitExceeded: If the JSON is larger than ``bytes_max``.
     """
     try:
-        written = msgspec.json.encode(info)
+        encoded = msgspec.json.encode(info)
     except (TypeError, ValueError, RecursionError) as error:
         raise errors.BadBody(f"info: expected a JSON value: {error}") from None
-    if len(written) > bytes_max:
-        raise errors.LimitExceeded(f"info has {len(written)} bytes; at most {bytes_max} are allowed")
-    return msgspec.Raw(written)
+    if len(encoded) > bytes_max:
+        raise errors.LimitExceeded(f"info has {len(encoded)} bytes; at most {bytes_max} are allowed")
+    return msgspec.Raw(encoded)

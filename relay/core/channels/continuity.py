@@ -38,7 +38,8 @@ OnGap = Callable[["Session", "Subscription", "Position"], object]
 
 def follows(position: Position, epoch: str, offset: int) -> bool:
     """Return whether a publication comes directly after ``position``. An empty history has the epoch ""."""
-    return offset == position[1] + 1 and position[0] in (epoch, "")
+    last_epoch, last_offset = position
+    return offset == last_offset + 1 and last_epoch in (epoch, "")
 
 
 def position_of(subscription: Subscription) -> Position | None:
@@ -53,9 +54,16 @@ def position_of(subscription: Subscription) -> Position | None:
 def continue_from(session: Session, subscription: Subscription, position: Position) -> None:
     """Record that a live subscription has received all publications up to and including ``position``."""
     channel = subscription.channel
-    if channel.position is None and not position[1]:
+    epoch, offset = position
+    if channel.position is None and not offset:
         channel.position = position
-    subscription.epoch, subscription.seen_offset = ("", 0) if channel.position == position else position
+
+    if channel.position == position:
+        subscription.epoch = ""
+        subscription.seen_offset = 0
+    else:
+        subscription.epoch = epoch
+        subscription.seen_offset = offset
     reconsider(session, subscription)
 
 
@@ -74,27 +82,37 @@ class Continuity:
     def advance(self, realm: str, name: str, channel: Channel | None, epoch: str, offset: int) -> bool:
         """Record a publication that is about to be delivered. Return False if it is late and must be dropped."""
         last = self._recent.get((realm, name)) if channel is None else channel.position
-        if last is not None and last[0] == epoch and offset <= last[1]:
-            return False
+        if last is not None:
+            last_epoch, last_offset = last
+            if epoch == last_epoch and offset <= last_offset:
+                return False
+
         if channel is None:
             if len(self._recent) >= RECENT_MAX:
                 self._recent.clear()
             self._recent[realm, name] = epoch, offset
             return True
+
         if last is not None and not follows(last, epoch, offset):
-            self._check(channel.members, epoch, offset)
+            self._report_gaps(channel.members, epoch, offset)
         elif channel.selective is not None:
-            self._check(channel.selective, epoch, offset)
+            self._report_gaps(channel.selective, epoch, offset)
         channel.position = epoch, offset
         return True
 
     def gap(self, session: Session, subscription: Subscription, position: Position) -> None:
         """Report that a subscription may have missed the publications after ``position``."""
-        for each in self.on_gap:
-            each(session, subscription, position)
+        for callback in self.on_gap:
+            callback(session, subscription, position)
 
-    def _check(self, subscriptions: dict[Session, Subscription], epoch: str, offset: int) -> None:
+    def _report_gaps(self, subscriptions: dict[Session, Subscription], epoch: str, offset: int) -> None:
         for session, subscription in list(subscriptions.items()):
-            at = None if subscription.recovery is not None else position_of(subscription)
-            if at is not None and not follows(at, epoch, offset) and (at[0] != epoch or offset > at[1]):
-                self.gap(session, subscription, at)
+            if subscription.recovery is not None:
+                continue
+            position = position_of(subscription)
+            if position is None or follows(position, epoch, offset):
+                continue
+
+            seen_epoch, seen_offset = position
+            if epoch != seen_epoch or offset > seen_offset:
+                self.gap(session, subscription, position)

@@ -40,7 +40,7 @@ BURST_S: Final = 0.1
 
 The node's timers are too coarse for a smaller burst.
 """
-EARLY: Final = 0.1
+JITTER_ALLOWANCE: Final = 0.1
 """The fraction of an interval by which an event may arrive early.
 
 This tolerates timing jitter when a publisher sends at exactly ``max_rate``.
@@ -55,7 +55,7 @@ def check_options(options: SubscribeOptions, tags_max: int, tag_bytes_max: int) 
         raise errors.BadBody("latest requires max_rate, because only events over the rate are conflated")
     if options.tags is not None and len(options.tags) > tags_max:
         raise errors.LimitExceeded(f"at most {tags_max} tags are allowed (history.tags_max)")
-    if options.tags and sum(len((key + each).encode()) for key, each in options.tags.items()) > tag_bytes_max:
+    if options.tags and sum(len((key + value).encode()) for key, value in options.tags.items()) > tag_bytes_max:
         raise errors.LimitExceeded(f"the tags have more than {tag_bytes_max} bytes (limits.metadata_bytes_max)")
 
 
@@ -84,29 +84,35 @@ def is_from(event: Message, session: Session) -> bool:
     """Return whether the event was published by ``session`` or by another session of the same user and device."""
     sender = event.sender
     if sender is None:
-        get = event.get
-        found = get(kinds.FROM_SESSION), get(kinds.FROM_USER, ""), get(kinds.FROM_DEVICE, "")
+        session_id = event.get(kinds.FROM_SESSION)
+        user = event.get(kinds.FROM_USER, "")
+        device = event.get(kinds.FROM_DEVICE, "")
     else:
-        found = sender.session, sender.user, sender.device
-    return found[0] == session.id or (session.device != "" and found[1:] == (session.user, session.device))
+        session_id = sender.session
+        user = sender.user
+        device = sender.device
+
+    if session_id == session.id:
+        return True
+    return device != "" and device == session.device and user == session.user
 
 
 class EventFilter:
     """Applies one subscription's ``tags``, ``skip_own`` and ``max_rate`` options to live events."""
 
     __slots__ = (
-        "_at",
-        "_bytes",
+        "_conflates",
         "_hub",
-        "_latest",
         "_policy",
         "_rate",
+        "_refilled_at",
         "_session",
         "_skip_own",
         "_tags",
         "_timer",
         "_tokens",
         "_waiting",
+        "_waiting_bytes",
     )
 
     def __init__(self, hub: Hub, session: Session, options: SubscribeOptions) -> None:
@@ -115,11 +121,11 @@ class EventFilter:
         self._tags = tuple((options.tags or {}).items())
         self._skip_own = options.skip_own
         self._rate = options.max_rate
-        self._latest = options.latest
+        self._conflates = options.latest
         self._tokens = self._burst
-        self._at = hub.clock.seconds()
+        self._refilled_at = hub.clock.seconds()
         self._waiting: dict[tuple[str, str], Message] = {}
-        self._bytes = 0
+        self._waiting_bytes = 0
         self._policy: str | None = None
         self._timer: TimerCall | None = None
 
@@ -132,31 +138,35 @@ class EventFilter:
 
         If the ``latest`` option is set, an event that exceeds the rate is queued for later delivery.
         """
-        if (self._tags and not has_tags(event, self._tags)) or (self._skip_own and is_from(event, self._session)):
+        if self._tags and not has_tags(event, self._tags):
+            return False
+        if self._skip_own and is_from(event, self._session):
             return False
         if not self._rate:
             return True
         if not self._waiting and self._take_token():
             return True
-        if self._latest:
+
+        if self._conflates:
             # A newer event replaces the queued one with the same key and keeps its position in the queue.
             limits = self._hub.config.history
             key = (event.name, event.get(kinds.CONFLATION_KEY, ""))
-            before = self._waiting.get(key)
-            more = buffered_bytes(event) - (0 if before is None else buffered_bytes(before))
-            if self._session.waiting_bytes + more > limits.session_live_bytes_max:
+            replaced = self._waiting.get(key)
+            added_bytes = buffered_bytes(event) - (0 if replaced is None else buffered_bytes(replaced))
+            if self._session.waiting_bytes + added_bytes > limits.session_live_bytes_max:
                 # The session's buffer is full. Exceeding the rate is better than losing the event.
-                if before is not None:
+                if replaced is not None:
                     self._drop(key)
                 return True
-            self._add_bytes(more)
+
+            self._add_bytes(added_bytes)
             self._waiting[key] = event
             self._policy = policy
             while len(self._waiting) > limits.conflation_keys_max or (
-                self._bytes > limits.live_bytes_max and len(self._waiting) > 1
+                self._waiting_bytes > limits.live_bytes_max and len(self._waiting) > 1
             ):
                 self._pop_oldest()
-            self._wait()
+            self._start_timer()
         return False
 
     def flush(self) -> None:
@@ -167,23 +177,23 @@ class EventFilter:
     def stop(self) -> None:
         """Discard the queued events, because the subscription ended or its options changed."""
         self._waiting.clear()
-        self._add_bytes(-self._bytes)
+        self._add_bytes(-self._waiting_bytes)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _take_token(self) -> bool:
         now = self._hub.clock.seconds()
-        tokens = self._tokens + (now - self._at) * self._rate
+        tokens = self._tokens + (now - self._refilled_at) * self._rate
         # Keep up to one extra token to make up for late events and timers. Without it, 10 per second becomes 7.
         self._tokens = tokens if tokens < self._burst + 1.0 else self._burst
-        self._at = now
-        if self._tokens < 1.0 - EARLY:
+        self._refilled_at = now
+        if self._tokens < 1.0 - JITTER_ALLOWANCE:
             return False
         self._tokens -= 1.0
         return True
 
-    def _wait(self) -> None:
+    def _start_timer(self) -> None:
         if self._timer is None:
             wait_s = min((1.0 - min(self._tokens, 1.0)) / self._rate, WAIT_S_MAX)
             self._timer = self._hub.wheel.after(wait_s, self._on_timer)
@@ -196,18 +206,18 @@ class EventFilter:
         self._add_bytes(-buffered_bytes(event))
         return event
 
-    def _add_bytes(self, more: int) -> None:
-        self._bytes += more
-        self._session.waiting_bytes += more
+    def _add_bytes(self, size: int) -> None:
+        self._waiting_bytes += size
+        self._session.waiting_bytes += size
 
     def _on_timer(self) -> None:
         self._timer = None
         while self._waiting and self._take_token():
             event = self._pop_oldest()
-            if event.get(kinds.WORTH_UNTIL, math.inf) > self._at:
+            if event.get(kinds.WORTH_UNTIL, math.inf) > self._refilled_at:
                 self._hub.deliver_accepted(event, (self._session,), None, self._policy)
         if self._waiting:
-            self._wait()
+            self._start_timer()
 
 
 def reconsider(session: Session, subscription: Subscription) -> None:
@@ -216,14 +226,17 @@ def reconsider(session: Session, subscription: Subscription) -> None:
     A subscription is selective if it does not receive every event.
     """
     channel = subscription.channel
-    special = subscription.recovery is not None or subscription.seen_offset > 0 or subscription.selector is not None
-    known = channel.selective is not None and session in channel.selective
-    if special and not known:
+    is_selective = (
+        subscription.recovery is not None or subscription.seen_offset > 0 or subscription.selector is not None
+    )
+    is_listed = channel.selective is not None and session in channel.selective
+
+    if is_selective and not is_listed:
         if channel.selective is None:
             channel.selective = {}
         channel.selective[session] = subscription
         session.realm.selective += 1
-    elif known and not special:
+    elif is_listed and not is_selective:
         assert channel.selective is not None
         del channel.selective[session]
         if not channel.selective:
@@ -289,6 +302,7 @@ def receivers(realm: Realm, name: str) -> Iterable[Session]:
         return () if channel is None else channel.members
     if channel is None and len(patterns) == 1:
         return patterns[0].members
+
     merged: dict[Session, None] = {}
     if channel is not None:
         merged.update(dict.fromkeys(channel.members))
@@ -307,15 +321,19 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
     sources = [] if channel is None else [channel]
     if len(realm.patterns):
         sources += realm.patterns.match(name)
-    if not any(each.selective for each in sources):
+    if not any(source.selective for source in sources):
         return receivers(realm, name)
+
+    # Plain subscriptions receive every event.
     selected: dict[Session, None] = {}
     for source in sources:
-        others = source.selective
-        if others is None:
+        selective = source.selective
+        if selective is None:
             selected.update(dict.fromkeys(source.members))
         else:
-            selected.update((session, None) for session in source.members if session not in others)
+            selected.update((session, None) for session in source.members if session not in selective)
+
+    # Selective subscriptions decide one by one.
     offset = event.get(kinds.OFFSET, 0)
     postponed: list[tuple[Session, RecoveryState | None]] = []
     for source in sources:
@@ -332,6 +350,7 @@ def choose(realm: Realm, event: Message, skip: Session | None, policy: str | Non
             selector = subscription.selector
             if session not in selected and (selector is None or selector.accepts(event, policy)):
                 selected[session] = None
+
     # Recovery takes precedence over a session's other subscriptions, so that events arrive once and in order.
     for session, recovery in postponed:
         selected.pop(session, None)

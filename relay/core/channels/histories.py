@@ -154,7 +154,7 @@ class HistoryManager:
         self.waiting_bytes = 0
         self.batches = 0
         """The number of batches being written to durable stores."""
-        self._batches: dict[IHistory, list[HistoryAppend]] = {}
+        self._unsubmitted: dict[IHistory, list[HistoryAppend]] = {}
         self._plans: dict[str, HistoryPolicy] = {}
         self._skipped: dict[tuple[str, str], None] = {}
         """The (realm, channel) pairs whose subscribers missed events and are about to be disconnected."""
@@ -162,40 +162,41 @@ class HistoryManager:
     def plan(self, name: str) -> HistoryPolicy | None:
         """Return the channel's history policy, or None if it has no history. Raises ``BadName``."""
         rule = self._hub.rule(name)
-        plan = self._plans.get(name)
-        if plan is None or plan.rule is not rule:
+        policy = self._plans.get(name)
+        if policy is None or policy.rule is not rule:
             if rule.history is None:
                 return None
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
-            plan = self._plans[name] = HistoryPolicy(rule, rule.history, self._out_of_process)
-        return plan
+            policy = self._plans[name] = HistoryPolicy(rule, rule.history, self._out_of_process)
+        return policy
 
-    def store(self, plan: HistoryPolicy) -> IHistory:
+    def store(self, policy: HistoryPolicy) -> IHistory:
         """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
-        if plan.store is None:
-            get_store = self._stores[plan.options.kind]
+        if policy.store is None:
+            get_store = self._stores[policy.options.kind]
             store = None if get_store is None else get_store()
             if store is None:
                 raise errors.Unavailable("this node has no store for this channel")
-            plan.store = store
-            plan.shared = ISharedHistory.providedBy(store)
-            plan.runs = IRunHistory(store, None)
-            options = plan.options
-            retained = options.retained or plan.rule.retained
-            simple = plan.rule.echo and not (plan.durable or options.ttl_s or retained or plan.rule.timestamp)
-            if simple and IEventHistory.providedBy(plan.store):
-                plan.fast_append = plan.store.keep
-        return plan.store
+            policy.store = store
+            policy.shared = ISharedHistory.providedBy(store)
+            policy.runs = IRunHistory(store, None)
 
-    def initial_epoch(self, plan: HistoryPolicy, page: HistoryResult) -> str:
+            options = policy.options
+            retained = options.retained or policy.rule.retained
+            is_plain = policy.rule.echo and not (policy.durable or options.ttl_s or retained or policy.rule.timestamp)
+            if is_plain and IEventHistory.providedBy(policy.store):
+                policy.fast_append = policy.store.keep
+        return policy.store
+
+    def initial_epoch(self, policy: HistoryPolicy, page: HistoryResult) -> str:
         """Return the epoch to report for an empty history.
 
         An epoch identifies a history whose offsets are consecutive. It changes whenever publications may have been
         lost.
         """
-        beginning = self._empty_epochs[plan.options.kind]
-        return f"{beginning}.{page.forgotten}" if page.forgotten else beginning
+        epoch = self._empty_epochs[policy.options.kind]
+        return f"{epoch}.{page.forgotten}" if page.forgotten else epoch
 
     # --- publishing -----------------------------------------------------------------------------------------------
 
@@ -208,11 +209,11 @@ class HistoryManager:
         Raises:
             Full: If the store is full.
         """
-        plan = self._plans.get(event.name)
+        policy = self._plans.get(event.name)
         if (
-            plan is None
-            or plan.fast_append is None
-            or plan.rule is not rule
+            policy is None
+            or policy.fast_append is None
+            or policy.rule is not rule
             or message.fields is not None
             or message.flags & _SLOW_PATH_FLAGS
             # Let ``publish`` reject a hook's or handler's malformed event now, before it can break history readers.
@@ -220,7 +221,7 @@ class HistoryManager:
             or not 0 <= event.codec <= 0xFF
         ):
             return False
-        plan.fast_append(realm, event, int(self._hub.wall() * 1000), plan.retention)
+        policy.fast_append(realm, event, int(self._hub.wall() * 1000), policy.retention)
         return True
 
     def publish(
@@ -248,41 +249,39 @@ class HistoryManager:
         Raises:
             RelayError: If the publication is rejected.
         """
-        plan = self._plans.get(message.name)
-        if plan is None or plan.rule is not rule:
-            plan = self.plan(message.name)
-            assert plan is not None
-        store = plan.store or self.store(plan)
+        policy = self._plans.get(message.name)
+        if policy is None or policy.rule is not rule:
+            policy = self.plan(message.name)
+            assert policy is not None
+        store = policy.store or self.store(policy)
         if message.fields is not None and kinds.FILTERS in message.fields:
             self._hub.plain(event)  # never store an event whose filters cannot be undone for later readers
-        append = self._append(realm, plan, event, message)
-        if plan.durable:
-            publishing = PendingPublish(event, message, publisher, skip, plan.rule.slow, arrived)
-            return self._append_durable(plan, append, publishing)
+
+        append = self._build_append(realm, policy, event, message)
+        if policy.durable:
+            pending = PendingPublish(event, message, publisher, skip, policy.rule.slow, arrived)
+            return self._append_durable(policy, append, pending)
+
         store.append((append,), _noop)
         if append.error is not None:
             raise append.error
-        reached = 0 if append.repeated else self._deliver(append, event, skip, plan.rule.slow, arrived)
-        self._answer(append, event, message, publisher, arrived, reached)
+        reached = 0 if append.repeated else self._deliver(append, event, skip, policy.rule.slow, arrived)
+        self._forward_and_reply(append, event, message, publisher, arrived, reached)
         return reached
 
-    def _append(self, realm: str, plan: HistoryPolicy, event: Message, message: Message) -> HistoryAppend:
+    def _build_append(self, realm: str, policy: HistoryPolicy, event: Message, message: Message) -> HistoryAppend:
         now_ms = int(self._hub.wall() * 1000)
-        if message.flags & kinds.NO_ECHO or not plan.rule.echo:
+        if message.flags & kinds.NO_ECHO or not policy.rule.echo:
             event.flags |= kinds.NO_ECHO
-        ttl_ms = plan.ttl_ms
+
+        ttl_ms = policy.ttl_ms
         key = ""
         if message.fields is not None:
             ttl_ms = min(message.fields.get(kinds.TTL_MS, ttl_ms), TTL_MS_MAX)
             key = message.fields.get(kinds.IDEMPOTENCY_KEY, "")
-        append = HistoryAppend(
-            realm,
-            message.name,
-            encode_frame(event),
-            now_ms,
-            plan.retention,
-            now_ms + ttl_ms if ttl_ms else 0,
-        )
+
+        expires_ms = now_ms + ttl_ms if ttl_ms else 0
+        append = HistoryAppend(realm, message.name, encode_frame(event), now_ms, policy.retention, expires_ms)
         if key:
             window_s = self._hub.config.history.idempotency_window_s
             check_key(key)
@@ -290,7 +289,8 @@ class HistoryManager:
                 append.key = key
                 append.digest = digest_of(self._hub, message)
                 append.key_until_ms = now_ms + int(window_s * 1000)
-        append.retained = plan.options.retained or plan.rule.retained or bool(message.flags & kinds.RETAINED)
+
+        append.retained = policy.options.retained or policy.rule.retained or bool(message.flags & kinds.RETAINED)
         if append.retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
         return append
@@ -304,10 +304,12 @@ class HistoryManager:
         else:
             fields[kinds.OFFSET] = append.offset
             fields[kinds.EPOCH] = append.epoch
+
         if self._hub.on_stored is not None:
             self._hub.on_stored(event)
         if append.retained:
             self.last_values.cache(append.realm, event, append.at_ms, append.expires_ms)
+
         # Look the realm up by name, because it may have been recreated during the write.
         realm = self._hub.realms.get(append.realm)
         reached = 0
@@ -317,7 +319,7 @@ class HistoryManager:
             reached += self.groups.publish(append.realm, event, skip)
         return reached
 
-    def _answer(
+    def _forward_and_reply(
         self,
         append: HistoryAppend,
         event: Message,
@@ -327,58 +329,61 @@ class HistoryManager:
         reached: int,
     ) -> None:
         """Forward a stored publication to the other nodes and reply to its publisher."""
-        answer = None
+        reply = None
         if publisher is not None and message.seq:
             position: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
             if append.repeated:
                 position[kinds.REPEATED] = True
-            answer = answer_with(publisher, message, None, reached, position)
-        forwarded = (
+            reply = answer_with(publisher, message, None, reached, position)
+
+        is_forwarded = (
             not arrived
             and self._hub.remote_nodes is not None
-            and publish_remote(self._hub, append.realm, event, message, True, publisher, answer)
+            and publish_remote(self._hub, append.realm, event, message, True, publisher, reply)
         )
-        if answer is not None and not forwarded:
-            answer(EMPTY_TALLY)
+        if reply is not None and not is_forwarded:
+            reply(EMPTY_TALLY)
 
     # --- durable --------------------------------------------------------------------------------------------------
 
     def _append_durable(
-        self, plan: HistoryPolicy, append: HistoryAppend, publishing: PendingPublish
+        self, policy: HistoryPolicy, append: HistoryAppend, pending: PendingPublish
     ) -> int | Deferred[int]:
-        publisher = publishing.publisher
-        publishing.shared = plan.shared
-        size = publishing.size = len(append.frame)
+        publisher = pending.publisher
+        pending.shared = policy.shared
+        size = pending.size = len(append.frame)
         limit = self._hub.config.history.waiting_bytes_max
         if self.waiting_bytes + size > limit:
             raise errors.Full(
                 f"publications of {self.waiting_bytes} bytes are waiting to be stored; at most {limit} are allowed "
                 "(history.waiting_bytes_max)"
             )
-        append.context = publishing
-        self.gather(plan, append, size)
+
+        append.context = pending
+        self.gather(policy, append, size)
         if publisher is None:
-            publishing.deferred = Deferred()
-            return publishing.deferred
+            pending.deferred = Deferred()
+            return pending.deferred
         self._sequencer.begin(publisher, HISTORY)
         return 0
 
-    def gather(self, plan: HistoryPolicy, append: HistoryAppend, size: int) -> None:
+    def gather(self, policy: HistoryPolicy, append: HistoryAppend, size: int) -> None:
         """Add ``append``, whose frames total ``size`` bytes, to the batch for this reactor iteration."""
-        assert plan.store is not None
+        assert policy.store is not None
         self.waiting_bytes += size
-        if not self._batches:
+        if not self._unsubmitted:
             self._hub.flusher.at_turn_end(self.submit)
-        self._batches.setdefault(plan.store, []).append(append)
+        self._unsubmitted.setdefault(policy.store, []).append(append)
 
     def submit(self) -> None:
         """Submit the collected batches to their stores. This is also called at shutdown."""
-        batches, self._batches = self._batches, {}
+        batches = self._unsubmitted
+        self._unsubmitted = {}
         for store, batch in batches.items():
             self.batches += 1
-            store.append(batch, self._stored)
+            store.append(batch, self._on_batch_stored)
 
-    def _stored(self, batch: Sequence[HistoryAppend]) -> None:
+    def _on_batch_stored(self, batch: Sequence[HistoryAppend]) -> None:
         self.batches -= 1
         for append in batch:
             context = append.context
@@ -393,62 +398,73 @@ class HistoryManager:
             if context.publisher is not None:
                 self._sequencer.end(context.publisher, 1 + len(append.more))
 
-    def finish(self, append: HistoryAppend, publishing: PendingPublish) -> None:
+    def finish(self, append: HistoryAppend, pending: PendingPublish) -> None:
         """Deliver and acknowledge a publication that the store has written, or report its error."""
-        publisher, deferred = publishing.publisher, publishing.deferred
+        publisher = pending.publisher
+        deferred = pending.deferred
         if append.error is not None:
             if deferred is not None:
                 deferred.errback(append.error)
             elif publisher is not None:
-                self._hub.refuse(publisher, publishing.message, append.error)
+                self._hub.refuse(publisher, pending.message, append.error)
             return
-        reached, shared = 0, publishing.shared
-        if shared:
+
+        is_shared = pending.shared
+        if append.repeated:
+            reached = 0
+        elif is_shared:
+            # The store has the event delivered on every node, so the subscribers only have to be counted.
             realm = self._hub.realms.get(append.realm)
-            reached = 0 if realm is None or append.repeated else len(list(receivers(realm, append.channel)))
-            if self._hub.grouped and not append.repeated:
-                reached += self.groups.publish(append.realm, publishing.event, publishing.skip)
-        elif not append.repeated:
-            reached = self._deliver(append, publishing.event, publishing.skip, publishing.policy, publishing.arrived)
+            reached = 0 if realm is None else len(list(receivers(realm, append.channel)))
+            if self._hub.grouped:
+                reached += self.groups.publish(append.realm, pending.event, pending.skip)
+        else:
+            reached = self._deliver(append, pending.event, pending.skip, pending.policy, pending.arrived)
+
         if deferred is not None:
             deferred.callback(reached)
-        self._answer(append, publishing.event, publishing.message, publisher, publishing.arrived or shared, reached)
+        self._forward_and_reply(
+            append, pending.event, pending.message, publisher, pending.arrived or is_shared, reached
+        )
 
-    def deliver_locally(self, name: str, channel: str, epoch: str, publication: Publication) -> bool:
-        """Deliver a publication to the local subscribers in the realm ``name``.
+    def deliver_locally(self, realm_name: str, channel: str, epoch: str, publication: Publication) -> bool:
+        """Deliver a publication to the local subscribers.
 
         The store calls this for histories that all nodes share.
 
         Returns:
             False if the channel has no local subscribers and no last value.
         """
-        realm = self._hub.realms.get(name)
+        realm = self._hub.realms.get(realm_name)
         rule = self._hub.rule(channel)
         history = rule.history
         if history is not None and history.kind == "durable":
-            self.recent.published(name, channel, publication.at_ms)
-        retained = publication.retained or rule.retained or (history is not None and history.retained)
-        if not retained and (realm is None or not receivers(realm, channel)):
+            self.recent.published(realm_name, channel, publication.at_ms)
+
+        is_retained = publication.retained or rule.retained or (history is not None and history.retained)
+        if not is_retained and (realm is None or not receivers(realm, channel)):
             return False
         if history is not None and history.kind != "redis":  # the Redis store tracks its own positions
-            local = None if realm is None else realm.channels.get(channel)
-            if not self.continuity.advance(name, channel, local, epoch, publication.offset):
+            local_channel = None if realm is None else realm.channels.get(channel)
+            if not self.continuity.advance(realm_name, channel, local_channel, epoch, publication.offset):
                 return True
+
         event = event_of(publication, epoch, int(self._hub.wall() * 1000))
-        if retained:
+        if is_retained:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
-            self.last_values.cache(name, event, publication.at_ms, publication.expires_ms)
+            self.last_values.cache(realm_name, event, publication.at_ms, publication.expires_ms)
         if realm is None:
             return True
-        if (name, channel) in self._skipped:
+        if (realm_name, channel) in self._skipped:
             return True  # delivering it would make clients recover from after the gap
+
         if not rule.timestamp and event.fields is not None:
             event.fields.pop(kinds.ACCEPTED_AT, None)
         skip = self._hub.sessions.get(event.get(kinds.FROM_SESSION, "")) if event.flags & kinds.NO_ECHO else None
         deliver_locally(self._hub, realm, event, skip, rule.slow, is_accepted=True)
         return True
 
-    def skipped(self, has: Callable[[str, str], bool], kind: str = "durable") -> None:
+    def skipped(self, is_affected: Callable[[str, str], bool], kind: str = "durable") -> None:
         """Disconnect local subscribers after this node has missed publications from a shared history.
 
         This happens when the node lags or loses its connection to the store. The clients then reconnect and recover the
@@ -456,27 +472,33 @@ class HistoryManager:
         It is sent the missing events from the history instead.
 
         Args:
-            has: Called with a realm and a channel name. Returns whether the channel is affected.
+            is_affected: Called with a realm and a channel name.
             kind: The kind of history that is affected.
         """
-        for name, realm in self._hub.realms.items():
+        for realm_name, realm in self._hub.realms.items():
             for channel in realm.channels.values():
                 history = None if channel.pattern else self._hub.rule(channel.name).history
-                if history is not None and history.kind == kind and has(name, channel.name):
-                    self._skipped[name, channel.name] = None
+                if history is not None and history.kind == kind and is_affected(realm_name, channel.name):
+                    self._skipped[realm_name, channel.name] = None
         if self._skipped:
             self._hub.clock.callLater(0, self._disconnect_skipped)  # not in the middle of installing a snapshot
 
     def _disconnect_skipped(self) -> None:
-        skipped, self._skipped = self._skipped, {}
-        for name, channel in skipped:
-            realm = self._hub.realms.get(name)
-            found = None if realm is None else realm.channels.get(channel)
-            for session, subscription in [] if found is None else list(found.members.items()):
+        skipped = self._skipped
+        self._skipped = {}
+        for realm_name, channel_name in skipped:
+            realm = self._hub.realms.get(realm_name)
+            channel = None if realm is None else realm.channels.get(channel_name)
+            if channel is None:
+                continue
+
+            for session, subscription in list(channel.members.items()):
                 if session.stored is None:
                     session.close(kinds.UNAVAILABLE, "this node fell behind the cluster; reconnect to catch up")
-                elif subscription.recovery is None and (position := position_of(subscription)) is not None:
-                    self.continuity.gap(session, subscription, position)
+                elif subscription.recovery is None:
+                    position = position_of(subscription)
+                    if position is not None:
+                        self.continuity.gap(session, subscription, position)
 
 
 def _noop(batch: Sequence[HistoryAppend]) -> None:

@@ -53,12 +53,13 @@ class HistoryRequestHandler:
         name = message.name
         if not message.seq:
             raise errors.BadBody("a history request needs a seq")
-        plan = self._histories.plan(name)
+        policy = self._histories.plan(name)
         authorize(session, "subscribe", "channel", name)
-        if plan is None:
+        if policy is None:
             raise errors.Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", options.since_time)
-        store = self._histories.store(plan)
+        store = self._histories.store(policy)
+
         limits = self._hub.config.history
         in_flight = self._in_flight.get(session, 0)
         if in_flight >= limits.reads_per_session_max:
@@ -68,64 +69,71 @@ class HistoryRequestHandler:
             )
         if options.tags is not None and len(options.tags) > limits.tags_max:
             raise errors.LimitExceeded(f"at most {limits.tags_max} tags are allowed (history.tags_max)")
+
         self._in_flight[session] = in_flight + 1
         query = HistoryQuery(
             session.realm.name,
             name,
-            options.after,
-            options.before,
-            options.since_time,
-            min(options.limit, limits.page_messages_max),
-            limits.page_bytes_max,
-            options.backwards,
+            after=options.after,
+            before=options.before,
+            since_ms=options.since_time,
+            limit=min(options.limit, limits.page_messages_max),
+            bytes_max=limits.page_bytes_max,
+            backwards=options.backwards,
         )
 
         def begin() -> None:
             if session.ended:
-                self._done(session)
+                self._release_slot(session)
             else:
                 store.read(query, done)
 
         def done(page: HistoryResult) -> None:
-            self._done(session)
+            self._release_slot(session)
             if page.error is not None:
                 self._hub.refuse(session, message, page.error)
             elif page.stale and options.fresh:
                 self._hub.refuse(session, message, errors.Unavailable(STALE))
             else:
-                epoch = page.epoch or self._histories.initial_epoch(plan, page)
-                self._send(session, message.seq, plan, query, options, msgspec.structs.replace(page, epoch=epoch))
+                epoch = page.epoch or self._histories.initial_epoch(policy, page)
+                self._send_page(
+                    session, message.seq, policy, query, options, msgspec.structs.replace(page, epoch=epoch)
+                )
 
         self._read_slots.acquire_for(session, begin, FIRST_BYTES)
 
-    def _done(self, session: Session) -> None:
+    def _release_slot(self, session: Session) -> None:
         self._read_slots.release()
-        left = self._in_flight[session] - 1
-        if left:
-            self._in_flight[session] = left
+        remaining = self._in_flight[session] - 1
+        if remaining:
+            self._in_flight[session] = remaining
         else:
             del self._in_flight[session]
 
-    def _send(
+    def _send_page(
         self,
         session: Session,
         seq: int,
-        plan: HistoryPolicy,
+        policy: HistoryPolicy,
         query: HistoryQuery,
         options: HistoryOptions,
         page: HistoryResult,
     ) -> None:
         end = HistoryEnd(page.epoch, page.first, page.last, stale=page.stale)
         # Offsets from another epoch are meaningless, so in that case send only the history's bounds.
-        known = ("", page.epoch, self._histories.initial_epoch(plan, page)) if not options.after else ("", page.epoch)
-        if options.epoch in known:
+        valid_epochs = ["", page.epoch]
+        if not options.after:
+            valid_epochs.append(self._histories.initial_epoch(policy, page))
+
+        if options.epoch in valid_epochs:
             tags = tuple((options.tags or {}).items())
             now_ms = int(self._hub.wall() * 1000)
             for publication in page.publications:
                 event = event_of(publication, page.epoch, now_ms)
                 if tags and not has_tags(event, tags):
                     continue
-                event.kind, event.seq = kinds.REPLY, seq
+                event.kind = kinds.REPLY
+                event.seq = seq
                 event.flags |= kinds.MORE
                 self._hub.replay(session, event)
             end = msgspec.structs.replace(end, next=next_of(query, page))

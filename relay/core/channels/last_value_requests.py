@@ -54,16 +54,16 @@ class LastValueReplay:
         self._session = session
         self._subscription = subscription
         self._options = subscription.options
-        self._changes = table.changes
+        self._changes_at_start = table.changes
         self._values: list[LastValueEntry] = table.find(session.realm.name, subscription.channel.name)
         self._values.reverse()
 
     def start(self) -> None:
         """Send the next page as soon as the peer can accept it."""
         if self._values:
-            self._read_slots.acquire_for(self._session, self._page, FIRST_BYTES)
+            self._read_slots.acquire_for(self._session, self._on_read_slot, FIRST_BYTES)
 
-    def _page(self) -> None:
+    def _on_read_slot(self) -> None:
         try:
             self._send_page()
         finally:
@@ -72,21 +72,24 @@ class LastValueReplay:
             self._hub.clock.callLater(0, self.start)
 
     def _send_page(self) -> None:
-        session, name = self._session, self._subscription.channel.name
-        left = self._hub.config.history.page_bytes_max
+        session = self._session
+        name = self._subscription.channel.name
+        bytes_left = self._hub.config.history.page_bytes_max
         now_ms = int(self._hub.wall() * 1000)
         tags = tuple((self._options.tags or {}).items())
+
         # If the client has resubscribed with other options, the new subscription sends the values.
         subscribed = not session.ended and session.subscriptions.get(name) is self._subscription
         if not subscribed or self._subscription.options is not self._options:
             self._values.clear()
-        while self._values and left > 0:
+
+        while self._values and bytes_left > 0:
             value = self._values.pop()
-            event = self._table.event_of(value, now_ms, name) if value.number <= self._changes else None
-            if event is None or not _is_for(event, session) or (tags and not has_tags(event, tags)):
+            event = self._table.event_of(value, now_ms, name) if value.number <= self._changes_at_start else None
+            if event is None or not _may_receive(event, session) or (tags and not has_tags(event, tags)):
                 continue
             if not self._options.skip_own or not is_from(event, session):
-                left -= buffered_bytes(event)
+                bytes_left -= buffered_bytes(event)
                 self._hub.replay(session, event)
 
 
@@ -97,9 +100,9 @@ class LastValueRequestHandler:
         self._hub = hub
         self._read_slots = read_slots
         self._table = table
-        self._names: list[str] = []
-        self._names_of = "", ""
-        self._names_until = 0.0
+        self._cached_names: list[str] = []
+        self._cached_query = "", ""
+        self._cache_expires_at = 0.0
 
     def handle(self, session: Session, message: Message) -> None:
         """Validate a request and send the page that it asks for. This waits if too many reads are in progress."""
@@ -110,38 +113,43 @@ class LastValueRequestHandler:
         names.check_pattern(name)
         names.refuse_own(name)
         authorize(session, "subscribe", "channel", name)
-        self._read_slots.acquire_for(session, self._answer(session, message, options), FIRST_BYTES)
+        self._read_slots.acquire_for(session, self._make_responder(session, message, options), FIRST_BYTES)
 
-    def _answer(self, session: Session, message: Message, options: LastValuesOptions) -> Callable[[], None]:
+    def _make_responder(self, session: Session, message: Message, options: LastValuesOptions) -> Callable[[], None]:
         def answer() -> None:
             self._read_slots.release()
             if session.ended:
                 return
+
             limits = self._hub.config.history
-            left = limits.page_bytes_max
-            most = min(options.limit, limits.page_messages_max)
+            bytes_left = limits.page_bytes_max
+            count_max = min(options.limit, limits.page_messages_max)
             now_ms = int(self._hub.wall() * 1000)
             after = options.after
             realm = session.realm.name
-            listed = self._sorted_names(realm, message.name, after)
+            channels = self._sorted_names(realm, message.name, after)
+
             sent = 0
-            for name in islice(listed, bisect_right(listed, after), None):
-                if sent >= most or left <= 0:
+            for name in islice(channels, bisect_right(channels, after), None):
+                if sent >= count_max or bytes_left <= 0:
                     break
                 after = name
                 value = self._table.get(realm, name)
                 event = None if value is None else self._table.event_of(value, now_ms)
-                if event is None or not _is_for(event, session):
+                if event is None or not _may_receive(event, session):
                     continue
+
                 sent += 1
-                left -= buffered_bytes(event)
-                event.kind, event.seq = kinds.REPLY, message.seq
+                bytes_left -= buffered_bytes(event)
+                event.kind = kinds.REPLY
+                event.seq = message.seq
                 event.flags |= kinds.MORE
                 self._hub.replay(session, event)
-            more = bool(listed) and after < listed[-1]
-            if not more:
-                self._names = []
-            session.send(write(kinds.REPLY, LastValuesEnd(after if more else ""), message.seq))
+
+            has_more = bool(channels) and after < channels[-1]
+            if not has_more:
+                self._cached_names = []
+            session.send(write(kinds.REPLY, LastValuesEnd(after if has_more else ""), message.seq))
 
         return answer
 
@@ -151,14 +159,19 @@ class LastValueRequestHandler:
         The list is cached between pages, because sorting a million names takes a second.
         """
         now = self._hub.clock.seconds()
-        if not after or not self._names or self._names_of != (realm, pattern) or now >= self._names_until:
-            self._names = sorted([each.name for each in self._table.find(realm, pattern)])
-            self._names_of = realm, pattern
-            self._names_until = now + LISTED_S
-        return self._names
+        if (
+            not after
+            or not self._cached_names
+            or self._cached_query != (realm, pattern)
+            or now >= self._cache_expires_at
+        ):
+            self._cached_names = sorted([entry.name for entry in self._table.find(realm, pattern)])
+            self._cached_query = realm, pattern
+            self._cache_expires_at = now + LISTED_S
+        return self._cached_names
 
 
-def _is_for(event: Message, session: Session) -> bool:
+def _may_receive(event: Message, session: Session) -> bool:
     """Return whether ``session`` may receive the event, which can be restricted to certain receivers."""
     audience = event.get(kinds.AUDIENCE)
     return audience is None or audience(session)

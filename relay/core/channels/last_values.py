@@ -93,7 +93,7 @@ class LastValueCache:
         self._expiries: list[tuple[int, int, LastValueEntry]] = []
         """A heap of (expiry time, change number, entry)."""
         self._unwritten: dict[tuple[str, str], LastValue] = {}
-        self._waiting: list[Callable[[errors.RelayError | None], None]] = []
+        self._write_callbacks: list[Callable[[errors.RelayError | None], None]] = []
         self._write_scheduled = False
         self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
@@ -130,6 +130,7 @@ class LastValueCache:
         frame = encode_frame(event) if event.body else b""
         ttl_ms = min(event.get(kinds.TTL_MS, 0), TTL_MS_MAX)
         expires_ms = now_ms + ttl_ms if ttl_ms else 0
+
         limit = self._shared_bytes_max
         if arrived:
             self.cache(realm, event, now_ms, expires_ms)
@@ -141,25 +142,26 @@ class LastValueCache:
         elif not event.body:
             self._remove(realm, event.name)
         else:
-            refused = self._set(realm, event, now_ms, expires_ms)
-            if refused:
-                raise errors.Full(refused)
+            error = self._set(realm, event, now_ms, expires_ms)
+            if error:
+                raise errors.Full(error)
+
         if self.unconfirmed is not None:
             self.unconfirmed[realm, event.name] = self._hub.clock.seconds()
         if self.store is not None and not (arrived and self._shared_bytes_max):
             if event.get(kinds.AUDIENCE) is not None:
                 frame = b""
-            self._write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
+            self._schedule_write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
 
     def cache(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         """Cache a last value that is stored elsewhere, such as in a history.
 
         If there is no space for it, the channel's previous value is removed, because it is now out of date.
         """
-        refused = self._set(realm, event, at_ms, expires_ms) if event.body else ""
-        if refused and self._log_throttle.check("full") is not None:
-            log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=refused)
-        if refused or not event.body:
+        error = self._set(realm, event, at_ms, expires_ms) if event.body else ""
+        if error and self._log_throttle.check("full") is not None:
+            log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=error)
+        if error or not event.body:
             self._remove(realm, event.name)
 
     def load(
@@ -173,7 +175,10 @@ class LastValueCache:
             time_trusted: Returns whether the hub's clock can be trusted. Until it can, values that appear to have
                 expired are hidden from clients but not removed.
         """
-        self.store, self._shared_bytes_max, self._time_trusted = store, shared_bytes_max, time_trusted
+        self.store = store
+        self._shared_bytes_max = shared_bytes_max
+        self._time_trusted = time_trusted
+
         now_ms = int(self._hub.wall() * 1000)
         for value in store.take():
             self.load_value(value, now_ms)
@@ -183,23 +188,28 @@ class LastValueCache:
         if self.get(value.realm, value.channel) is None:
             self.load_value(value, int(self._hub.wall() * 1000))
             if self.get(value.realm, value.channel) is not None:
-                self._write(value)
+                self._schedule_write(value)
 
     def load_value(self, value: LastValue, now_ms: int) -> None:
         """Load a stored value or deletion into the table."""
         history = self._hub.rule(value.channel).history
         # Ignore the value if the channel's rule has changed and its last value is now stored elsewhere.
-        if (history is not None) != (value.epoch != "") or (history is not None and history.kind != "durable"):
+        is_from_history = value.epoch != ""
+        if is_from_history != (history is not None):
             return
+        if history is not None and history.kind != "durable":
+            return
+
+        has_expired = 0 < value.expires_ms <= now_ms
         if not value.frame:
             self._remove(value.realm, value.channel)
-        elif not 0 < value.expires_ms <= now_ms or not self._time_trusted():
+        elif not has_expired or not self._time_trusted():
             event = decode_frame(value.frame)
             if value.epoch:
                 event.fields = {**(event.fields or {}), kinds.OFFSET: value.offset, kinds.EPOCH: value.epoch}
             self.cache(value.realm, event, value.at_ms, value.expires_ms)
         elif not value.epoch:
-            self._write(LastValue(value.realm, value.channel, b"", now_ms, value.expires_ms))
+            self._schedule_write(LastValue(value.realm, value.channel, b"", now_ms, value.expires_ms))
 
     def _set(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> str:
         """Put a value in the table. Return "" on success, or an error message if it does not fit."""
@@ -211,27 +221,30 @@ class LastValueCache:
             self.sweep()
             table = self._realms.get(realm)
             value = None if table is None else table.get(name)
-            refused = self._capacity_error(value, size)
-            if refused:
-                return refused
+            error = self._capacity_error(value, size)
+            if error:
+                return error
+
         if table is None:
             table = self._realms[realm] = NameTable()
         if value is None:
             value = LastValueEntry(realm, name)
             table.put(name, value)
             self.count += 1
+
         self.changes += 1
         self.bytes += size - value.size
-        value.event, value.at_ms, value.expires_ms, value.number, value.size = (
-            event,
-            at_ms,
-            expires_ms,
-            self.changes,
-            size,
-        )
+        value.event = event
+        value.at_ms = at_ms
+        value.expires_ms = expires_ms
+        value.number = self.changes
+        value.size = size
+
         if expires_ms:
             if len(self._expiries) > self.count + STALE_EXPIRIES_MAX:
-                self._expiries = [each for each in self._expiries if each[2].number == each[1]]
+                self._expiries = [
+                    (due, number, entry) for due, number, entry in self._expiries if entry.number == number
+                ]
                 heapify(self._expiries)
             heappush(self._expiries, (expires_ms, value.number, value))
         return ""
@@ -260,24 +273,26 @@ class LastValueCache:
         """Remove expired values. The node calls this once a second."""
         if not self._time_trusted():
             return
+
         now_ms = int(self._hub.wall() * 1000)
-        ends = self._expiries
+        expiries = self._expiries
         for _ in range(SWEPT_MAX):
-            if not ends or ends[0][0] > now_ms:
+            if not expiries or expiries[0][0] > now_ms:
                 return
-            _, number, value = heappop(ends)
+            _, number, value = heappop(expiries)
             if value.number != number or value.event is None:
                 continue
-            stored = self.store is not None and value.event.get(kinds.EPOCH) is None
+
+            is_in_store = self.store is not None and value.event.get(kinds.EPOCH) is None
             self._remove(value.realm, value.name)
-            if stored:
+            if is_in_store:
                 # If this value was never written, the store has an older one that may not have expired.
                 expires_ms = 0 if (value.realm, value.name) in self._unwritten else value.expires_ms
-                self._write(LastValue(value.realm, value.name, b"", now_ms, expires_ms))
+                self._schedule_write(LastValue(value.realm, value.name, b"", now_ms, expires_ms))
 
     # --- persistence ----------------------------------------------------------------------------------------------
 
-    def _write(self, value: LastValue) -> None:
+    def _schedule_write(self, value: LastValue) -> None:
         self._unwritten[value.realm, value.channel] = value
         if not self._write_scheduled:
             self._write_scheduled = True
@@ -291,13 +306,16 @@ class LastValueCache:
         """Write the pending changes to the store. This is also called at shutdown."""
         if self.store is None or not self._unwritten:
             return
-        batch, self._unwritten = list(self._unwritten.values()), {}
-        waiting, self._waiting = self._waiting, []
+
+        batch = list(self._unwritten.values())
+        callbacks = self._write_callbacks
+        self._unwritten = {}
+        self._write_callbacks = []
 
         def done(error: errors.RelayError | None) -> None:
             if error is not None and self._log_throttle.check("store") is not None:
                 log.warn("last values could not be stored and exist only in memory: {error}", error=error)
-            for callback in waiting:
+            for callback in callbacks:
                 callback(error)
 
         self.store.keep(batch, done)
@@ -305,12 +323,12 @@ class LastValueCache:
     def when_stored(self, session: Session, message: Message, answer: Done) -> Done:
         """Wrap the callback ``answer`` so that it is not called until the value that was just published is on disk."""
         tallies: list[DeliveryTally] = []
-        stored: list[errors.RelayError | None] = []
+        write_results: list[errors.RelayError | None] = []
 
         def finish() -> None:
-            if not tallies or not stored:
+            if not tallies or not write_results:
                 return
-            error = stored[0]
+            error = write_results[0]
             if error is None:
                 answer(tallies[0])
             else:
@@ -318,19 +336,19 @@ class LastValueCache:
                 self._hub.refuse(session, message, type(error)(str(error), outcome="unknown"))
 
         def on_stored(error: errors.RelayError | None) -> None:
-            stored.append(error)
+            write_results.append(error)
             finish()
             self._sequencer.end(session)
 
-        def tally(found: DeliveryTally) -> None:
-            tallies.append(found)
+        def on_delivered(tally: DeliveryTally) -> None:
+            tallies.append(tally)
             finish()
 
-        if not self._waiting:
+        if not self._write_callbacks:
             self._hub.flusher.at_turn_end(self.submit)
-        self._waiting.append(on_stored)
+        self._write_callbacks.append(on_stored)
         self._sequencer.begin(session, LAST_VALUES)
-        return tally
+        return on_delivered
 
     # --- look-ups -------------------------------------------------------------------------------------------------
 
@@ -342,7 +360,7 @@ class LastValueCache:
         table = self._realms.get(realm)
         if table is None:
             return []
-        return [each for each in table.find(pattern) if pattern_reaches(pattern, each.name)]
+        return [entry for entry in table.find(pattern) if pattern_reaches(pattern, entry.name)]
 
     def get(self, realm: str, name: str) -> LastValueEntry | None:
         """Return a channel's entry, or None."""
@@ -370,6 +388,7 @@ class LastValueCache:
         event = value.event
         if event is None or 0 < value.expires_ms <= now_ms:
             return None
+
         fields = {} if event.fields is None else dict(event.fields)
         fields.pop(kinds.KEPT, None)
         fields[kinds.ACCEPTED_AT] = value.at_ms

@@ -50,6 +50,7 @@ class Memberships:
                 )
             self._count += 1
         self._by_user[realm, user] = {**channels, channel: role}
+
         for session in self._sessions(realm, user):
             self._channels.join(session, channel, SubscribeOptions(role=role))
             if session.peer is not None and session.peer.machine is not None:
@@ -63,6 +64,7 @@ class Memberships:
         self._count -= 1
         if not channels:
             del self._by_user[realm, user]
+
         for session in self._sessions(realm, user):
             self._channels.part(session, channel)
             if session.peer is not None and session.peer.machine is not None:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 Others = Callable[[], Sequence[Members]]
 """Returns the current members on other nodes."""
-SILENT = ChannelRule(pattern="**", presence=False)
+NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
 
 
@@ -62,6 +62,7 @@ class Presence:
             self.users.check(session, user)
             self.users.answer(session, user, message)
             return
+
         name = message.name
         authorize(session, "presence", "channel", name)
         if not self._hub.rule(name).presence:
@@ -100,24 +101,26 @@ class Presence:
         frame size limit.
         """
         channel = realm.channels.get(name)
-        count = self.absences.count(realm.name, name) + sum(each.count for each in others)
+        count = self.absences.count(realm.name, name) + sum(remote.count for remote in others)
         if channel is not None:
             count += len(channel.members) - channel.asleep
         if not listed:
             return Members(count)
+
         limits = self._hub.config.limits
         local_members: Iterable[tuple[Session, Subscription]] = channel.members.items() if channel is not None else ()
         if channel is not None and channel.asleep:
-            local_members = [each for each in local_members if not each[0].asleep]
+            local_members = [(session, subscription) for session, subscription in local_members if not session.asleep]
+
         bytes_left = limits.frame_bytes_max
-        found: list[Member] = []
+        members: list[Member] = []
         absent = self.absences.members(realm.name, name)
-        for member in chain(starmap(member_of, local_members), absent, *(each.members for each in others)):
+        for member in chain(starmap(member_of, local_members), absent, *(remote.members for remote in others)):
             bytes_left -= _member_bytes(member)
-            if len(found) >= limits.presence_list_max or bytes_left < 0:
+            if len(members) >= limits.presence_list_max or bytes_left < 0:
                 break
-            found.append(member)
-        return Members(count, tuple(found))
+            members.append(member)
+        return Members(count, tuple(members))
 
     def watch(self, channel: Channel, session: Session, enabled: bool) -> None:
         """Start or stop sending the channel's presence events to ``session``."""
@@ -141,23 +144,25 @@ class Presence:
         """Announce a new member, which must already be in the channel's table."""
         if session.asleep:
             return
+
         channel = subscription.channel
         name = channel.name
         realm = session.realm.name
-        awaited = 0
+        absent_count = 0
         if self.absences:
-            awaited = self.absences.count(realm, name)
+            absent_count = self.absences.count(realm, name)
             absence = self.absences.rejoin(name, session)
             if absence is not None:
                 subscription.id = absence.member.key
                 subscription.since = absence.member.since
                 return
+
         # Fast path: there are no watchers.
-        if self._unwatched(channel, session.realm) or not self._rule(name).presence:
+        if self._is_unwatched(channel, session.realm) or not self._rule(name).presence:
             return
         # If a member was in its grace period, the channel was never empty. That is so even if the member has since been
         # bound to another user.
-        if len(channel.members) - channel.asleep == 1 and not awaited:
+        if len(channel.members) - channel.asleep == 1 and not absent_count:
             self.occupied(realm, name)
         self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
@@ -173,21 +178,25 @@ class Presence:
         rule = self._rule(name)
         if not rule.presence:
             return
+
         grace_s = rule.presence_grace_s
         if grace_s is None:
             grace_s = self._hub.config.timing.presence_grace_s
         if grace_s > away_s and len(self.absences) < self._hub.config.limits.absent_members_max:
             self.absences.add(name, session, member_of(session, subscription), grace_s - away_s)
-        elif not self._unwatched(subscription.channel, session.realm):
+        elif not self._is_unwatched(subscription.channel, session.realm):
             self.announce_left(name, session, member_of(session, subscription), session.sender)
 
     def hide(self, session: Session, away_s: float) -> None:
         """Remove a long-disconnected session from presence. It stays subscribed and keeps buffering messages."""
-        subscriptions = [each for each in session.subscriptions.values() if not each.channel.pattern]
-        for each in subscriptions:
-            each.channel.asleep += 1
-        for each in subscriptions:
-            self.left(session, each, away_s)
+        subscriptions = [
+            subscription for subscription in session.subscriptions.values() if not subscription.channel.pattern
+        ]
+        for subscription in subscriptions:
+            subscription.channel.asleep += 1
+        for subscription in subscriptions:
+            self.left(session, subscription, away_s)
+
         session.asleep = True
         if session.user and not session.realm.count_online(session.user):
             self.users.went(session.realm, session.user)
@@ -219,9 +228,9 @@ class Presence:
     def member_entries(self, session: Session) -> list[tuple[Subscription, Member]]:
         """Return the session's entry in each channel's member list, together with the corresponding subscription."""
         return [
-            (each, member_of(session, each))
-            for each in session.subscriptions.values()
-            if not each.channel.pattern and self._rule(each.channel.name).presence
+            (subscription, member_of(session, subscription))
+            for subscription in session.subscriptions.values()
+            if not subscription.channel.pattern and self._rule(subscription.channel.name).presence
         ]
 
     def occupied(self, realm: str, name: str) -> None:
@@ -236,7 +245,7 @@ class Presence:
 
     # --- notifications --------------------------------------------------------------------------------------------
 
-    def _unwatched(self, channel: Channel, realm: Realm) -> bool:
+    def _is_unwatched(self, channel: Channel, realm: Realm) -> bool:
         """Return True if there is certainly no watcher, webhook or other node to notify."""
         hub = self._hub
         return (
@@ -247,7 +256,7 @@ class Presence:
         )
 
     def _rule(self, name: str) -> ChannelRule:
-        return SILENT if name.startswith("$") else self._hub.rule(name)
+        return NO_PRESENCE_RULE if name.startswith("$") else self._hub.rule(name)
 
     def _grace_expired(self, absence: AbsentMember) -> None:
         """Announce that a member left, because its grace period has expired."""
@@ -258,10 +267,11 @@ class Presence:
     ) -> None:
         """Announce that a member left. If ``notify_local`` is false, this node's watchers are not notified."""
         self._announce(kinds.LEFT, name, session, member, sender, notify_local)
+
         realm = self._hub.realms.get(session.realm.name)
         channel = None if realm is None else realm.channels.get(name)
-        occupied = channel is not None and len(channel.members) > channel.asleep
-        if not occupied and not self.absences.count(session.realm.name, name):
+        is_occupied = channel is not None and len(channel.members) > channel.asleep
+        if not is_occupied and not self.absences.count(session.realm.name, name):
             self.vacated(session.realm.name, name)
 
     def _announce(
@@ -272,6 +282,7 @@ class Presence:
         rule = self._rule(name)
         if not (rule.presence and rule.joined_left):
             return
+
         event = write(kind, member, 0, name)
         event.sender = sender
         realm = hub.realms.get(session.realm.name)
@@ -279,20 +290,21 @@ class Presence:
             self.notify_watchers(realm, event, session)
         if hub.remote_nodes is not None:
             hub.remote_nodes.tell(session.realm.name, Target(WATCHERS), event, None, None)
+
         if hub.on_lifecycle_event is not None:
             hub.on_lifecycle_event(
                 LifecycleEvent(
                     kinds.KINDS[kind],
                     session.realm.name,
-                    int(hub.wall() * 1000),
-                    name,
-                    member.user,
-                    member.session,
-                    member.device,
-                    member.id,
-                    member.role,
-                    member.info,
-                    member.since,
+                    at=int(hub.wall() * 1000),
+                    channel=name,
+                    user=member.user,
+                    session=member.session,
+                    device=member.device,
+                    member=member.id,
+                    role=member.role,
+                    info=member.info,
+                    since=member.since,
                 )
             )
 
@@ -330,7 +342,9 @@ def with_unanswered(nodes: int, reply: Message) -> Message:
 
 def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> None:
     """Add the watchers of all patterns that match ``name``."""
-    for pattern in realm.patterns.match(name) if len(realm.patterns) else ():
+    if not len(realm.patterns):
+        return
+    for pattern in realm.patterns.match(name):
         if pattern.watchers:
             watchers.update(pattern.watchers)
 

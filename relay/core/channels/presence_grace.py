@@ -33,7 +33,8 @@ def away_s_for(reason: int) -> float:
     ``away_s`` is deducted from the member's grace period. Return 0, which leaves the whole period, if the client may
     reconnect or its session was replaced. Otherwise return infinity, which leaves no grace period.
     """
-    return 0.0 if reason == kinds.REPLACED or kinds.CLOSE_REASONS.get(reason, ("", False))[1] else math.inf
+    _, may_reconnect = kinds.CLOSE_REASONS.get(reason, ("", False))
+    return 0.0 if may_reconnect or reason == kinds.REPLACED else math.inf
 
 
 class AbsentMember(TimerEntry):
@@ -104,12 +105,14 @@ class PresenceGrace:
         absent = self._channels.get((session.realm.name, channel))
         if absent is None:
             return None
+
         absence = absent.sessions.get(session)
         if absence is not None:
             self._remove(absence)
             if absence.member.user == session.user:
                 return absence
             self._on_expired(absence)
+
         if session.user:
             for other in absent.owners.get((session.user, session.device), ()):
                 # A session that has not ended could still return with the same member ID.
@@ -126,7 +129,7 @@ class PresenceGrace:
     def members(self, realm: str, channel: str) -> Iterable[Member]:
         """Return a channel's absent members."""
         absent = self._channels.get((realm, channel))
-        return () if absent is None else (each.member for each in absent.sessions.values())
+        return () if absent is None else (absence.member for absence in absent.sessions.values())
 
     def _expired(self, absence: AbsentMember) -> None:
         self._remove(absence)
@@ -138,9 +141,9 @@ class PresenceGrace:
         key = (absence.session.realm.name, absence.channel)
         absent = self._channels[key]
         del absent.sessions[absence.session]
-        same = absent.owners[absence.owner]
-        del same[absence]
-        if not same:
+        same_owner = absent.owners[absence.owner]
+        del same_owner[absence]
+        if not same_owner:
             del absent.owners[absence.owner]
         if not absent.sessions:
             del self._channels[key]

@@ -40,33 +40,38 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
 
     The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and no hook may apply.
     """
-    hub, histories = session.hub, router.histories
-    plan, backlog, size = histories.plan(name), router.behind.backlogs.get(session), sum(map(len, frames))
+    hub = session.hub
+    histories = router.histories
+    policy = histories.plan(name)
+    backlog = router.behind.backlogs.get(session)
+    size = sum(map(len, frames))
     counter = hub.metrics.publications
     if counter is not None:
         counter.end_batch(len(frames))
-    if (
-        plan is None
-        or plan.store is None
-        or (backlog is not None and (backlog.waiting or backlog.store_name != HISTORY))
-        or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
-    ):
+
+    must_wait = backlog is not None and (backlog.waiting or backlog.store_name != HISTORY)
+    is_full = histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
+    if policy is None or policy.store is None or must_wait or is_full:
         for frame, seq in zip(frames, seqs, strict=True):
-            router.route(session, _publication(frame, seq))
+            router.route(session, _rebuild_request(frame, seq))
         return
-    realm, retention, now_ms = session.realm.name, plan.retention, int(hub.wall() * 1000)
+
+    realm = session.realm.name
+    retention = policy.retention
+    now_ms = int(hub.wall() * 1000)
     if counter is not None:
         counter.add((realm, name), len(frames))
-    expires_ms = plan.ttl_ms and now_ms + plan.ttl_ms
-    if plan.runs is not None and plan.runs.takes_run(realm, name, len(frames), size):
-        context = PublishBatch(session, plan, seqs, size)
+    expires_ms = now_ms + policy.ttl_ms if policy.ttl_ms else 0
+
+    if policy.runs is not None and policy.runs.takes_run(realm, name, len(frames), size):
+        context = PublishBatch(session, policy, seqs, size)
         run = HistoryAppend(realm, name, frames[0], now_ms, retention, expires_ms, context=context, more=frames[1:])
-        histories.gather(plan, run, size)
+        histories.gather(policy, run, size)
     else:
         for frame, seq in zip(frames, seqs, strict=True):
-            context = PublishBatch(session, plan, [seq], len(frame))
+            context = PublishBatch(session, policy, [seq], len(frame))
             single = HistoryAppend(realm, name, frame, now_ms, retention, expires_ms, context=context)
-            histories.gather(plan, single, len(frame))
+            histories.gather(policy, single, len(frame))
     router.behind.begin(session, HISTORY, len(frames))
 
 
@@ -87,35 +92,44 @@ class PublishBatch:
 
     def finish(self, histories: HistoryManager, run: HistoryAppend) -> None:
         """Deliver and acknowledge the publications after the store has written them."""
-        publisher, shared = self.publisher, self.plan.shared
+        publisher = self.publisher
+        is_shared = self.plan.shared
         hub = publisher.hub
         realm = hub.realms.get(run.realm)
         subscribers = None if realm is None else receivers(realm, run.channel)
+
         # A shared history delivers its events itself, on every node.
-        delivered = shared or not (
+        needs_delivery = not is_shared and (
             subscribers or hub.on_stored is not None or hub.on_delivered is not None or hub.remote_nodes is not None
         )
-        grouped = hub.grouped and histories.groups.applies_to(run.realm, run.channel)
-        if run.error is None and delivered and not grouped:
-            reached, epoch = len(list(subscribers or ())), run.epoch
+        has_groups = hub.grouped and histories.groups.applies_to(run.realm, run.channel)
+        if run.error is None and not needs_delivery and not has_groups:
+            reached = len(list(subscribers or ()))
+            epoch = run.epoch
             replies = [
-                Message(REPLY, "", b"", 0, 0, seq, {REACHED: reached, OFFSET: offset, EPOCH: epoch})
+                Message(REPLY, seq=seq, fields={REACHED: reached, OFFSET: offset, EPOCH: epoch})
                 for offset, seq in enumerate(self.seqs, run.offset)
                 if seq
             ]
             if replies:
                 publisher.send_batch(replies)
             return
+
         for append, seq in zip(run.split(), self.seqs, strict=True):
-            message = _publication(append.frame, seq)
+            message = _rebuild_request(append.frame, seq)
             event = Message(kinds.EVENT, message.name, message.body, message.codec, sender=self.sender)
-            publishing = PendingPublish(event, message, publisher, None, self.plan.rule.slow, False)
-            publishing.shared = shared
-            histories.finish(append, publishing)
+            pending = PendingPublish(event, message, publisher, None, self.plan.rule.slow, False)
+            pending.shared = is_shared
+            histories.finish(append, pending)
 
 
-def _publication(frame: bytes, seq: int) -> Message:
+def _rebuild_request(frame: bytes, seq: int) -> Message:
     """Reconstruct the publish request from an encoded event."""
-    name_bytes, field_bytes = frame[8], int.from_bytes(frame[10:12])
-    name, body = frame[HEADER_BYTES : HEADER_BYTES + name_bytes], frame[HEADER_BYTES + name_bytes + field_bytes :]
-    return Message(kinds.PUBLISH, name.decode(), body, frame[1], 0, seq)
+    codec = frame[1]
+    name_bytes = frame[8]
+    field_bytes = int.from_bytes(frame[10:12])
+
+    name_end = HEADER_BYTES + name_bytes
+    name = frame[HEADER_BYTES:name_end].decode()
+    body = frame[name_end + field_bytes :]
+    return Message(kinds.PUBLISH, name, body, codec, seq=seq)

@@ -43,8 +43,11 @@ class RecentChannels:
         if entry is not None:
             entry.at_ms = at_ms
             return
+
         if len(self._entries) >= GENERATION_MAX:
-            self._previous, self._current, self._entries = self._current, {}, {}
+            self._previous = self._current
+            self._current = {}
+            self._entries = {}
         if realm not in self._current:
             self._current[realm] = NameTable()
         entry = self._entries[realm, channel] = _Entry(channel, at_ms)
@@ -52,6 +55,6 @@ class RecentChannels:
 
     def find(self, realm: str, pattern: str, since_ms: int) -> list[str]:
         """Return the channels that match ``pattern`` and may have had a publication since ``since_ms``."""
-        tables = [each[realm] for each in (self._previous, self._current) if realm in each]
-        found = (entry for table in tables for entry in table.find(pattern))
-        return list({entry.channel: None for entry in found if entry.at_ms >= since_ms - SLACK_MS})
+        tables = [generation[realm] for generation in (self._previous, self._current) if realm in generation]
+        entries = (entry for table in tables for entry in table.find(pattern))
+        return list({entry.channel: None for entry in entries if entry.at_ms >= since_ms - SLACK_MS})

@@ -116,16 +116,15 @@ class Recovery:
     """
 
     __slots__ = (
-        "_answer",
         "_cancelled",
         "_epoch",
+        "_extra_reply_fields",
+        "_first_live_offset",
         "_histories",
         "_hub",
-        "_live",
-        "_offered",
-        "_part",
-        "_plan",
-        "_position",
+        "_live_events",
+        "_offset",
+        "_policy",
         "_read_slots",
         "_renewed",
         "_replied",
@@ -133,6 +132,7 @@ class Recovery:
         "_session",
         "_store",
         "_subscription",
+        "_unsubscribe",
         "filling",
         "live_bytes",
     )
@@ -142,7 +142,7 @@ class Recovery:
         histories: HistoryManager,
         read_slots: RecoveryLimiter,
         part: Callable[[Session, str], object],
-        plan: HistoryPolicy,
+        policy: HistoryPolicy,
         session: Session,
         subscription: Subscription,
         seq: int,
@@ -150,21 +150,21 @@ class Recovery:
         renewed: bool = False,
     ) -> None:
         self._renewed = renewed
-        self._offered = 0  # the offset of the first live event that was intercepted
+        self._first_live_offset = 0  # the offset of the first live event that was intercepted
         self._hub: Hub = session.hub
         self._histories = histories
         self._read_slots = read_slots
-        self._part = part
-        self._plan = plan
-        self._store: IHistory = histories.store(plan)
+        self._unsubscribe = part
+        self._policy = policy
+        self._store: IHistory = histories.store(policy)
         self._session = session
         self._subscription = subscription
         self._seq = seq
-        self._answer = answer
-        self._position = 0
+        self._extra_reply_fields = answer
+        self._offset = 0
         self._epoch = ""
         # None while not buffering (before a read, or after an overflow). The events are then read from the history.
-        self._live: list[tuple[int, Message]] | None = None
+        self._live_events: list[tuple[int, Message]] | None = None
         self.live_bytes = 0
         """The size of the buffered live events."""
         self._replied = False
@@ -174,21 +174,22 @@ class Recovery:
     @property
     def position(self) -> Position | None:
         """The position of the last event sent to the client, or None if the subscribe reply has not been sent."""
-        return (self._epoch, self._position) if self._replied else None
+        return (self._epoch, self._offset) if self._replied else None
 
     def fill(self, position: Position) -> None:
         """Send a live subscription the publications after ``position``, and then return it to live delivery."""
-        self._epoch, self._position = position
+        self._epoch, self._offset = position
         self.filling = self._replied = True
         subscription = self._subscription
         if subscription.selector is not None:
             subscription.selector.flush()
-        subscription.recovery, subscription.seen_offset = self, 0
+        subscription.recovery = self
+        subscription.seen_offset = 0
         reconsider(self._session, subscription)
         self._read_later(0)
 
     def _read_later(self, delay_s: float) -> None:
-        self._hub.clock.callLater(delay_s, self._read_slots.acquire_for, self._session, self._next)
+        self._hub.clock.callLater(delay_s, self._read_slots.acquire_for, self._session, self._read_next_page)
 
     def start(self, after: Callable[[Callable[[], None]], object]) -> None:
         """Start intercepting live events.
@@ -199,12 +200,13 @@ class Recovery:
         """
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
-        after(lambda: self._read_slots.acquire_for(self._session, self._first, FIRST_BYTES))
+        after(lambda: self._read_slots.acquire_for(self._session, self._read_first_page, FIRST_BYTES))
 
     def offer(self, event: Message, offset: int) -> None:
         """Buffer a live event, or stop buffering if that exceeds the limits."""
-        self._offered = self._offered or offset
-        if self._live is not None:
+        if not self._first_live_offset:
+            self._first_live_offset = offset
+        if self._live_events is not None:
             size = buffered_bytes(event)
             self.live_bytes += size
             self._session.waiting_bytes += size
@@ -212,13 +214,13 @@ class Recovery:
             if self.live_bytes > limits.live_bytes_max or self._session.waiting_bytes > limits.session_live_bytes_max:
                 self._reset_live_buffer(None)
             else:
-                self._live.append((offset, event))
+                self._live_events.append((offset, event))
 
     def _reset_live_buffer(self, live: list[tuple[int, Message]] | None) -> None:
         """Discard the buffered live events, and use ``live`` as the new buffer. Pass None to stop buffering."""
         self._session.waiting_bytes -= self.live_bytes
         self.live_bytes = 0
-        self._live = live
+        self._live_events = live
 
     def cancel(self) -> None:
         """Stop recovering, because the subscription ended or was restarted with other options."""
@@ -236,10 +238,12 @@ class Recovery:
 
     # --- reading --------------------------------------------------------------------------------------------------
 
-    def _range(self, after: int = 0, since_ms: int = 0, limit: int | None = None) -> HistoryQuery:
+    def _build_query(self, after: int = 0, since_ms: int = 0, limit: int | None = None) -> HistoryQuery:
         limits = self._hub.config.history
-        most = limits.page_messages_max if limit is None else limit
-        return HistoryQuery(self._session.realm.name, self._name, after, 0, since_ms, most, limits.page_bytes_max)
+        if limit is None:
+            limit = limits.page_messages_max
+        realm = self._session.realm.name
+        return HistoryQuery(realm, self._name, after, since_ms=since_ms, limit=limit, bytes_max=limits.page_bytes_max)
 
     def _read(self, query: HistoryQuery, then: Callable[[HistoryResult], None]) -> None:
         if self._cancelled or self._session.ended:
@@ -261,146 +265,159 @@ class Recovery:
 
         self._store.read(query, done)
 
-    def _first(self) -> None:
+    def _read_first_page(self) -> None:
         options = self._subscription.options
         if options.since is not None:
-            self._read(self._range(options.since.offset), self._since)
+            self._read(self._build_query(options.since.offset), self._start_after_offset)
         elif options.since_time:
-            self._read(self._range(since_ms=options.since_time), self._since_time)
+            self._read(self._build_query(since_ms=options.since_time), self._start_at_time)
         else:
-            self._read(self._range(limit=0), self._ends)
+            self._read(self._build_query(limit=0), self._start_at_end)
 
-    def _since(self, page: HistoryResult) -> None:
+    def _start_after_offset(self, page: HistoryResult) -> None:
         since = self._subscription.options.since
         assert since is not None
-        beginning = self._histories.initial_epoch(self._plan, page)
+        beginning = self._histories.initial_epoch(self._policy, page)
         # A client that subscribed before the first publication may not know the real epoch (as in Centrifuge's SDKs).
         same_epoch = since.epoch in (page.epoch, beginning)
         missed = page.last - since.offset
-        whole = page.epoch == "" or page.first <= since.offset + 1
-        most = self._hub.config.history.recovery_messages_max
+        is_complete = page.epoch == "" or page.first <= since.offset + 1
+        missed_max = self._hub.config.history.recovery_messages_max
         # An empty history has no epoch, so a client with a non-zero offset refers to a history that was lost.
         if same_epoch and page.epoch == "":
             same_epoch = since.offset == 0
-        if same_epoch and whole and 0 <= missed <= most:
-            self._reply(True, since.offset, page)
-        else:
-            self._reply(False, page.last, page)
 
-    def _since_time(self, page: HistoryResult) -> None:
-        found = page.publications
-        first = found[0].offset if found else page.last + 1
+        if same_epoch and is_complete and 0 <= missed <= missed_max:
+            self._reply(page, since.offset, recovered=True)
+        else:
+            self._reply(page, page.last, recovered=False)
+
+    def _start_at_time(self, page: HistoryResult) -> None:
+        publications = page.publications
+        first = publications[0].offset if publications else page.last + 1
         # Publications in the requested period may have been trimmed. That is ruled out only if nothing was ever
         # trimmed, or if the history still has an older publication.
-        whole = page.first <= 1 or first > page.first
-        if whole and page.last + 1 - first <= self._hub.config.history.recovery_messages_max:
-            self._reply(True, first - 1, page)
+        is_complete = page.first <= 1 or first > page.first
+        if is_complete and page.last + 1 - first <= self._hub.config.history.recovery_messages_max:
+            self._reply(page, first - 1, recovered=True)
         else:
-            self._reply(False, page.last, page)
+            self._reply(page, page.last, recovered=False)
 
-    def _ends(self, page: HistoryResult) -> None:
+    def _start_at_end(self, page: HistoryResult) -> None:
         options = self._subscription.options
-        if not options.last:
-            intercepted = self._renewed and self._offered
-            self._reply(None, min(page.last, self._offered - 1) if intercepted else page.last, page)
-            return
-        most = min(options.last, self._hub.config.history.recovery_messages_max)
-        self._reply(True, max(page.last - most, page.first - 1, 0), page)
+        if options.last:
+            count = min(options.last, self._hub.config.history.recovery_messages_max)
+            self._reply(page, max(page.last - count, page.first - 1, 0), recovered=True)
+        elif self._renewed and self._first_live_offset:
+            self._reply(page, min(page.last, self._first_live_offset - 1), recovered=None)
+        else:
+            self._reply(page, page.last, recovered=None)
 
     # --- answering and sending ------------------------------------------------------------------------------------
 
-    def _reply(self, recovered: bool | None, position: int, page: HistoryResult) -> None:
+    def _reply(self, page: HistoryResult, offset: int, *, recovered: bool | None) -> None:
         """Send the reply, the last value and any publications from the first read."""
-        self._position = position
+        self._offset = offset
         self._epoch = page.epoch
         self._replied = True
         self._hub.metrics.recovered[{True: "yes", False: "no", None: "none"}[recovered]] += 1
         stored = self._session.stored
         if stored is not None and stored.positions is not None:
-            stored.positions.subscribed(self._name, page.epoch, position)
+            stored.positions.subscribed(self._name, page.epoch, offset)
             stored.changed()
+
         if self._seq:
-            result = Subscribed(recovered, position, page.epoch or self._histories.initial_epoch(self._plan, page))
-            listed = self._subscription.options.presence  # a presence list can be large, and was paced
-            reply = write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq)
-            self._session.send(reply, ahead=listed)
+            result = Subscribed(recovered, offset, page.epoch or self._histories.initial_epoch(self._policy, page))
+            has_presence = self._subscription.options.presence  # a presence list can be large, and was paced
+            reply = write(kinds.REPLY, self._extra_reply_fields() | msgspec.to_builtins(result), self._seq)
+            self._session.send(reply, ahead=has_presence)
+
         retained = page.retained
-        if self._subscription.options.retained and retained is not None and retained.offset <= position:
+        if self._subscription.options.retained and retained is not None and retained.offset <= offset:
             event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))
             if event.body:  # an empty body deletes the last value
                 event.flags |= kinds.RETAINED
                 assert event.fields is not None
                 event.fields[kinds.ASKED_BY] = self._name
                 self._hub.replay(self._session, event)
-        if page.publications or position >= page.last:
-            self._page(page)
-        else:
-            self._next()
 
-    def _next(self) -> None:
+        if page.publications or offset >= page.last:
+            self._send_page(page)
+        else:
+            self._read_next_page()
+
+    def _read_next_page(self) -> None:
         """Read the next page. If the peer has a backlog, release the read slot until it has caught up."""
         if self._cancelled or self._read_slots.is_peer_ready(self._session):
-            self._read(self._range(self._position), self._page)
+            self._read(self._build_query(self._offset), self._send_page)
         else:
             # Stop buffering, so that a stalled peer holds no memory. The events are read from the history later.
             self._reset_live_buffer(None)
             self._read_slots.release()
-            self._read_slots.acquire_for(self._session, self._next)
+            self._read_slots.acquire_for(self._session, self._read_next_page)
 
-    def _page(self, page: HistoryResult) -> None:
-        if page.epoch != self._epoch and (self._epoch or self._position):
+    def _send_page(self, page: HistoryResult) -> None:
+        if page.epoch != self._epoch and (self._epoch or self._offset):
             if self.filling:  # the client learns of the loss from the epoch of the next event
-                self._epoch, self._position = "", 0
-                self._hub.clock.callLater(0, self._next)
+                self._epoch = ""
+                self._offset = 0
+                self._hub.clock.callLater(0, self._read_next_page)
             else:
                 self._fail(errors.Unavailable("the history was lost while it was read"))
             return
+
         # A failure would close the session, and a persistent session would then lose its buffered messages. Skip the
         # trimmed events instead.
-        skips = self.filling and self._session.stored is not None
-        if self._position < page.last and page.first > self._position + 1 and not skips:
+        may_skip = self.filling and self._session.stored is not None
+        if self._offset < page.last and page.first > self._offset + 1 and not may_skip:
             self._fail(errors.Unavailable("the history was trimmed while it was read"))
             return
+
         self._epoch = page.epoch
         tags = tuple((self._subscription.options.tags or {}).items())
-        others = self._subscription.options.skip_own
+        skip_own = self._subscription.options.skip_own
         now_ms = int(self._hub.wall() * 1000)
         # An empty page means that the remaining publications have expired.
-        position = page.last if not page.publications else self._position
+        offset = page.last if not page.publications else self._offset
         for publication in page.publications:
-            if publication.offset > self._position:
-                position = publication.offset
+            if publication.offset > self._offset:
+                offset = publication.offset
                 event = event_of(publication, page.epoch, now_ms)
-                own = is_own(event, self._session) or (others and is_from(event, self._session))
-                if not own and (not tags or has_tags(event, tags)):
+                is_echo = is_own(event, self._session) or (skip_own and is_from(event, self._session))
+                if not is_echo and (not tags or has_tags(event, tags)):
                     self._hub.replay(self._session, event)
-        self._position = position
-        if position >= page.last:
+
+        self._offset = offset
+        if offset >= page.last:
             self._go_live()
         else:
-            self._hub.clock.callLater(0, self._next)
+            self._hub.clock.callLater(0, self._read_next_page)
 
     def _go_live(self) -> None:
         """Deliver the buffered live events and switch to live delivery, now that the history has been sent."""
-        reached = None if self._live is None else self._position_after(self._live)
-        if self._live is None or reached is None:
-            self._hub.clock.callLater(0, self._next)
+        position = None if self._live_events is None else self._position_after(self._live_events)
+        if self._live_events is None or position is None:
+            self._hub.clock.callLater(0, self._read_next_page)
             return
-        session, subscription = self._session, self._subscription
+
+        session = self._session
+        subscription = self._subscription
         # An event with chosen receivers has no offset, because it is not in the history.
-        live = [event for offset, event in self._live if offset > self._position or not offset]
+        live = [event for offset, event in self._live_events if offset > self._offset or not offset]
         selector = subscription.selector
-        policy = self._plan.rule.slow
+        policy = self._policy.rule.slow
         subscription.recovery = None
+
         # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
         # A renewed subscription that intercepted nothing has replayed nothing, and still needs them.
-        replayed = not self._renewed or self._offered > 0
-        if replayed and self._plan.tracked:
-            continue_from(session, subscription, reached)
-        elif replayed and (self._plan.shared or (self._plan.durable and self._histories.batches)):
-            subscription.epoch, subscription.seen_offset = reached
+        has_replayed = not self._renewed or self._first_live_offset > 0
+        if has_replayed and self._policy.tracked:
+            continue_from(session, subscription, position)
+        elif has_replayed and (self._policy.shared or (self._policy.durable and self._histories.batches)):
+            subscription.epoch, subscription.seen_offset = position
         self._reset_live_buffer(None)
         reconsider(session, subscription)
+
         for event in live:
             if selector is None or selector.accepts(event, policy):
                 self._hub.deliver_accepted(event, (session,), None, policy)
@@ -411,12 +428,12 @@ class Recovery:
 
         Return None if the buffered events do not directly follow the part of the history that was read.
         """
-        position = self._epoch, self._position
+        position = self._epoch, self._offset
         for offset, event in live:
             epoch = event.get(kinds.EPOCH, "")
-            if not offset or (epoch == position[0] and offset <= self._position):
+            if not offset or (epoch == position[0] and offset <= self._offset):
                 continue
-            if self._plan.tracked and not follows(position, epoch, offset):
+            if self._policy.tracked and not follows(position, epoch, offset):
                 return None
             position = epoch, offset
         return position
@@ -431,7 +448,7 @@ class Recovery:
             self._cancelled = True
             self._hub.refuse(session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
             self._subscription.recovery = None
-            self._part(session, self._name)
+            self._unsubscribe(session, self._name)
         else:
             self._cancelled = True
             session.close(kinds.UNAVAILABLE, str(error))

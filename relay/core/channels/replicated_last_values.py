@@ -78,33 +78,34 @@ class ReplicatedLastValues:
     def found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
         """Merge values recently read from the store, at most one per channel, and then call ``done``."""
         now_ms = int(self._hub.wall() * 1000)
-        for each in values[:STEP]:
-            known = self._table.get(each.realm, each.channel)
-            if known is None or known.event is None:
-                newer = self._deleted.get((each.realm, each.channel), -1) >= each.at_ms
-            elif each.epoch and known.event.get(kinds.EPOCH) == each.epoch:
-                newer = known.event.get(kinds.OFFSET, 0) >= each.offset
+        for value in values[:STEP]:
+            cached = self._table.get(value.realm, value.channel)
+            if cached is None or cached.event is None:
+                has_newer = self._deleted.get((value.realm, value.channel), -1) >= value.at_ms
+            elif value.epoch and cached.event.get(kinds.EPOCH) == value.epoch:
+                has_newer = cached.event.get(kinds.OFFSET, 0) >= value.offset
             else:
-                newer = known.at_ms >= each.at_ms
-            if not newer:
-                self._table.load_value(each, now_ms)
+                has_newer = cached.at_ms >= value.at_ms
+            if not has_newer:
+                self._table.load_value(value, now_ms)
+
         if len(values) > STEP:
             self._hub.clock.callLater(0, self.found, values[STEP:], done)
         else:
             done()
 
-    def import_local(self, own: ILastValues) -> None:
+    def import_local(self, local_store: ILastValues) -> None:
         """Import into the cluster the values that this node stored while it ran standalone.
 
         If a channel already has a value in the cluster, that value is kept. Call this after ``found`` has finished.
         """
-        values = [each for each in own.take() if not each.epoch]
-        for each in values:
-            self._table.import_value(each)
+        values = [value for value in local_store.take() if not value.epoch]
+        for value in values:
+            self._table.import_value(value)
         if values:
-            deletions = [LastValue(each.realm, each.channel, b"", each.at_ms) for each in values]
+            deletions = [LastValue(value.realm, value.channel, b"", value.at_ms) for value in values]
             # Delete them later, once they have had time to reach the log.
-            self._hub.clock.callLater(DELETE_IMPORTED_S, own.keep, deletions, _noop)
+            self._hub.clock.callLater(DELETE_IMPORTED_S, local_store.keep, deletions, _noop)
 
     def learn(self, values: Sequence[LastValue]) -> None:
         """Apply values that were committed to the log, in order."""
@@ -122,14 +123,16 @@ class ReplicatedLastValues:
                 self._deleted[key] = value.at_ms
                 if len(self._deleted) > DELETED_MAX:
                     del self._deleted[next(iter(self._deleted))]
-            known = self._table.get(*key)
-            if known is None or known.event is None:
+
+            cached = self._table.get(*key)
+            if cached is None or cached.event is None:
                 self._table.load_value(value, now_ms)
-            elif not value.frame or _differs(known.event, decode_frame(value.frame)):
-                if 0 <= now_ms - known.at_ms < QUIET_MS:
+            elif not value.frame or _differs(cached.event, decode_frame(value.frame)):
+                if 0 <= now_ms - cached.at_ms < QUIET_MS:
                     self._postponed[key] = value
                 else:
                     self._table.load_value(value, now_ms)
+
         if self._postponed and not self._retry_scheduled:
             self._retry_scheduled = True
             self._hub.clock.callLater(RETRY_S, self._retry_postponed)

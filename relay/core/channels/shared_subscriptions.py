@@ -33,6 +33,12 @@ BUSY_BYTES: Final = 65_536
 CURSORS_MAX: Final = 10_000
 """The maximum number of groups for which the round-robin position among nodes is remembered."""
 
+# How suitable a member is for the next message. The lowest rank wins.
+_READY: Final = 0
+_BUSY: Final = 1
+_RESUMABLE: Final = 2
+_GONE: Final = 3
+
 
 class SharedSubscription:
     """One shared subscription group. ``members`` is in round-robin order, with the next receiver first."""
@@ -49,19 +55,26 @@ class SharedSubscription:
 
         If the predicate ``audience`` is given, only the members that it accepts are considered.
         """
-        chosen, best = None, 4
+        chosen = None
+        best_rank = _GONE + 1
         for session in self.members:
             if session is skip or (audience is not None and not audience(session)):
                 continue
+
             peer = session.peer
             if peer is None:
-                rank = 3 if session.unacked is None else 2
+                rank = _GONE if session.unacked is None else _RESUMABLE
+            elif peer.queued_bytes() > BUSY_BYTES or (peer.machine is not None and peer.machine.busy):
+                rank = _BUSY
             else:
-                rank = int(peer.queued_bytes() > BUSY_BYTES or (peer.machine is not None and peer.machine.busy))
-            if rank < best:
-                chosen, best = session, rank
-                if not rank:
+                rank = _READY
+
+            if rank < best_rank:
+                chosen = session
+                best_rank = rank
+                if rank == _READY:
                     break
+
         if chosen is not None:
             self.members.remove(chosen)
             self.members.append(chosen)
@@ -93,11 +106,13 @@ class SharedSubscriptions:
         joined = self._sessions.get(session, {})
         if name in joined:
             return
+
         limits = self._hub.config.limits
         if len(session.subscriptions) + len(joined) >= limits.subscriptions_max or len(joined) >= limits.patterns_max:
             raise errors.LimitExceeded(
                 f"at most {min(limits.subscriptions_max, limits.patterns_max)} groups per session (limits.patterns_max)"
             )
+
         realm = session.realm
         group = self._groups.get((realm.name, name))
         if group is None:
@@ -112,6 +127,7 @@ class SharedSubscriptions:
             raise errors.LimitExceeded(
                 f"group {name} has {limits.channel_members_max} members, its limit (limits.channel_members_max)"
             )
+
         self._hub.grouped = True
         self._sessions.setdefault(session, joined)[name] = group
         group.members.append(session)
@@ -133,6 +149,7 @@ class SharedSubscriptions:
         group.members.remove(session)
         if session.stored is not None:
             session.stored.names_changed()
+
         if not group.members:
             realm = session.realm
             del self._groups[realm.name, name]
@@ -155,11 +172,12 @@ class SharedSubscriptions:
             return
         for name in list(self._sessions[session]):
             self.part(session, name)
-        left = list(unfinished())
+
+        undelivered = list(unfinished())
         unsent = session.sent - session.handed
         if session.unacked and unsent > 0:
-            left += list(session.unacked)[-unsent:]
-        for message in left:
+            undelivered += list(session.unacked)[-unsent:]
+        for message in undelivered:
             name = message.get(kinds.GROUP)
             group = self._groups.get((session.realm.name, name)) if name is not None else None
             if group is not None:
@@ -174,7 +192,8 @@ class SharedSubscriptions:
 
     def applies_to(self, realm: str, name: str) -> bool:
         """Return whether ``publish`` would do anything with an event on the channel ``name``."""
-        remote_nodes, patterns = self._hub.remote_nodes, self._patterns.get(realm)
+        remote_nodes = self._hub.remote_nodes
+        patterns = self._patterns.get(realm)
         if self._taps or (patterns is not None and patterns.match(name)):
             return True
         return remote_nodes is not None and remote_nodes.grouped and bool(remote_nodes.groups(realm, name))
@@ -186,25 +205,30 @@ class SharedSubscriptions:
         """
         for callback in self._taps:
             callback(realm, event)
+
         remote_nodes = self._hub.remote_nodes
         patterns = self._patterns.get(realm)
         local_groups = patterns.match(event.name) if patterns is not None else ()
-        remote: dict[str, tuple[int, ...]] = {}
+        remote_groups: dict[str, tuple[int, ...]] = {}
         if remote_nodes is not None and remote_nodes.grouped and event.get(kinds.AUDIENCE) is None:
-            remote = remote_nodes.groups(realm, event.name)
+            remote_groups = remote_nodes.groups(realm, event.name)
+
         reached = 0
-        chosen: list[tuple[str, int]] = []
+        to_forward: list[tuple[str, int]] = []
         for group in local_groups:
-            nodes = remote.pop(group.name, ())
-            index = self._next_index(group.name, 1 + len(nodes)) if nodes else 0
+            node_masks = remote_groups.pop(group.name, ())
+            index = self._next_index(group.name, 1 + len(node_masks)) if node_masks else 0
             if index:
-                chosen.append((group.name, nodes[index - 1]))
+                to_forward.append((group.name, node_masks[index - 1]))
             else:
                 reached += self._deliver(group, event, skip)
-        chosen += [(name, nodes[self._next_index(name, len(nodes))]) for name, nodes in remote.items()]
-        for name, node in chosen:
+
+        to_forward += [
+            (name, node_masks[self._next_index(name, len(node_masks))]) for name, node_masks in remote_groups.items()
+        ]
+        for name, node_mask in to_forward:
             assert remote_nodes is not None
-            reached += remote_nodes.tell(realm, Target(internode.GROUP, name, node=node), event, None, None)
+            reached += remote_nodes.tell(realm, Target(internode.GROUP, name, node=node_mask), event, None, None)
         return reached
 
     def arrived(self, realm: str, name: str, event: Message) -> int:

@@ -41,8 +41,8 @@ class SubscriptionGrant:
         if not token.channel:
             return cls(token, token.permissions)
         # The issuer's default permissions are meant for logins, so only the token's own can allow publishing.
-        publishes = token.own_permissions and is_allowed(token.permissions, "publish", "channel", name)
-        permit = Permit(subscribe=(name,), presence=(name,), publish=(name,) if publishes else ())
+        may_publish = token.own_permissions and is_allowed(token.permissions, "publish", "channel", name)
+        permit = Permit(subscribe=(name,), presence=(name,), publish=(name,) if may_publish else ())
         return cls(token, Permissions(permit, token.user))
 
     def lifetime(self, now: float) -> dict[str, object]:
@@ -104,12 +104,13 @@ class SubscriptionGrants:
         if session.grants is None:
             session.grants = {}
         session.grants[name] = grant
+
         token = grant.token
         if token.token_id:
             self._by_token.setdefault((token.realm, token.token_id), {})[session, name] = token
         if token.expires_at is not None:
-            left_s = max(0.0, token.expires_at - self._hub.clock_watch.now())
-            self._timers[session, name] = self._hub.wheel.after(left_s, lambda: self._expire(session, name))
+            remaining_s = max(0.0, token.expires_at - self._hub.clock_watch.now())
+            self._timers[session, name] = self._hub.wheel.after(remaining_s, lambda: self._expire(session, name))
 
     def forget(self, session: Session, name: str) -> None:
         """Remove a subscription's grant, if it has one."""
@@ -118,9 +119,11 @@ class SubscriptionGrants:
             return
         if not session.grants:
             session.grants = None
+
         timer = self._timers.pop((session, name), None)
         if timer is not None:
             timer.cancel()
+
         key = grant.token.realm, grant.token.token_id
         if key in self._by_token:
             del self._by_token[key][session, name]

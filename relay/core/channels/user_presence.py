@@ -46,9 +46,9 @@ class UserPresenceTracker:
     def __init__(self, hub: Hub, store: IPresence | None = None) -> None:
         self._hub = hub
         self._store = store
-        self._leaving: dict[tuple[str, str], TimerCall] = {}
-        self._seen: dict[tuple[str, str], int] = {}
-        self._flush: TimerCall | None = None
+        self._grace_timers: dict[tuple[str, str], TimerCall] = {}
+        self._unwritten_last_seen: dict[tuple[str, str], int] = {}
+        self._write_timer: TimerCall | None = None
 
     # --- requests -------------------------------------------------------------------------------------------------
 
@@ -61,27 +61,27 @@ class UserPresenceTracker:
         realm = session.realm.name
         remote_nodes = self._hub.remote_nodes
 
-        def answered(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
-            def found(own: UserPresence | errors.RelayError) -> None:
-                if isinstance(own, errors.RelayError):
-                    self._hub.refuse(session, message, own)
+        def on_remote_presence(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
+            def on_local_presence(local: UserPresence | errors.RelayError) -> None:
+                if isinstance(local, errors.RelayError):
+                    self._hub.refuse(session, message, local)
                     return
-                reply = write(kinds.REPLY, _merge([own, *others()]), message.seq)
+                reply = write(kinds.REPLY, _merge([local, *others()]), message.seq)
                 if unanswered:
                     reply.fields = {kinds.UNSURE: unanswered}
                 session.send(reply)
 
-            self.find(realm, user, found)
+            self.find(realm, user, on_local_presence)
 
-        if remote_nodes is None or not remote_nodes.ask(PresenceQuery(PRESENCE, realm, user), answered):
-            answered(tuple, 0)
+        if remote_nodes is None or not remote_nodes.ask(PresenceQuery(PRESENCE, realm, user), on_remote_presence):
+            on_remote_presence(tuple, 0)
 
     def find(self, realm: str, user: str, done: Callable[[UserPresence | errors.RelayError], None]) -> None:
         """Call ``done`` with the user's presence on this node, or with the store's error."""
         local_realm = self._hub.realms.get(realm)
         sessions = 0 if local_realm is None else local_realm.count_online(user)
-        online = sessions > 0 or (realm, user) in self._leaving
-        unwritten = self._seen.get((realm, user), 0)
+        online = sessions > 0 or (realm, user) in self._grace_timers
+        unwritten = self._unwritten_last_seen.get((realm, user), 0)
         if online or unwritten or self._store is None:
             done(UserPresence(online, sessions, 0 if online else unwritten))
             return
@@ -105,9 +105,9 @@ class UserPresenceTracker:
     def user_connected(self, realm: Realm, user: str) -> None:
         """Handle the start of a user's first session."""
         self._record_seen(realm.name, user)
-        leaving = self._leaving.pop((realm.name, user), None)
-        if leaving is not None:
-            leaving.cancel()
+        grace_timer = self._grace_timers.pop((realm.name, user), None)
+        if grace_timer is not None:
+            grace_timer.cancel()
             return
         self._set_online(realm.name, user, True)
 
@@ -116,8 +116,8 @@ class UserPresenceTracker:
         self._record_seen(realm.name, user)
         key = (realm.name, user)
         grace_s = self._hub.config.timing.presence_grace_s
-        if grace_s > 0 and len(self._leaving) < self._hub.config.limits.absent_members_max:
-            self._leaving[key] = self._hub.wheel.after(grace_s, lambda: self._grace_expired(*key))
+        if grace_s > 0 and len(self._grace_timers) < self._hub.config.limits.absent_members_max:
+            self._grace_timers[key] = self._hub.wheel.after(grace_s, lambda: self._grace_expired(*key))
         else:
             self._set_online(*key, False)
 
@@ -130,7 +130,7 @@ class UserPresenceTracker:
         self._write()
 
     def _grace_expired(self, realm: str, user: str) -> None:
-        del self._leaving[realm, user]
+        del self._grace_timers[realm, user]
         self._set_online(realm, user, False)
 
     def _set_online(self, realm: str, user: str, online: bool) -> None:
@@ -146,9 +146,9 @@ class UserPresenceTracker:
         at_ms = int(hub.wall() * 1000)
         name = PREFIX + user
         realm = hub.realms.get(realm_name)
-        watched = None if realm is None else realm.channels.get(name)
-        if watched is not None:
-            hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watched.members)
+        channel = None if realm is None else realm.channels.get(name)
+        if channel is not None:
+            hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), channel.members)
         if hub.on_lifecycle_event is not None and (hub.remote_nodes is None or hub.remote_nodes.reports):
             event = "user_online" if online else "user_offline"
             hub.on_lifecycle_event(LifecycleEvent(event, realm_name, at_ms, user=user))
@@ -158,25 +158,25 @@ class UserPresenceTracker:
     def _record_seen(self, realm: str, user: str) -> None:
         if self._store is None:
             return
-        self._seen[realm, user] = int(self._hub.wall() * 1000)
-        if len(self._seen) >= BATCH_MAX:
+        self._unwritten_last_seen[realm, user] = int(self._hub.wall() * 1000)
+        if len(self._unwritten_last_seen) >= BATCH_MAX:
             self._write()
-        elif self._flush is None:
-            self._flush = self._hub.wheel.after(BATCH_S, self._write)
+        elif self._write_timer is None:
+            self._write_timer = self._hub.wheel.after(BATCH_S, self._write)
 
     def _write(self) -> None:
-        if self._flush is not None:
-            self._flush.cancel()
-            self._flush = None
-        if self._seen and self._store is not None:
-            batch = [(realm, user, at_ms) for (realm, user), at_ms in self._seen.items()]
-            self._seen.clear()
+        if self._write_timer is not None:
+            self._write_timer.cancel()
+            self._write_timer = None
+        if self._unwritten_last_seen and self._store is not None:
+            batch = [(realm, user, at_ms) for (realm, user), at_ms in self._unwritten_last_seen.items()]
+            self._unwritten_last_seen.clear()
             self._store.seen(batch)
 
 
-def _merge(found: Sequence[UserPresence]) -> UserPresence:
+def _merge(reports: Sequence[UserPresence]) -> UserPresence:
     """Combine one user's presence from several nodes."""
-    online = any(each.online for each in found)
-    return UserPresence(
-        online, sum(each.sessions for each in found), 0 if online else max(each.last_seen for each in found)
-    )
+    online = any(report.online for report in reports)
+    sessions = sum(report.sessions for report in reports)
+    last_seen = 0 if online else max(report.last_seen for report in reports)
+    return UserPresence(online, sessions, last_seen)

@@ -38,21 +38,24 @@ def locate(
         is_ready: Whether the C code is able to deliver the call to a local provider that registered exactly ``name``.
             It says nothing about providers that registered a pattern.
     """
-    remote_nodes, realm = session.hub.remote_nodes, session.realm
+    remote_nodes = session.hub.remote_nodes
+    realm = session.realm
     assert remote_nodes is not None
-    node = remote_nodes.candidates(realm.name, name)
-    if not node:
+    node_mask = remote_nodes.candidates(realm.name, name)
+    if not node_mask:
         return ONLY_HERE
-    own = procedures.offer(realm, name, _NO_FIELDS)
-    is_only = own is None and node.bit_count() == 1
+
+    local_offer = procedures.offer(realm, name, _NO_FIELDS)
+    is_only = local_offer is None and node_mask.bit_count() == 1
     if not is_only:
-        if own is not None and not (is_ready and own[0] == name):
+        if local_offer is not None and not (is_ready and local_offer[0] == name):
             return UNDECIDED
-        node = remote_nodes.choose(realm.name, name, own, _NO_FIELDS, 0)
-        if not node:
+        node_mask = remote_nodes.choose(realm.name, name, local_offer, _NO_FIELDS, 0)
+        if not node_mask:
             return CHOSEN_HERE
+
     plan = procedures.remote.plan(name, deadline_s)
-    return remote_nodes.call_route(node, realm.name, plan.target, session, plan, fields, is_only)
+    return remote_nodes.call_route(node_mask, realm.name, plan.target, session, plan, fields, is_only)
 
 
 def link_route(session: Session, route: CachedRoute, user: str) -> LinkRoute | None:
@@ -81,8 +84,12 @@ def await_counts(
     """
     remote_nodes = session.hub.remote_nodes
     assert remote_nodes is not None
-    kind, local = (kinds.PUSH, addressed) if route.action == "push" else (kinds.PUBLISH, None)
-    return [
-        remote_nodes.await_counts(remote.nodes, answer_with(session, Message(kind, route.name, seq=seq), local, count))
-        for seq, count in requests
-    ]
+    is_push = route.action == "push"
+    kind = kinds.PUSH if is_push else kinds.PUBLISH
+    locally_addressed = addressed if is_push else None
+
+    request_numbers = []
+    for seq, reached in requests:
+        reply = answer_with(session, Message(kind, route.name, seq=seq), locally_addressed, reached)
+        request_numbers.append(remote_nodes.await_counts(remote.nodes, reply))
+    return request_numbers

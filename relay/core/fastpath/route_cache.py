@@ -67,7 +67,7 @@ _NO_FIELDS: Final = Message(kinds.PULL)
 
 def is_inspected(hub: Hub, kind: int, name: str) -> bool:
     """Return whether a hook or an observer must see the messages with this kind and name."""
-    return hub.hooks.selects(kind, name) or any(each.selects(kind, name) for each in hub.observing)
+    return hub.hooks.selects(kind, name) or any(observer.selects(kind, name) for observer in hub.observing)
 
 
 class CachedRoute:
@@ -108,15 +108,17 @@ class CachedRoute:
         self._may_be_registered = may_be_registered
         self.allowed: Permissions | None = None
         self.inspected = is_inspected(hub, kind, name)
+
         self.echo = kind != kinds.PUBLISH or rule.echo
         self.durable = kind == kinds.PUBLISH and publish_batch.is_plain(rule)
         self.remembered = kind == kinds.PUBLISH and rule.history is not None and rule.history.kind == "memory"
         self.history: IEventHistory | None = None
         if kind == kinds.PUBLISH:
-            stored = rule.history is not None and not self.remembered
-            self.plain = self.durable or not (stored or rule.slow or rule.retained or rule.timestamp)
+            is_stored = rule.history is not None and not self.remembered
+            self.plain = self.durable or not (is_stored or rule.slow or rule.retained or rule.timestamp)
         else:
-            self.plain = kind == kinds.PULL or not any(names.matches(each.pattern, name) for each in hub.config.pushes)
+            self.plain = kind == kinds.PULL or not any(names.matches(push.pattern, name) for push in hub.config.pushes)
+
         self.local: ILocalProvider | None = hub.local.get(name) if kind == kinds.PULL else None
         self.direct: Callable[[bytes, int], object] | None = None
         if IDirectProvider.providedBy(self.local):
@@ -127,7 +129,8 @@ class CachedRoute:
 
         If the result is False, the frame goes to the Python code (the slow path), which makes the final decision.
         """
-        action, name = self.action, self.name
+        action = self.action
+        name = self.name
         if action == "push":
             if not is_allowed(permissions, action, "user", user):
                 return False
@@ -135,6 +138,7 @@ class CachedRoute:
                 return not self._may_be_registered(name) or is_allowed(permissions, action, "procedure", name)
         elif not is_allowed(permissions, action, "channel" if action == "publish" else "procedure", name):
             return False
+
         self.allowed = permissions
         return True
 
@@ -188,6 +192,7 @@ class FastPath:
         self.inspectors = hub.hooks.before_message, hub.hooks.before_publish, hub.hooks.after_message, hub.observing
         self.replies_inspected = is_inspected(hub, kinds.REPLY, "")
         self.routes: dict[bytes, CachedRoute] = {}
+
         self.calls_max = config.limits.pending_pulls_max
         self.asked_bytes_max = config.limits.pending_bytes_max
         self.forwarded_bytes_max = config.limits.metadata_bytes_max
@@ -213,30 +218,31 @@ class FastPath:
 
         Returns None if Python must handle the publication because of filters or shared subscriptions.
         """
-        hub, realm = self.hub, session.realm
+        hub = self.hub
+        realm = session.realm
         if hub.grouped and self._router.channels.groups.applies_to(realm.name, route.name):
             return None
-        found = self.subscribers(realm, route)
-        if found is not None and hub.metrics.publications is not None:
+        subscribers = self.subscribers(realm, route)
+        if subscribers is not None and hub.metrics.publications is not None:
             hub.metrics.publications.begin_batch((realm.name, route.name))
-        return found
+        return subscribers
 
     def subscribers(self, realm: Realm, route: CachedRoute) -> Iterable[Session] | None:
         """Return the local subscribers of a channel, or None if any of them has a filter."""
         if realm.selective:
             sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
-            if any(each is not None and each.selective for each in sources):
+            if any(source is not None and source.selective for source in sources):
                 return None
         return receivers(realm, route.name) or _NO_RECEIVERS
 
     def can_remember(self, session: Session, route: CachedRoute) -> bool:
         """Return whether the channel's in-memory history is certain to accept any batch."""
-        plan = self._router.histories.plan(route.name)
-        if plan is None or plan.fast_append is None:
+        policy = self._router.histories.plan(route.name)
+        if policy is None or policy.fast_append is None:
             return False
-        store = route.history = cast(IEventHistory, plan.store)
+        store = route.history = cast(IEventHistory, policy.store)
         size = max(BATCH_BYTES_MAX, self.config.limits.frame_bytes_max) + ENTRIES_MAX * len(session.sender.binary)
-        return store.has_room(session.realm.name, route.name, plan.retention, ENTRIES_MAX, size)
+        return store.has_room(session.realm.name, route.name, policy.retention, ENTRIES_MAX, size)
 
     def locate(self, session: Session, route: CachedRoute, deadline_ms: int, is_ready: bool) -> CallRoute | int:
         """Choose the node for a call. ``remote_routes.locate`` explains the result."""
@@ -250,8 +256,9 @@ class FastPath:
 
     def watch(self, pending: PendingCall, deadline_ms: int) -> None:
         """Start the deadline timer of a call."""
-        inbound = type(pending) is InboundRemoteCall
-        self.hub.wheel.add(pending, deadline_ms / 1000 + CANCEL_S if inbound else self._deadline_s(deadline_ms))
+        is_inbound = type(pending) is InboundRemoteCall
+        deadline_s = deadline_ms / 1000 + CANCEL_S if is_inbound else self._deadline_s(deadline_ms)
+        self.hub.wheel.add(pending, deadline_s)
 
     def rest(self, message: Message, others: dict[Session, None]) -> int:
         """Deliver ``message`` to the receivers that the C code skipped, and return how many it reached."""
@@ -302,13 +309,13 @@ class FastPath:
         deadline_ms: int,
     ) -> None:
         """Finish a call to a local handler. ``result`` is the return value of its ``direct`` shortcut."""
-        answer = HandlerCall(self.hub, session, seq)
+        call = HandlerCall(self.hub, session, seq)
         if isinstance(result, bytes):
-            answer.reply(result, kinds.RAW)
+            call.reply(result, kinds.RAW)
         else:
-            result(session, answer)
-        if not answer.done:
-            answer.wait(self._deadline_s(deadline_ms), len(body), route.name)
+            result(session, call)
+        if not call.done:
+            call.wait(self._deadline_s(deadline_ms), len(body), route.name)
 
     def _deadline_s(self, deadline_ms: int) -> float:
         limits = self.config.limits
@@ -317,7 +324,7 @@ class FastPath:
         return min(deadline_ms / 1000, limits.deadline_s_max)
 
 
-def count_paths(lane: FastPath | None, metrics: Metrics) -> dict[str, int]:
+def count_paths(fast_path: FastPath | None, metrics: Metrics) -> dict[str, int]:
     """Count the calls, replies, pushes and publications that clients have sent, by the code path that they took.
 
     The result has a key for each name in ``PATHS``. The additional key ``protocol`` counts the messages that the C code
@@ -325,9 +332,9 @@ def count_paths(lane: FastPath | None, metrics: Metrics) -> dict[str, int]:
     counted under ``uncompiled``.
     """
     total = sum(metrics.frames_in[kind] for kind in (*ACTIONS, kinds.REPLY))
-    if lane is None:
+    if fast_path is None:
         return {"fast": 0, "uncompiled": total}
-    return dict(zip(PATHS, lane.paths, strict=False)) | {"protocol": max(0, total - sum(lane.paths))}
+    return dict(zip(PATHS, fast_path.paths, strict=False)) | {"protocol": max(0, total - sum(fast_path.paths))}
 
 
 def lane_of(hub: Hub, router: Router) -> FastPath | None:
@@ -338,8 +345,8 @@ def lane_of(hub: Hub, router: Router) -> FastPath | None:
 if extension.prepare is not None:
     extension.prepare(
         {
-            each.__name__: each
-            for each in (
+            cls.__name__: cls
+            for cls in (
                 FastPath,
                 CachedRoute,
                 Connection,

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
+    from relay.util.node_ids import NodeMask
 
 HANDLED_LOCALLY: Final = frozenset(
     (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
@@ -43,9 +44,9 @@ CLAIM_MARGIN_S: Final = 0.05
 
 The local connection counts as newer only if it opened more than this many seconds after the other node's last frame.
 """
-PUSHES: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
+SESSION_TARGETS: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
 """Kinds of target that address sessions directly."""
-PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
+NEXT_HOP_TEXT: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
 """Maps the ``Target.text`` of a message to its value after one more hop. The text counts the hops in words.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
@@ -66,8 +67,8 @@ class LocalNode:
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
         self.source = MessageOrigin()
         self.migrations = MigrationManager(hub, router, sessions, self.source, prefix)
-        lane = lane_of(hub, router)
-        self.lane = None if lane is None else partial(extension.arrive, lane)
+        fast_path = lane_of(hub, router)
+        self.lane = None if fast_path is None else partial(extension.arrive, fast_path)
         self._fences = self.migrations.fences
         self._rivals = RivalProviders(hub, router.procedures)
         self._hub = hub
@@ -76,14 +77,14 @@ class LocalNode:
 
     def publish(self, realm: str, event: Message) -> int:
         """Deliver an event to the local subscribers and return the number reached."""
-        local = self._hub.realms.get(realm)
-        if local is None:
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
             return 0
         fences = self._fences
         if fences.owners and fences.is_late(event):
             return 0
         slow = self._hub.rule(event.name).slow
-        return deliver_locally(self._hub, local, event, None, slow, fences=fences)
+        return deliver_locally(self._hub, local_realm, event, None, slow, fences=fences)
 
     def linked(self, node: int) -> None:
         """Tell the migration manager that the link to ``node`` has become usable."""
@@ -102,26 +103,28 @@ class LocalNode:
         kind = target.what
         if kind in HANDLED_LOCALLY:
             self.source.node = 0
-        elif self._fences.owners and kind in PUSHES and self._fences.is_late(message):
+        elif self._fences.owners and kind in SESSION_TARGETS and self._fences.is_late(message):
             return 0, 0
+
         if target.audience is not None and kind != internode.ROOM:
             message.fields = {**(message.fields or {}), kinds.AUDIENCE: target.audience}
-        return _HANDLERS.get(kind, LocalNode._push_sessions)(self, realm, target, message)
+        handler = _HANDLERS.get(kind, LocalNode._push_sessions)
+        return handler(self, realm, target, message)
 
     # --- one method for each kind of target -------------------------------------------------------------------------
 
     def _push_sessions(self, realm: str, target: Target, message: Message) -> Outcome:
-        local = self._hub.realms.get(realm)
-        if local is None:
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
             return 0, 0
-        sessions = addressed(self._hub, local, target, "push", message.name)
+        sessions = addressed(self._hub, local_realm, target, "push", message.name)
         return len(sessions), self._hub.deliver(message, self._fences.allowed(sessions))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
-        local = self._hub.realms.get(realm)
-        if local is None:
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
             return 0, 0
-        return len(local.sessions), self._hub.deliver(message, self._fences.allowed(list(local.sessions)))
+        return len(local_realm.sessions), self._hub.deliver(message, self._fences.allowed(list(local_realm.sessions)))
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         reached = self.publish(realm, message)
@@ -130,33 +133,34 @@ class LocalNode:
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
         if self._router.channels.groups.arrived(realm, target.name, message):
             return 1, 1
-        nodes = self.migrations.remote_nodes.groups(realm, message.name).get(target.name, (0,))
-        return self._forward(realm, target, message, nodes[0]) or (0, 0)
+        node_masks = self.migrations.remote_nodes.groups(realm, message.name).get(target.name, (0,))
+        return self._forward(realm, target, message, node_masks[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
         # A node-local history must store the publication even if it is late, because it may have been acknowledged.
         if self._fences.is_late(message) and self._hub.rule(message.name).history is None:
             return 0, 0
-        stored = self._router.channels.send(realm, message, arrived=True)
-        return (stored, stored) if isinstance(stored, int) else stored
+        reached = self._router.channels.send(realm, message, arrived=True)
+        return (reached, reached) if isinstance(reached, int) else reached
 
     def _notify_watchers(self, realm: str, target: Target, message: Message) -> Outcome:
-        local = self._hub.realms.get(realm)
-        if local is None:
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
             return 0, 0
         if not self._is_local_member(message):
-            self._router.presence.notify_watchers(local, message)
+            self._router.presence.notify_watchers(local_realm, message)
         return 0, 0
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
-        node, self.source.node = self.source.node, 0
+        origin_mask = self.source.node
+        self.source.node = 0
         if self._hub.rooms is not None:
-            self._hub.rooms.told(node, realm, target, message)
+            self._hub.rooms.told(origin_mask, realm, target, message)
         return 0, 0
 
     def _operate(self, realm: str, target: Target, message: Message) -> Outcome:
-        operators = self._hub.operators
-        return (0, 0) if operators is None else operators.tell(realm, target.name, target.request)
+        remote_admin = self._hub.operators
+        return (0, 0) if remote_admin is None else remote_admin.tell(realm, target.name, target.request)
 
     def _run_commands(self, realm: str, target: Target, message: Message) -> Outcome:
         accepted = int(run_commands(self._hub, realm, target, message.body))
@@ -174,18 +178,19 @@ class LocalNode:
 
     def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
         """Close a device's local session if the device has started a newer session on another node."""
-        local = self._hub.realms.get(realm)
-        if local is None:
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
             return 0, 0
-        session = local.devices.get((target.name, target.device or ""))
+        session = local_realm.devices.get((target.name, target.device or ""))
         if session is None:
             return 0, 0
+
         if target.what == internode.OLDER:
             if age_of(session) == target.age:
                 return 0, 0  # it is the same session, which is migrating
-            keep_existing = (
-                _in_use(session) if target.connected is (not _in_use(session)) else age_of(session) > target.age
-            )
+            is_in_use = _is_in_use(session)
+            only_one_is_in_use = target.connected is not None and target.connected != is_in_use
+            keep_existing = is_in_use if only_one_is_in_use else age_of(session) > target.age
         elif target.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
         else:
@@ -193,34 +198,39 @@ class LocalNode:
             # stays. If the other node's connection is still open, that node repeats its claim.
             connection = self._sessions.connections.get(session)
             keep_existing = connection is not None and connection.opened_s > self.source.sent_after + CLAIM_MARGIN_S
+
         if keep_existing:
             # The remote session must close. Its node may not know that there was a partition.
             local_claim = Target.for_older_session(
-                target.name, target.device, age_of(session), connected=_in_use(session)
+                target.name, target.device, age_of(session), connected=_is_in_use(session)
             )
-            self.migrations.remote_nodes.tell(local.name, local_claim, Message(0), None, None)
+            self.migrations.remote_nodes.tell(local_realm.name, local_claim, Message(0), None, None)
             return 0, 0
+
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
         return 1, 1
 
     def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
-        local = self._hub.realms.get(realm)
-        registration = None if local is None else self._router.procedures.find(local, target.name, message)[1]
+        local_realm = self._hub.realms.get(realm)
+        registration = (
+            None if local_realm is None else self._router.procedures.find(local_realm, target.name, message)[1]
+        )
         if registration is not None:
             return 1, self._hub.deliver(message, (registration.session,))
-        node = self.migrations.remote_nodes.choose(realm, target.name, None, message, 0)
-        passed = self._forward(realm, target, message, node)
-        if passed is None:
-            raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
-        return passed
 
-    def _forward(self, realm: str, target: Target, message: Message, node: int) -> Deferred[int] | None:
-        """Forward a message to ``node`` because its intended receiver has just left this one.
+        node_mask = self.migrations.remote_nodes.choose(realm, target.name, None, message, 0)
+        forwarded = self._forward(realm, target, message, node_mask)
+        if forwarded is None:
+            raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
+        return forwarded
+
+    def _forward(self, realm: str, target: Target, message: Message, node_mask: NodeMask) -> Deferred[int] | None:
+        """Forward a message to another node because its intended receiver has just left this one.
 
         Returns:
             A Deferred for the number of sessions reached, or None if there is no node or the hop limit is reached.
         """
-        if not node or target.text not in PASSED:
+        if not node_mask or target.text not in NEXT_HOP_TEXT:
             return None
         reached: Deferred[int] = Deferred()
 
@@ -232,8 +242,8 @@ class LocalNode:
             else:
                 reached.callback(tally.reached)
 
-        further = msgspec.structs.replace(target, node=node, text=PASSED[target.text])
-        return reached if self.migrations.remote_nodes.tell(realm, further, message, None, counted) else None
+        next_target = msgspec.structs.replace(target, node=node_mask, text=NEXT_HOP_TEXT[target.text])
+        return reached if self.migrations.remote_nodes.tell(realm, next_target, message, None, counted) else None
 
     def _is_local_member(self, message: Message) -> bool:
         """Return whether a presence event from another node is about a member that is now subscribed on this node.
@@ -247,11 +257,11 @@ class LocalNode:
         """Yield ``(realm, user, device, age, in_use)`` for each session that has a device name.
 
         ``age`` is a string by which newer sessions sort last (see ``age_of``). ``in_use`` tells whether the session's
-        client is connected or is resuming the session (see ``_in_use``).
+        client is connected or is resuming the session (see ``_is_in_use``).
         """
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):
-                yield realm.name, user, device, age_of(session), _in_use(session)
+                yield realm.name, user, device, age_of(session), _is_in_use(session)
 
     def pull(
         self, realm: str, target: Target, message: Message, reply: Callable[[Message], object]
@@ -261,9 +271,11 @@ class LocalNode:
         Returns:
             A function that sends the call's next chunk, or cancels the call if given no argument.
         """
-        node, self.source.node = self.source.node, 0  # any resulting messages originate from this node
+        origin_mask = self.source.node
+        self.source.node = 0  # any resulting messages originate from this node
+
         if target.what == internode.TAKE:
-            return self.migrations.handle_request(node, message, reply)
+            return self.migrations.handle_request(origin_mask, message, reply)
         if target.what == internode.OPERATE:
             if self._hub.operators is None:
                 raise errors.Unavailable("the node is starting")
@@ -275,10 +287,11 @@ class LocalNode:
             return lambda *part: None
         if target.what == internode.DIRECT and self._hub.calls is not None:
             return self._hub.calls.pull(realm, target.session_id, message, reply)
-        local = self._hub.realms.get(realm)
-        if local is None:
+
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
             raise errors.NoProvider(f"this node has no sessions in realm {realm}")
-        return self._router.procedures.remote.serve(local, target, message, reply)
+        return self._router.procedures.remote.serve(local_realm, target, message, reply)
 
     # --- presence -------------------------------------------------------------------------------------------------
 
@@ -286,8 +299,10 @@ class LocalNode:
         """Answer a query for a channel's local members or a user's local presence."""
         presence = self._router.presence
         if question.what == internode.MEMBERS:
-            local = self._hub.realms.get(question.realm)
-            done(Members(0) if local is None else presence.members(local, question.name, question.limit > 0))
+            local_realm = self._hub.realms.get(question.realm)
+            done(
+                Members(0) if local_realm is None else presence.members(local_realm, question.name, question.limit > 0)
+            )
         elif question.what == internode.PRESENCE:
             presence.users.find(question.realm, question.name, done)
         else:
@@ -305,7 +320,7 @@ class LocalNode:
             presence.notify_occupancy(realm, name, occupied)
 
 
-def _in_use(session: Session) -> bool:
+def _is_in_use(session: Session) -> bool:
     """Return whether a session's client is connected, or is resuming the session on another node.
 
     A session that this node has adopted from an unreachable node also counts as in use. Its client may still be
@@ -313,7 +328,9 @@ def _in_use(session: Session) -> bool:
     """
     if session.stored is not None and session.stored.adopted:
         return True
-    return session.moving is not None if session.peer is None else not session.peer.hung_up()
+    if session.peer is None:
+        return session.moving is not None
+    return not session.peer.hung_up()
 
 
 _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]] = {

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from relay.core.realm import Realm
     from relay.core.sessions.session import Session
 
-STORED: Final = FORWARDED_IN_EVENTS | {kinds.IDEMPOTENCY_KEY}
+STORED_FIELDS: Final = FORWARDED_IN_EVENTS | {kinds.IDEMPOTENCY_KEY}
 STORED_FLAGS: Final = FORWARDED_FLAGS | kinds.NO_ECHO | kinds.RETAINED
 """The fields and flags of a publication that affect how a history stores it."""
 TO_HISTORIES: Final = Target(internode.KEPT)
@@ -51,15 +51,16 @@ def answer_with(
         if tally.error is not None and not reached + tally.reached:
             hub.refuse(session, message, tally.error)
             return
-        found: Fields = {kinds.REACHED: reached + tally.reached}
+
+        counts: Fields = {kinds.REACHED: reached + tally.reached}
         if addressed is not None:
-            found[kinds.ADDRESSED] = addressed + tally.addressed
-            if not (found[kinds.ADDRESSED] or tally.unsure or kinds.ALL in (message.fields or ())):
+            counts[kinds.ADDRESSED] = addressed + tally.addressed
+            if not (counts[kinds.ADDRESSED] or tally.unsure or kinds.ALL in (message.fields or ())):
                 hub.refuse(session, message, errors.NoReceiver(NOT_CONNECTED))
                 return
         if tally.unsure:
-            found[kinds.UNSURE] = tally.unsure
-        hub.answer(session, message.seq, found if fields is None else found | fields)
+            counts[kinds.UNSURE] = tally.unsure
+        hub.answer(session, message.seq, counts if fields is None else counts | fields)
 
     return answer
 
@@ -91,7 +92,7 @@ def targets(session: Session, fields: Fields, action: Action, name: str) -> list
             authorize_session(session, action, session_id, None)
             return []
         authorize_session(session, action, session_id, receiver)
-        found = [receiver]
+        receivers = [receiver]
     else:
         user = fields[kinds.USER]
         authorize(session, action, "user", user)
@@ -99,14 +100,15 @@ def targets(session: Session, fields: Fields, action: Action, name: str) -> list
         if sessions is None:
             return []
         device = fields.get(kinds.DEVICE)
-        found = list(reversed(sessions))
+        receivers = list(reversed(sessions))
         if device is not None:
-            found = [each for each in found if each.device == device]
-    for each in found:
-        if each.registrations:  # tested here because most receivers have none, and a call costs 60 ns
-            authorize_handlers(session, action, name, found)
+            receivers = [receiver for receiver in receivers if receiver.device == device]
+
+    for receiver in receivers:
+        if receiver.registrations:  # tested here because most receivers have none, and a call costs 60 ns
+            authorize_handlers(session, action, name, receivers)
             break
-    return found
+    return receivers
 
 
 def sessions_of(hub: Hub, realm: Realm, target: Target) -> list[Session]:
@@ -117,7 +119,7 @@ def sessions_of(hub: Hub, realm: Realm, target: Target) -> list[Session]:
     if target.what != internode.USER:
         raise errors.Unsupported(f"unsupported target {target.what} from another node")
     sessions = list(reversed(realm.users.get(target.name, ())))
-    return sessions if target.device is None else [each for each in sessions if each.device == target.device]
+    return sessions if target.device is None else [session for session in sessions if session.device == target.device]
 
 
 def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str) -> list[Session]:
@@ -130,13 +132,13 @@ def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str)
     Raises:
         Denied: If the sender may not reach the receivers.
     """
-    found = sessions_of(hub, realm, target)
+    receivers = sessions_of(hub, realm, target)
     if target.what == internode.SESSION or target.may:
         sender = Delegation(action, target.may, target.user)
         if target.what == internode.SESSION:
-            sender.require_session(target.name, found[0] if found else None)
-        sender.require_handlers(name, found)
-    return found
+            sender.require_session(target.name, receivers[0] if receivers else None)
+        sender.require_handlers(name, receivers)
+    return receivers
 
 
 def age_of(session: Session) -> str:
@@ -148,12 +150,18 @@ def age_of(session: Session) -> str:
 
 
 def publish_remote(
-    hub: Hub, realm: str, event: Message, message: Message, kept: bool, publisher: Session | None, done: Done | None
+    hub: Hub,
+    realm: str,
+    event: Message,
+    message: Message,
+    is_stored: bool,
+    publisher: Session | None,
+    done: Done | None,
 ) -> int:
     """Send a publication to other nodes, and return the number of nodes involved.
 
-    ``kept`` means that every node stores the channel's history. The original request ``message`` is then sent to all
-    nodes, and each stores it under an offset of its own. Otherwise only ``event`` is sent.
+    ``is_stored`` means that every node stores the channel's history. The original request ``message`` is then sent to
+    all nodes, and each stores it under an offset of its own. Otherwise only ``event`` is sent.
     """
     assert hub.remote_nodes is not None
     audience = None
@@ -161,27 +169,20 @@ def publish_remote(
         audience = event.fields[kinds.AUDIENCE]
         if not isinstance(audience, Audience):
             return 0  # the audience is a local function that other nodes cannot apply, so do not forward
-    if not kept:
+
+    if not is_stored:
         if audience is None:
             return hub.remote_nodes.publish(realm, event, publisher, done)
-        return hub.remote_nodes.tell(
-            realm, Target(internode.CHOSEN, event.name, audience=audience), event, publisher, done
-        )
+        target = Target(internode.CHOSEN, event.name, audience=audience)
+        return hub.remote_nodes.tell(realm, target, event, publisher, done)
+
     fields = None
     if message.fields is not None:
-        fields = {number: value for number, value in message.fields.items() if number in STORED}
-    copy = Message(
-        kinds.PUBLISH,
-        message.name,
-        message.body,
-        message.codec,
-        message.flags & STORED_FLAGS,
-        0,
-        fields or None,
-        event.sender,
-    )
+        fields = {number: value for number, value in message.fields.items() if number in STORED_FIELDS}
+    flags = message.flags & STORED_FLAGS
+    request = Message(kinds.PUBLISH, message.name, message.body, message.codec, flags, 0, fields or None, event.sender)
     target = TO_HISTORIES if audience is None else Target(internode.KEPT, audience=audience)
-    return hub.remote_nodes.tell(realm, target, copy, publisher, done)
+    return hub.remote_nodes.tell(realm, target, request, publisher, done)
 
 
 def run_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 POLICIES: Final = ("single", "round_robin", "random", "least_pending", "weighted", "sticky", "first", "last")
 BOUND: Final = "#"
 LABELLED: Final = "="
-CHOOSING: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
+SELECTION_FIELDS: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
 """The fields with which a caller can restrict the choice of provider."""
 
 
@@ -46,36 +46,38 @@ def plain_key(key: str) -> str:
 
 
 def choose(
-    procedure: Procedure, message: Message, random: Callable[[], float], passed: Sequence[Session] = ()
+    procedure: Procedure, message: Message, random: Callable[[], float], declined_by: Sequence[Session] = ()
 ) -> Registration | None:
     """Choose an available provider for a call, or return None if there is none.
 
     Args:
-        passed: The providers that have already declined the call. They are not chosen again.
+        declined_by: The providers that have already declined the call. They are not chosen again.
 
     Raises:
         Unavailable: If the call's ordering key is bound to a provider that is disconnected or busy.
     """
     # Fast path: one provider, and the caller does not name it.
-    if len(procedure.providers) == 1 and (message.fields is None or CHOOSING.isdisjoint(message.fields)):
+    if len(procedure.providers) == 1 and (message.fields is None or SELECTION_FIELDS.isdisjoint(message.fields)):
         only = procedure.providers[0]
-        if only.session in passed:
+        if only.session in declined_by:
             return None
         reachable = only.session.peer is not None or only.session.awaited
         return only if reachable and only.pending < only.pending_max else None
+
     key, providers = (procedure.key, procedure.providers) if message.fields is None else narrowed(procedure, message)
     provider_id = message.get(kinds.PROVIDER)
     available = [
-        each
-        for each in present(providers)
-        if each.pending < each.pending_max
-        and (provider_id is None or each.session.id == provider_id)
-        and each.session not in passed
+        provider
+        for provider in present(providers)
+        if provider.pending < provider.pending_max
+        and (provider_id is None or provider.session.id == provider_id)
+        and provider.session not in declined_by
     ]
-    if not available and not passed and key.startswith(f"\n{BOUND}"):
+    if not available and not declined_by and key.startswith(f"\n{BOUND}"):
         raise errors.Unavailable(f"the provider of {procedure.name} that has bound this key is disconnected or busy")
     if len(available) < 2:
         return available[0] if available else None
+
     match procedure.policy:
         case "round_robin" | "single":
             procedure.cursor += 1
@@ -85,11 +87,11 @@ def choose(
         case "first" | "last":
             return available[0 if procedure.policy == "first" else -1]
         case "least_pending":
-            return min(available, key=lambda each: each.pending)
+            return min(available, key=lambda provider: provider.pending)
         case "weighted":
-            return _smooth(available)
+            return _choose_weighted(available)
         case _:
-            return _sticky(available, message.get(kinds.ORDERING_KEY, ""))
+            return _choose_by_hash(available, message.get(kinds.ORDERING_KEY, ""))
 
 
 def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Registration]]:
@@ -97,41 +99,44 @@ def narrowed(procedure: Procedure, message: Message) -> tuple[str, Sequence[Regi
 
     Also return the key under which those providers are announced to other nodes.
     """
-    key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
+    key = message.get(kinds.ORDERING_KEY)
+    label = message.get(kinds.LABEL)
     if key in procedure.bound and message.get(kinds.PROVIDER) is None:
         return variant(BOUND, key, procedure.key), (procedure.bound[key],)
     if label is None:
         return procedure.key, procedure.providers
-    return variant(LABELLED, label, procedure.key), [each for each in procedure.providers if label in each.labels]
+    return variant(LABELLED, label, procedure.key), [
+        provider for provider in procedure.providers if label in provider.labels
+    ]
 
 
 def present(providers: Sequence[Registration]) -> Sequence[Registration]:
     """Return the connected providers or, if there are none, those that are about to reconnect."""
-    available = [each for each in providers if each.session.peer is not None]
-    return available or [each for each in providers if each.session.awaited]
+    available = [provider for provider in providers if provider.session.peer is not None]
+    return available or [provider for provider in providers if provider.session.awaited]
 
 
-def _smooth(available: Sequence[Registration]) -> Registration:
+def _choose_weighted(available: Sequence[Registration]) -> Registration:
     """Choose by smooth weighted round robin.
 
     Each provider's score grows by its weight. The highest score wins, and is then reduced by the total weight.
     """
     best = available[0]
     total = 0
-    for each in available:
-        each.current += each.weight
-        total += each.weight
-        if each.current > best.current:
-            best = each
+    for provider in available:
+        provider.current += provider.weight
+        total += provider.weight
+        if provider.current > best.current:
+            best = provider
     best.current -= total
     return best
 
 
-def _sticky(available: Sequence[Registration], key: str) -> Registration:
+def _choose_by_hash(available: Sequence[Registration], key: str) -> Registration:
     """Choose by rendezvous hashing, so that adding or removing a provider reassigns only that provider's keys."""
 
-    def score(each: Registration) -> bytes:
-        return hashlib.blake2b(f"{each.session.id}\0{key}".encode(), digest_size=8).digest()
+    def score(provider: Registration) -> bytes:
+        return hashlib.blake2b(f"{provider.session.id}\0{key}".encode(), digest_size=8).digest()
 
     return max(available, key=score)
 
@@ -144,15 +149,15 @@ def share(policy: str, providers: Sequence[Registration]) -> int:
     """
     if policy in ("first", "last") and providers:
         return providers[0 if policy == "first" else -1].since_ms
-    return sum(each.weight for each in providers) if policy == "weighted" else len(providers)
+    return sum(provider.weight for provider in providers) if policy == "weighted" else len(providers)
 
 
-def check_policy(name: str, held: str, requested: str) -> None:
+def check_policy(name: str, current: str, requested: str) -> None:
     """Raise ``Conflict`` if a provider with the policy ``requested`` cannot join a procedure.
 
-    ``held`` is the procedure's current policy, or "" if it has none.
+    ``current`` is the procedure's policy, or "" if it has none.
     """
-    if held == "single":
+    if current == "single":
         raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other")
-    if held and held != requested:
-        raise errors.Conflict(f"{name} has providers that {OTHER_POLICY} {held}")
+    if current and current != requested:
+        raise errors.Conflict(f"{name} has providers that {OTHER_POLICY} {current}")

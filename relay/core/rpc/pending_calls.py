@@ -72,6 +72,7 @@ class PendingCall(TimerEntry):
         """Forward a reply or error to the caller. This ends the call unless it is a reply with the ``more`` flag."""
         if self.done:
             return
+
         fields = None if message.fields is None else self.hub.forwarded(message.fields, FORWARDED_IN_REPLIES)
         if message.kind == kinds.ERROR and (fields is None or kinds.ERROR_CODE not in fields):
             fields = {**(fields or {}), kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN}
@@ -79,6 +80,7 @@ class PendingCall(TimerEntry):
         reply = Message(message.kind, "", message.body, message.codec, flags, self.seq, fields)
         if fields is not None and self.caller is not None:
             reply = self.hub.fit(reply, self.caller)
+
         if flags & kinds.MORE:
             self.to_caller(reply)
             return
@@ -156,6 +158,7 @@ class RoutedCall(PendingCall):
         self.done = False
         if caller is not None:
             caller.calls[seq] = self
+
         self.provider = provider
         self.provider_seq = provider.new_seq()
         self.registration = registration
@@ -190,6 +193,7 @@ class RoutedCall(PendingCall):
             check_supported(provider, request)
         if len(provider.pending) >= self.hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded("the provider has too many unanswered calls", temporary=True)
+
         self._detach_provider()
         self.provider = provider
         self.provider_seq = request.seq = provider.new_seq()
@@ -212,14 +216,15 @@ class RoutedCall(PendingCall):
         """Forward the next chunk to the same provider with the same seq. The deadline is not extended."""
         if not self.open:
             super().further(message)
+
         hub = self.hub
         fields = hub.forwarded(message.fields, by=self.caller)
         sender = message.sender if self.caller is None else self.caller.sender
         flags = message.flags & REQUEST_FLAGS
-        part = Message(kinds.PULL, self.open, message.body, message.codec, flags, self.provider_seq, fields, sender)
+        chunk = Message(kinds.PULL, self.open, message.body, message.codec, flags, self.provider_seq, fields, sender)
         if not flags & kinds.MORE:
             self.open = ""
-        self.provider.send(hub.fit(part, self.provider))
+        self.provider.send(hub.fit(chunk, self.provider))
 
     def finish(self) -> None:
         """Mark the call as done and remove it from the caller's and the provider's tables."""
@@ -228,7 +233,9 @@ class RoutedCall(PendingCall):
         if self.bucket is not None:
             self.bucket.pop(self, None)
             self.bucket = None
-        caller, registration = self.caller, self.registration
+
+        caller = self.caller
+        registration = self.registration
         if caller is not None and caller.calls.get(self.seq) is self:
             del caller.calls[self.seq]
         self.provider.pending.pop(self.provider_seq, None)
@@ -263,7 +270,7 @@ class NodeCall(RoutedCall):
     __slots__ = ("deferred",)
 
     def __init__(self, hub: Hub, provider: Session) -> None:
-        super().__init__(hub, None, 0, provider, None)
+        super().__init__(hub, caller=None, seq=0, provider=provider, registration=None)
         self.deferred: Deferred[Message] = Deferred(lambda _: self.forget())
 
     def to_caller(self, message: Message) -> None:
@@ -323,6 +330,7 @@ class HandlerCall(PendingCall):
             return
         if len(body) > ALWAYS_SMALL and len(body) > self.hub.config.limits.frame_bytes_max:
             raise too_large(body, self.hub.config.limits.frame_bytes_max, "unknown")
+
         try:
             self.caller.send(Message(kinds.REPLY, "", body, codec, kinds.MORE if more else 0, self.seq, fields))
         except errors.RelayError as error:
@@ -361,9 +369,12 @@ def check_supported(provider: Session, message: Message) -> None:
     """Raise ``Unsupported`` if the provider's protocol cannot handle a call like ``message``."""
     peer = provider.peer
     machine = None if peer is None else peer.machine
-    reason = (
-        machine.unable(message) if machine is not None else message.flags & kinds.MORE and "takes no streamed calls"
-    )
+    reason = None
+    if machine is not None:
+        reason = machine.unable(message)
+    elif message.flags & kinds.MORE:
+        reason = "takes no streamed calls"
+
     if reason:
         raise errors.Unsupported(f"the provider of {message.name} {reason}")
 
@@ -377,9 +388,11 @@ def error_of(message: Message) -> errors.RelayError:
 
         try:
             detail = read(message, ErrorDetail)
-            text, data = detail.message, detail.data
+            text = detail.message
+            data = detail.data
         except errors.BadBody:
             pass  # use the raw body as the message
+
     return errors.from_wire(
         message.get(kinds.ERROR_CODE, errors.InternalError.code),
         text,

@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 WEIGHT_MAX: Final = 1000
 ANY_PATTERN: Final = "**"
 TAKEN_OVER: Final = "wamp.registration.taken_over"
-TARGETS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
+TARGET_FIELDS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
 """The fields that direct a call to a specific target."""
-NAMED: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
+EXPLICIT_PROVIDER_FIELDS: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
 """The fields with which a caller names a procedure or provider explicitly.
 
 A declined call is normally passed to another provider. These fields turn that off.
@@ -56,23 +56,25 @@ def _try_next_provider(
     hub: Hub, remote: RemoteCallRouter, random: Callable[[], float], pending: RoutedCall, request: Message
 ) -> None:
     """Pass a declined call to another local provider, or failing that to another node."""
-    registration, caller, remote_nodes = pending.registration, pending.caller, hub.remote_nodes
+    registration = pending.registration
     assert registration is not None
     pending.passed += (pending.provider,)
     while True:
-        following = choose(registration.procedure, request, random, pending.passed)
-        if following is None:
+        candidate = choose(registration.procedure, request, random, pending.passed)
+        if candidate is None:
             break
         try:
-            pending.reroute(following)
+            pending.reroute(candidate)
         except errors.RelayError:
-            pending.passed += (following.session,)
+            pending.passed += (candidate.session,)
         else:
             return
-    if caller is not None and remote_nodes is not None:
+
+    caller = pending.caller
+    if caller is not None and hub.remote_nodes is not None:
         message = structs.replace(request, seq=pending.seq)
-        left_s = pending.until - hub.clock.seconds()
-        if remote.pull(caller, message, request.name, left_s, pending.nodes, False):
+        remaining_s = pending.until - hub.clock.seconds()
+        if remote.pull(caller, message, request.name, remaining_s, pending.nodes, include_local=False):
             pending.finish()
             return
     pending.refuse(errors.NoProvider(f"procedure {request.name}: {ALL_DECLINED}"))
@@ -102,19 +104,22 @@ class ProcedureRouter:
         hub = self._hub
         name = message.name
         fields = message.fields
+
         # Fast path: a local handler and no other call in flight. A known name needs no validation.
         if fields is None and not session.calls and message.seq and not message.flags:
-            local = hub.local.get(name)
-            if local is not None and name[0] != "$":
+            handler = hub.local.get(name)
+            if handler is not None and name[0] != "$":
                 authorize(session, "call", "procedure", name)
-                self.call_local(session, message, local, hub.config.limits.deadline_s_default)
+                self.call_local(session, message, handler, hub.config.limits.deadline_s_default)
                 return
+
         if not message.seq:
             raise errors.BadBody("a call (pull) needs a seq")
         if message.seq in session.calls:
             self.name_chunk(session, message)  # for the after_message hook
             session.calls[message.seq].further(message)
             return
+
         limits = hub.config.limits
         if len(session.calls) >= limits.pending_pulls_max:
             raise errors.LimitExceeded(
@@ -127,6 +132,7 @@ class ProcedureRouter:
                 "(limits.pending_bytes_max)",
                 temporary=True,
             )
+
         if name.startswith("$"):
             self._call_builtin(session, message)
             return
@@ -140,21 +146,27 @@ class ProcedureRouter:
                 return
             name = fields.get(kinds.PROCEDURE, name)
             hub.rule(name)
+
         authorize(session, "call", "procedure", name)
         if name != message.name:
             authorize(session, "call", "procedure", message.name)  # the provider chooses its handler by this name
+
         if hub.remote_nodes is not None and self.remote.pull(session, message, name, deadline_s):
             return
-        local, registration = self.find(session.realm, name, message)
-        if local is not None:
-            self.call_local(session, hub.for_handler(message), local, deadline_s)
+        handler, registration = self.find(session.realm, name, message)
+        if handler is not None:
+            self.call_local(session, hub.for_handler(message), handler, deadline_s)
         elif registration is not None:
             self.send_call(session, message, registration.session, registration, deadline_s)
-        elif kinds.PROVIDER not in (fields or ()) and self.offer(session.realm, name, message) is not None:
-            raise errors.LimitExceeded(f"procedure {name}: {ALL_BUSY}", temporary=True)
         else:
-            label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
-            raise errors.NoProvider(f"no provider{label} is registered for procedure {name}")
+            raise self._no_provider_error(session.realm, name, message)
+
+    def _no_provider_error(self, realm: Realm, name: str, message: Message) -> errors.RelayError:
+        """Return the error for a call that no provider can take, because all are busy or because there is none."""
+        if kinds.PROVIDER not in (message.fields or ()) and self.offer(realm, name, message) is not None:
+            return errors.LimitExceeded(f"procedure {name}: {ALL_BUSY}", temporary=True)
+        label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
+        return errors.NoProvider(f"no provider{label} is registered for procedure {name}")
 
     def name_chunk(self, session: Session, message: Message) -> None:
         """If ``message`` is a later part of a streamed call, set its name to the name of that call.
@@ -167,15 +179,15 @@ class ProcedureRouter:
         if call is not None:
             message.name = call.stream_name() or message.name
 
-    def call_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
+    def call_local(self, session: Session, message: Message, handler: ILocalProvider, deadline_s: float) -> None:
         """Pass an authorized call to a handler in this node. Raises ``RelayError``."""
         if message.flags & kinds.MORE:
             raise errors.Unsupported(f"{message.name} is a procedure of the node itself; it takes no streamed calls")
-        answer = HandlerCall(self._hub, session, message.seq)
-        local.pull(session, message, answer)
+        call = HandlerCall(self._hub, session, message.seq)
+        handler.pull(session, message, call)
         # Most handlers have replied by now, so only the others need tracking.
-        if not answer.done:
-            answer.wait(deadline_s, len(message.body), message.name)
+        if not call.done:
+            call.wait(deadline_s, len(message.body), message.name)
 
     def _call_builtin(self, session: Session, message: Message) -> None:
         """Call a built-in ``$`` procedure, subject to its namespace's access check. Target fields are not allowed."""
@@ -183,17 +195,18 @@ class ProcedureRouter:
         name = message.name
         names.check_name(name)
         guard = hub.guards.get(name.partition(".")[0])
-        if guard is None or any(field in TARGETS for field in message.fields or ()):
+        if guard is None or any(field in TARGET_FIELDS for field in message.fields or ()):
             raise errors.Denied(names.RESERVED)
         guard(session, name)
         local = hub.local.get(name)
         if local is None:
             raise errors.NoProvider(f"there is no procedure {name}", temporary=False)
+
         limits = hub.config.limits
         requested_ms = message.get(kinds.DEADLINE_MS)
-        deadline_s = (
-            limits.deadline_s_default if requested_ms is None else min(requested_ms / 1000, limits.deadline_s_max)
-        )
+        deadline_s = limits.deadline_s_default
+        if requested_ms is not None:
+            deadline_s = min(requested_ms / 1000, limits.deadline_s_max)
         self.call_local(session, hub.for_handler(message), local, deadline_s)
 
     def find(
@@ -203,6 +216,7 @@ class ProcedureRouter:
         local = self._hub.local.get(name)
         if local is not None:
             return local, None
+
         procedure = realm.procedures.get(name)
         registration = None if procedure is None else choose(procedure, message, self.random)
         if registration is None and len(realm.procedure_patterns):
@@ -225,17 +239,18 @@ class ProcedureRouter:
             ``sticky_routes``). For such a call, the tuple holds the time of the binding in place of the weight, and 0
             pending calls.
         """
-        found = realm.procedures.get(name)
-        candidates = [] if found is None else [found]
+        exact = realm.procedures.get(name)
+        candidates = [] if exact is None else [exact]
         if len(realm.procedure_patterns):
             candidates += patterns_for(realm, name)
+
         for procedure in candidates:
             key, providers = narrowed(procedure, message)
             if key.startswith(f"\n{BOUND}"):
                 return key, providers[0].keys[message.get(kinds.ORDERING_KEY)], 0
             available = present(providers)
             if available:
-                return key, share(procedure.policy, available), sum(each.pending for each in available)
+                return key, share(procedure.policy, available), sum(provider.pending for provider in available)
         return None
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> None:
@@ -246,7 +261,7 @@ class ProcedureRouter:
         if not sessions:
             raise errors.NoReceiver(NOT_CONNECTED)
         # Prefer the newest connected session, and use a disconnected one only if there is no other.
-        target = next((each for each in sessions if each.peer is not None), sessions[0])
+        target = next((candidate for candidate in sessions if candidate.peer is not None), sessions[0])
         self.send_call(session, message, target, None, deadline_s)
 
     def send_call(
@@ -263,17 +278,18 @@ class ProcedureRouter:
                 f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
+
         fields = None if message.fields is None else self._hub.forwarded(message.fields, by=session)
         flags = message.flags & REQUEST_FLAGS
-        unfitted = request = Message(
-            kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender
-        )
+        original = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
+        request = original
         if fields is not None and kinds.FILTERS in fields:
             request = self._hub.fit(request, provider)
         if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
-        call = RoutedCall if self._hub.on_accepted is None else ObservedCall
-        pending = call(self._hub, session, message.seq, provider, registration)
+
+        call_class = RoutedCall if self._hub.on_accepted is None else ObservedCall
+        pending = call_class(self._hub, session, message.seq, provider, registration)
         if flags & kinds.MORE:
             pending.open = message.name
         elif (
@@ -281,10 +297,11 @@ class ProcedureRouter:
             and provider.peer is not None
             and provider.peer.machine is not None
             and provider.peer.machine.declines
-            and NAMED.isdisjoint(message.fields or ())
+            and EXPLICIT_PROVIDER_FIELDS.isdisjoint(message.fields or ())
         ):
             # The provider may decline, so keep the request for the next one.
-            pending.keep_request(unfitted, self._hub.clock.seconds() + deadline_s)
+            pending.keep_request(original, self._hub.clock.seconds() + deadline_s)
+
         request.seq = pending.provider_seq
         self._hub.wheel.add(pending, deadline_s)
         try:
@@ -341,9 +358,11 @@ class ProcedureRouter:
             raise errors.BadBody(f"policy must be one of {', '.join(POLICIES)}")
         if not 1 <= options.weight <= WEIGHT_MAX:
             raise errors.BadBody(f"weight must be 1 to {WEIGHT_MAX}")
+
         authorize(session, "register", "procedure", name)
         prefix = message.get(kinds.BEYOND, "")
         check_provider(self._hub.config.auth.procedures, session, name, prefix)
+
         limits = self._hub.config.limits
         if len(session.registrations) >= limits.registrations_max:
             raise errors.LimitExceeded(
@@ -353,21 +372,24 @@ class ProcedureRouter:
             raise errors.Conflict(f"{name} is a procedure of the node itself")
         if key_of(name, prefix) in session.registrations:
             raise errors.Conflict(f"this session has registered {name} already")
-        known = session.realm.procedures.get(key_of(name, prefix)) if message.get(kinds.TAKE_OVER) else None
-        if known is not None:
-            for each in list(known.providers):
-                self.revoke(each.session, known.key, TAKEN_OVER)
-        pattern = names.is_pattern(name)
-        if pattern and session.registered_patterns >= limits.patterns_max:
+
+        taken_over = session.realm.procedures.get(key_of(name, prefix)) if message.get(kinds.TAKE_OVER) else None
+        if taken_over is not None:
+            for provider in list(taken_over.providers):
+                self.revoke(provider.session, taken_over.key, TAKEN_OVER)
+        is_pattern = names.is_pattern(name)
+        if is_pattern and session.registered_patterns >= limits.patterns_max:
             raise errors.LimitExceeded(
                 f"at most {limits.patterns_max} registered patterns per session (limits.patterns_max)"
             )
+
         self.provide(session, name, prefix, options)
         if self._hub.remote_nodes is None:
             self._hub.answer(session, message.seq)
         else:
             self.running_handlers[session] += 1
-            self._hub.remote_nodes.when_told(partial(_registered, self, session, message, key_of(name, prefix)))
+            confirm = partial(_confirm_registration, self, session, message, key_of(name, prefix))
+            self._hub.remote_nodes.when_told(confirm)
 
     def revoke(self, session: Session, key: str, reason: str) -> bool:
         """Remove a registration and notify its client.
@@ -403,12 +425,14 @@ class ProcedureRouter:
                 realm.procedure_patterns.add(name, procedure)
         else:
             check_policy(name, procedure.policy, options.policy)
+
         since_ms = int(self._hub.wall() * 1000) if since_ms is None else since_ms
         registration = Registration(procedure, session, options.weight, since_ms, options.concurrency, options.labels)
         procedure.providers.append(registration)
         session.registrations[key] = registration
         session.registered_patterns += procedure.pattern
         self._registered[ANY_PATTERN if procedure.pattern else name] += 1
+
         self.routes.changed(registration)
         self._announce(realm, procedure)
         if self._hub.watch is not None:
@@ -430,12 +454,14 @@ class ProcedureRouter:
         registration = session.registrations.pop(key, None)
         if registration is None:
             return False
+
         procedure = registration.procedure
         session.registered_patterns -= procedure.pattern
-        counted = ANY_PATTERN if procedure.pattern else procedure.name
-        self._registered[counted] -= 1
-        if not self._registered[counted]:
-            del self._registered[counted]
+        counter_key = ANY_PATTERN if procedure.pattern else procedure.name
+        self._registered[counter_key] -= 1
+        if not self._registered[counter_key]:
+            del self._registered[counter_key]
+
         procedure.providers.remove(registration)
         self.routes.changed(registration)
         realm = session.realm
@@ -443,6 +469,7 @@ class ProcedureRouter:
             del realm.procedures[key]
             if procedure.pattern:
                 realm.procedure_patterns.remove(procedure.name, procedure)
+
         self._announce(realm, procedure)
         if self._hub.watch is not None:
             self._hub.watch.interest(session, procedure, procedure.prefix, False)
@@ -484,7 +511,7 @@ class ProcedureRouter:
             pending.forget()
 
 
-def _registered(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
+def _confirm_registration(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
     """Reply to a register request, now that all nodes know about the registration.
 
     The request fails if the policy is ``single`` and a simultaneous registration on another node takes precedence.
@@ -492,9 +519,11 @@ def _registered(procedures: ProcedureRouter, session: Session, message: Message,
     procedures.running_handlers[session] -= 1
     if not procedures.running_handlers[session]:
         del procedures.running_handlers[session]
-    hub, registration = session.hub, session.registrations.get(key)
-    single = registration is not None and registration.procedure.policy == "single"
-    if single and hub.remote_nodes is not None and hub.remote_nodes.prevails(session.realm.name, key):
+
+    hub = session.hub
+    registration = session.registrations.get(key)
+    is_exclusive = registration is not None and registration.procedure.policy == "single"
+    if is_exclusive and hub.remote_nodes is not None and hub.remote_nodes.prevails(session.realm.name, key):
         procedures.withdraw(session, key)
         hub.refuse(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
     else:
@@ -503,8 +532,8 @@ def _registered(procedures: ProcedureRouter, session: Session, message: Message,
 
 def patterns_for(realm: Realm, name: str) -> list[Procedure]:
     """Return the pattern procedures that match ``name``, most specific first."""
-    found = (each for each in realm.procedure_patterns.match(name) if name.startswith(each.prefix))
-    return sorted(found, key=lambda each: width(each.key))
+    matching = (procedure for procedure in realm.procedure_patterns.match(name) if name.startswith(procedure.prefix))
+    return sorted(matching, key=lambda procedure: width(procedure.key))
 
 
 def width(key: str) -> tuple[bool, int, tuple[int, bool, int], list[bool]]:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from relay.core.realm import Realm, Registration
     from relay.core.rpc.procedures import ProcedureRouter
     from relay.core.sessions.session import Session
+    from relay.util.node_ids import NodeMask
 
 CANCEL_S: Final = 5.0
 """The time past a call's deadline after which the provider's node ends a call from another node.
@@ -70,7 +71,7 @@ class OutboundRemoteCall(PendingCall):
 
     caller: Session
 
-    def __init__(self, session: Session, message: Message, plan: CallPlan, tried: int) -> None:
+    def __init__(self, session: Session, message: Message, plan: CallPlan, tried: NodeMask) -> None:
         super().__init__(session.hub, session, message.seq)
         self.message = message
         self.plan = plan
@@ -80,15 +81,18 @@ class OutboundRemoteCall(PendingCall):
         self._stop: Callable[..., None] | None = None
         session.asked_bytes += len(message.body)
 
-    def send_to(self, node: int) -> None:
-        """Send the call to ``node``. Raises ``RelayError`` if its fields cannot be forwarded."""
-        remote_nodes, caller, message = self.hub.remote_nodes, self.caller, self.message
+    def send_to(self, node_mask: NodeMask) -> None:
+        """Send the call to one node. Raises ``RelayError`` if its fields cannot be forwarded."""
+        remote_nodes = self.hub.remote_nodes
+        caller = self.caller
+        message = self.message
         assert remote_nodes is not None
+
         fields = self.hub.forwarded(message.fields, FORWARDED_TO_NODES, caller)
         flags = message.flags & REQUEST_FLAGS
         request = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, caller.sender)
-        self.tried |= node
-        self._stop = remote_nodes.pull(node, caller.realm.name, self.plan.target, request, caller, self)
+        self.tried |= node_mask
+        self._stop = remote_nodes.pull(node_mask, caller.realm.name, self.plan.target, request, caller, self)
 
     def stream_name(self) -> str:
         return self.message.name if self._open else ""
@@ -102,8 +106,10 @@ class OutboundRemoteCall(PendingCall):
         self._open = bool(flags & kinds.MORE)
         self._started = True
         assert self._stop is not None
-        name, sender = self.message.name, self.caller.sender
-        self._stop(Message(kinds.PULL, name, message.body, message.codec, flags, 0, fields, sender))
+        chunk = Message(
+            kinds.PULL, self.message.name, message.body, message.codec, flags, 0, fields, self.caller.sender
+        )
+        self._stop(chunk)
 
     def __call__(self, reply: Message | None) -> None:
         """Handle a response from the other node. None means that the node was lost."""
@@ -112,6 +118,7 @@ class OutboundRemoteCall(PendingCall):
         if reply is None:
             self.refuse(errors.ProviderLost("the connection to the provider's node was lost"))
             return
+
         if (
             not self._started
             and reply.kind == kinds.ERROR
@@ -124,6 +131,7 @@ class OutboundRemoteCall(PendingCall):
             except errors.RelayError as error:  # the limits have been lowered since the first attempt
                 self.refuse(error)
                 return
+
         self._started = True
         try:
             self.answer(reply)
@@ -158,7 +166,7 @@ class InboundRemoteCall(RoutedCall):
         self._reply(message)
 
     def __call__(self, part: Message | None = None) -> None:
-        """Forward the next chunk, or cancel the call if ``part`` is None. A chunk that cannot be sent fails the call."""
+        """Forward the next chunk, or cancel the call if ``part`` is None. An unsendable chunk fails the call."""
         if part is None:
             self.forget()
             return
@@ -199,26 +207,28 @@ class RemoteCallRouter:
         message: Message,
         name: str,
         deadline_s: float,
-        passed: int = 0,
+        tried_mask: NodeMask = 0,
         include_local: bool = True,
     ) -> bool:
         """Send a call to a provider on another node. Return False if it should be handled locally.
 
         Args:
-            passed: A bitmask of nodes that turned out to have no provider.
+            tried_mask: The nodes that turned out to have no provider.
             include_local: Whether to consider this node's providers.
         """
-        remote_nodes, realm = self._hub.remote_nodes, session.realm
+        remote_nodes = self._hub.remote_nodes
+        realm = session.realm
         assert remote_nodes is not None
         if name in self._hub.local:
             return False
-        own = self._procedures.offer(realm, name, message) if include_local else None
-        if message.flags & kinds.MORE and own is not None and not remote_nodes.knows(internode.PARTS):
+
+        local_offer = self._procedures.offer(realm, name, message) if include_local else None
+        if message.flags & kinds.MORE and local_offer is not None and not remote_nodes.knows(internode.PARTS):
             return False
-        first = remote_nodes.choose(realm.name, name, own, message, passed)
-        if not first:
+        node_mask = remote_nodes.choose(realm.name, name, local_offer, message, tried_mask)
+        if not node_mask:
             return False
-        self._start_call(session, message, self.plan(name, deadline_s, include_local), first, passed)
+        self._start_call(session, message, self.plan(name, deadline_s, include_local), node_mask, tried_mask)
         return True
 
     def plan(self, procedure: str, deadline_s: float, include_local: bool = True) -> CallPlan:
@@ -236,11 +246,13 @@ class RemoteCallRouter:
         target = target_of(session, message, "call")
         if target.what == internode.USER and targets(session, fields, "call", message.name):
             return False
-        nodes = remote_nodes.find(session.realm.name, target)
-        if not nodes:
+
+        hosts_mask = remote_nodes.find(session.realm.name, target)
+        if not hosts_mask:
             return False
         target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
-        self._start_call(session, message, CallPlan(self, target, deadline_s), nodes & -nodes)
+        first_host_mask = hosts_mask & -hosts_mask
+        self._start_call(session, message, CallPlan(self, target, deadline_s), first_host_mask)
         return True
 
     def retry(self, call: OutboundRemoteCall) -> bool:
@@ -250,14 +262,18 @@ class RemoteCallRouter:
         return self._retry_session(call)
 
     def _retry_procedure(self, call: OutboundRemoteCall) -> bool:
-        remote_nodes, realm, plan, message = self._hub.remote_nodes, call.caller.realm, call.plan, call.message
+        remote_nodes = self._hub.remote_nodes
+        realm = call.caller.realm
+        plan = call.plan
+        message = call.message
         assert remote_nodes is not None
+
         name = plan.target.name
-        own = self._procedures.offer(realm, name, message) if plan.include_local else None
-        node = remote_nodes.choose(realm.name, name, own, message, call.tried)
-        if node:
-            call.send_to(node)
-        elif own is None and not (plan.include_local and self._hub.local_unknown is not None):
+        local_offer = self._procedures.offer(realm, name, message) if plan.include_local else None
+        node_mask = remote_nodes.choose(realm.name, name, local_offer, message, call.tried)
+        if node_mask:
+            call.send_to(node_mask)
+        elif local_offer is None and not (plan.include_local and self._hub.local_unknown is not None):
             return False
         else:
             call.finish()
@@ -266,7 +282,9 @@ class RemoteCallRouter:
 
     def _retry_session(self, call: OutboundRemoteCall) -> bool:
         """Look for the target again, since its session may have just migrated."""
-        remote_nodes, session, target = self._hub.remote_nodes, call.caller, call.plan.target
+        remote_nodes = self._hub.remote_nodes
+        session = call.caller
+        target = call.plan.target
         assert remote_nodes is not None
         if self._is_local(session, target):
             call.finish()
@@ -275,39 +293,45 @@ class RemoteCallRouter:
             except errors.RelayError as error:
                 self._hub.refuse(session, call.message, error)
             return True
-        nodes = remote_nodes.find(session.realm.name, target, call.tried)
-        if nodes:
-            call.send_to(nodes & -nodes)
-        return bool(nodes)
+
+        hosts_mask = remote_nodes.find(session.realm.name, target, call.tried)
+        if hosts_mask:
+            first_host_mask = hosts_mask & -hosts_mask
+            call.send_to(first_host_mask)
+        return bool(hosts_mask)
 
     def _is_local(self, caller: Session, target: Target) -> bool:
         if target.what == internode.SESSION:
             return target.name in self._hub.sessions
         return bool(sessions_of(self._hub, caller.realm, target))
 
-    def _call_locally(self, session: Session, message: Message, name: str, deadline_s: float, passed: int) -> None:
+    def _call_locally(
+        self, session: Session, message: Message, name: str, deadline_s: float, tried_mask: NodeMask
+    ) -> None:
         """Fall back to a local provider after a remote node turned out to have none."""
         try:
             local, registration = self._procedures.find(session.realm, name, message)
             if local is not None:
                 self._procedures.call_local(session, self._hub.for_handler(message), local, deadline_s)
             elif registration is not None:
-                self._procedures.send_call(
-                    session, message, registration.session, registration, deadline_s
-                ).nodes = passed
+                call = self._procedures.send_call(session, message, registration.session, registration, deadline_s)
+                call.nodes = tried_mask
             else:
                 raise errors.NoProvider(f"no provider is registered for procedure {name}")
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
 
-    def _start_call(self, session: Session, message: Message, plan: CallPlan, node: int, passed: int = 0) -> None:
+    def _start_call(
+        self, session: Session, message: Message, plan: CallPlan, node_mask: NodeMask, tried_mask: NodeMask = 0
+    ) -> None:
         remote_nodes = self._hub.remote_nodes
         if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.knows(internode.PARTS):
             raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
-        kind = OutboundRemoteCall if self._hub.on_accepted is None else ObservedOutboundCall
-        call = kind(session, message, plan, passed)
+
+        call_class = OutboundRemoteCall if self._hub.on_accepted is None else ObservedOutboundCall
+        call = call_class(session, message, plan, tried_mask)
         try:
-            call.send_to(node)
+            call.send_to(node_mask)
         except Exception:
             call.finish()  # the call was never sent, so the exception is the only response
             raise
@@ -328,26 +352,29 @@ class RemoteCallRouter:
             sessions = addressed(hub, realm, target, "call", message.name)
             if not sessions:
                 raise errors.NoReceiver(NOT_CONNECTED)
-            provider = next((each for each in sessions if each.peer is not None), sessions[0])
+            provider = next((session for session in sessions if session.peer is not None), sessions[0])
         if len(provider.pending) >= hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
                 f"the provider has {len(provider.pending)} unanswered calls, its limit (limits.pending_pulls_max)",
                 temporary=True,
             )
+
         fields = message.fields
-        named = fields is not None and kinds.PROVIDER in fields
-        if fields is not None and named:
+        names_provider = fields is not None and kinds.PROVIDER in fields
+        if fields is not None and names_provider:
             fields = {number: value for number, value in fields.items() if number != kinds.PROVIDER} or None
-        unfitted = msgspec.structs.replace(message, fields=fields)
-        request = hub.fit(unfitted, provider)
+        original = msgspec.structs.replace(message, fields=fields)
+        request = hub.fit(original, provider)
         if message.flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
-        kind = InboundRemoteCall if hub.on_accepted is None else ObservedInboundCall
-        pending = kind(hub, provider, registration, reply)
+
+        call_class = InboundRemoteCall if hub.on_accepted is None else ObservedInboundCall
+        pending = call_class(hub, provider, registration, reply)
         if message.flags & kinds.MORE:
             pending.open = message.name
-        elif registration is not None and not named and may_decline(provider):
-            pending.keep_request(unfitted, 0.0)
+        elif registration is not None and not names_provider and may_decline(provider):
+            pending.keep_request(original, 0.0)
+
         request.seq = pending.provider_seq
         hub.wheel.add(pending, target.deadline_ms / 1000 + CANCEL_S)
         try:

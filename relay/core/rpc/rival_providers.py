@@ -37,31 +37,34 @@ class RivalProviders:
 
     def resolve(self) -> None:
         """Start resolving conflicts. Call this when a node has reconnected and announced its providers."""
-        if self._remove(settled=False):
-            self._hub.wheel.after(STEP_S, self._settle)
+        if self._remove_losers(is_second_step=False):
+            self._hub.wheel.after(STEP_S, self._run_second_step)
 
-    def _settle(self) -> None:
-        if self._remove(settled=True):
-            self._hub.wheel.after(STEP_S, self._settle)
+    def _run_second_step(self) -> None:
+        if self._remove_losers(is_second_step=True):
+            self._hub.wheel.after(STEP_S, self._run_second_step)
 
-    def _remove(self, *, settled: bool) -> bool:
-        """Remove the local providers that lose a conflict. ``settled`` is False in the first step.
+    def _remove_losers(self, *, is_second_step: bool) -> bool:
+        """Remove the local providers that lose a conflict. ``is_second_step`` is False in the first step.
 
         Return whether any conflict remains that this node may have to resolve later.
         """
-        remote_nodes, migrations, remains = self._hub.remote_nodes, self._hub.migrations, False
+        remote_nodes = self._hub.remote_nodes
+        migrations = self._hub.migrations
         assert remote_nodes is not None
         assert migrations is not None
+
+        has_open_conflict = False
         for realm in list(self._hub.realms.values()):
             for key, procedure in list(realm.procedures.items()):
                 if procedure.policy != "single" or not remote_nodes.policy(realm.name, key):
                     continue
                 session = procedure.providers[0].session
-                loses = session.peer is None or (settled and remote_nodes.prevails(realm.name, key))
+                loses = session.peer is None or (is_second_step and remote_nodes.prevails(realm.name, key))
                 if loses and not migrations.in_transit(session):
                     self._procedures.withdraw(session, key)
                     error = errors.Conflict(f"{procedure.name} was also registered on another node during a partition")
                     notify(session, kinds.UNREGISTER, procedure.name, error, procedure.prefix)
-                else:
-                    remains |= loses or not settled
-        return remains
+                elif loses or not is_second_step:
+                    has_open_conflict = True
+        return has_open_conflict

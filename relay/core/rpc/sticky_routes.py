@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
-OWN: Final = "$route"
+NAMESPACE: Final = "$route"
 
 
 class RouteBinding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,8 +43,8 @@ class StickyRoutes:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        hub.guards[OWN] = _allow_all
-        hub.local |= {f"{OWN}.bind": self, f"{OWN}.unbind": self}
+        hub.guards[NAMESPACE] = _allow_all
+        hub.local |= {f"{NAMESPACE}.bind": self, f"{NAMESPACE}.unbind": self}
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Bind or unbind a key for the calling provider."""
@@ -68,14 +68,18 @@ class StickyRoutes:
         raise errors.Unsupported("this procedure answers calls only; it cannot be pushed to")
 
     def _bind(self, registration: Registration, key: str, answer: IResponder) -> None:
-        hub, procedure, session = self._hub, registration.procedure, registration.session
-        name, realm = variant(BOUND, key, procedure.key), session.realm.name
+        hub = self._hub
+        procedure = registration.procedure
+        session = registration.session
+        realm = session.realm.name
+        name = variant(BOUND, key, procedure.key)
+
         conflict = errors.Conflict(f"another provider of {procedure.name} has bound the key {key}")
         if key not in registration.keys:
             if key in procedure.bound or (hub.remote_nodes is not None and hub.remote_nodes.policy(realm, name)):
                 raise conflict
             limit = hub.config.limits.routes_max
-            if sum(len(each.keys) for each in session.registrations.values()) >= limit:
+            if sum(len(registered.keys) for registered in session.registrations.values()) >= limit:
                 raise errors.LimitExceeded(f"at most {limit} bound keys per session (limits.routes_max)")
             self.bind(registration, key, int(hub.wall() * 1000))
 
@@ -99,23 +103,26 @@ class StickyRoutes:
 
         If providers on two nodes bind the same key during a network partition, the more recent binding wins.
         """
-        procedure, realm = registration.procedure, registration.session.realm
+        procedure = registration.procedure
+        realm = registration.session.realm
         if procedure.bound.setdefault(key, registration) is registration:
             registration.keys[key] = since_ms
             realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), since_ms, "last")
 
     def unbind(self, registration: Registration, key: str) -> None:
         """Stop routing calls with ``key`` to ``registration``."""
-        procedure, realm = registration.procedure, registration.session.realm
+        procedure = registration.procedure
+        realm = registration.session.realm
         if registration.keys.pop(key, None) is not None:
             del procedure.bound[key]
             realm.directory.providers_changed(realm.name, variant(BOUND, key, procedure.key), 0, "last")
 
     def changed(self, registration: Registration) -> None:
         """Handle a registration that was added or removed. Announce its labels, and release any keys bound to it."""
-        procedure, realm = registration.procedure, registration.session.realm
+        procedure = registration.procedure
+        realm = registration.session.realm
         for label in registration.labels:
-            shares = share(procedure.policy, [each for each in procedure.providers if label in each.labels])
+            shares = share(procedure.policy, [provider for provider in procedure.providers if label in provider.labels])
             name = variant(LABELLED, label, procedure.key)
             realm.directory.providers_changed(realm.name, name, shares, procedure.policy)
         for key in list(registration.keys):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 LOCAL_TRANSPORTS: Final = ("tcp", "unix")
 REALM: Final = "default"
-ALL_REALMS: Final = ("$backup",)
+CROSS_REALM_NAMESPACES: Final = ("$backup",)
 """The procedures that expose the data of every realm. Only sessions in the realm ``default`` may call them."""
 
 
@@ -45,12 +45,12 @@ class SystemProcedureGuard:
         self.closed = closed
         self.local = local
         self._prefix = f"{segment}."
-        self._covers_all_realms = segment in ALL_REALMS
+        self._covers_all_realms = segment in CROSS_REALM_NAMESPACES
 
     def __call__(self, session: Session, name: str) -> None:
         """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
-        named = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
-        if not (named or self._is_local(session.identity, session.peer)):
+        is_explicit = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
+        if not (is_explicit or self._is_local(session.identity, session.peer)):
             raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._prefix}**")
         if self._covers_all_realms and session.identity.realm != REALM:
             raise Denied(f"call of {name}: it covers all realms, so the caller must belong to the realm {REALM}")
@@ -67,7 +67,7 @@ class SystemProcedureGuard:
         return identity.realm == REALM and allows_everything(identity.permissions, "call")
 
 
-CONFIGURED: Final = ("key", "static", "wamp")
+CONFIGURED_USER_METHODS: Final = ("key", "static", "wamp")
 """The authenticators whose users are listed in the configuration."""
 
 
@@ -80,10 +80,10 @@ def check_provider(settings: Procedures | None, session: Session, pattern: str, 
     Args:
         prefix: Restricts ``pattern`` to the names that start with this prefix.
     """
-    if settings is None or session.realm.name != settings.realm or session.identity.method in CONFIGURED:
+    if settings is None or session.realm.name != settings.realm or session.identity.method in CONFIGURED_USER_METHODS:
         return
     for uri in filter(None, (settings.authenticator, settings.authorizer)):
         name = to_name(uri)
-        named = name in explicit_patterns(session.identity.permissions, "register", name)
-        if matches(pattern, name) and name.startswith(prefix) and not named:
+        is_explicit = name in explicit_patterns(session.identity.permissions, "register", name)
+        if matches(pattern, name) and name.startswith(prefix) and not is_explicit:
             raise Denied(f"no permission `register` for {name}, an auth procedure: the permission must name it exactly")

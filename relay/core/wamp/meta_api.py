@@ -41,13 +41,13 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions.session import Session
 
-OWN: Final = "$wamp"
+NAMESPACE: Final = "$wamp"
 KILL: Final = "$wamp.session.kill"
 REMOVE: Final = ("$wamp.registration.remove_callee", "$wamp.subscription.remove_subscriber")
-KINDS: Final = (EXACT, PREFIX, WILDCARD)
+MATCH_POLICIES: Final = (EXACT, PREFIX, WILDCARD)
 
 
-class _Unknown(errors.ApplicationError):
+class _WampError(errors.ApplicationError):
     """An error that is reported with a standard WAMP error URI."""
 
     def __init__(self, uri: str) -> None:
@@ -76,10 +76,13 @@ class MetaProcedure:
         """Decode the WAMP arguments, run the procedure, and reply with its result as JSON."""
         try:
             args, kwargs = payload.unpack(message)
-            values, named = msgspec.json.decode(args or b"[]"), msgspec.json.decode(kwargs or b"{}")
-            text = ": ".join(str(named[key]) for key in ("reason", "message") if named.get(key))
-            found = self._answer(session, *values, **{"text": text} if named else {})
-            answer.reply(msgspec.json.encode(found), kinds.JSON)
+            values = msgspec.json.decode(args or b"[]")
+            options = msgspec.json.decode(kwargs or b"{}")
+            text = ": ".join(str(options[key]) for key in ("reason", "message") if options.get(key))
+            keywords = {"text": text} if options else {}
+
+            result = self._answer(session, *values, **keywords)
+            answer.reply(msgspec.json.encode(result), kinds.JSON)
         except errors.RelayError as error:
             answer.fail(error)
         except (TypeError, ValueError, AttributeError) as error:
@@ -92,14 +95,16 @@ class MetaProcedure:
 
 def add_procedures(hub: Hub, router: Router) -> None:
     """Register the meta procedures, their access check and the meta event topics."""
-    hub.guards[OWN] = check_access
+    hub.guards[NAMESPACE] = check_access
     handlers: dict[str, Callable[..., Answer]] = {
         "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
-        "session.list": lambda caller, roles=None: [number(each.id) for each in sessions_of(caller.realm, roles)],
+        "session.list": lambda caller, roles=None: [number(session.id) for session in sessions_of(caller.realm, roles)],
         "session.get": lambda caller, id_: session_details(session_of(caller.realm, id_)),
         "session.kill": lambda caller, id_, text="": kill(caller, [session_of(caller.realm, id_)], text),
         "session.kill_by_authid": lambda caller, authid, text="": kill(
-            caller, [each for each in caller.realm.sessions if authid_of(each.user, each.id) == authid], text
+            caller,
+            [session for session in caller.realm.sessions if authid_of(session.user, session.id) == authid],
+            text,
         ),
         "session.kill_by_authrole": lambda caller, role, text="": kill(caller, sessions_of(caller.realm, [role]), text),
         "session.kill_all": lambda caller, text="": kill(caller, list(caller.realm.sessions), text),
@@ -114,68 +119,79 @@ def add_procedures(hub: Hub, router: Router) -> None:
 
     handlers |= _object_procedures("registration", registrations, "callee", revoke_procedure)
     handlers |= _object_procedures("subscription", subscriptions, "subscriber", revoke_topic)
-    for name, answer in handlers.items():
-        hub.local[f"{OWN}.{name}"] = MetaProcedure(answer)
+    for name, handler in handlers.items():
+        hub.local[f"{NAMESPACE}.{name}"] = MetaProcedure(handler)
     MetaEventPublisher(hub)
 
 
 def _object_procedures(
     kind: str,
-    all_of: Callable[[Realm], dict[int, MetaObject]],
+    objects_of: Callable[[Realm], dict[int, MetaObject]],
     members_name: str,
     revoke: Callable[[Session, MetaObject, str], bool],
 ) -> dict[str, Callable[..., Answer]]:
-    def one(caller: Session, id_: int) -> MetaObject:
-        found = all_of(caller.realm).get(id_)
-        if found is None:
-            raise _Unknown(f"no_such_{kind}")
-        return found
+    def get_object(caller: Session, id_: int) -> MetaObject:
+        meta_object = objects_of(caller.realm).get(id_)
+        if meta_object is None:
+            raise _WampError(f"no_such_{kind}")
+        return meta_object
 
-    def listed(caller: Session) -> Answer:
-        meta_objects = all_of(caller.realm).values()
-        return {each: [meta_object.id for meta_object in meta_objects if meta_object.match == each] for each in KINDS}
+    def list_ids(caller: Session) -> Answer:
+        meta_objects = objects_of(caller.realm).values()
+        return {
+            policy: [meta_object.id for meta_object in meta_objects if meta_object.match == policy]
+            for policy in MATCH_POLICIES
+        }
 
     def lookup(caller: Session, uri: str, options: dict[str, str] | None = None) -> Answer:
         id_ = number(f"{(options or {}).get('match', EXACT)} {uri}")
-        return id_ if id_ in all_of(caller.realm) else None
+        return id_ if id_ in objects_of(caller.realm) else None
 
     def match(caller: Session, uri: str) -> Answer:
         name = names.to_name(uri)
-        found = [each for each in all_of(caller.realm).values() if entry(each.uri, each.match).matches(name)]
+        matching = [
+            candidate
+            for candidate in objects_of(caller.realm).values()
+            if entry(candidate.uri, candidate.match).matches(name)
+        ]
         # Exact matches come first, then prefixes (longest first), then wildcards.
-        found.sort(key=lambda each: (KINDS.index(each.match), -len(each.uri)))
-        ids = [each.id for each in found]
-        return (ids or None) if kind == "subscription" else next(iter(ids), None)
+        matching.sort(key=lambda candidate: (MATCH_POLICIES.index(candidate.match), -len(candidate.uri)))
+        ids = [candidate.id for candidate in matching]
+        if not ids:
+            return None
+        return ids if kind == "subscription" else ids[0]
 
     def remove(caller: Session, id_: int, session: int, text: str = "") -> Answer:
-        meta_object = one(caller, id_)
-        its = next((each for each in meta_object.sessions if number(each.id) == session), None)
-        if its is None:
-            raise _Unknown("no_such_session")
-        return revoke(its, meta_object, text)
+        meta_object = get_object(caller, id_)
+        member = next((candidate for candidate in meta_object.sessions if number(candidate.id) == session), None)
+        if member is None:
+            raise _WampError("no_such_session")
+        return revoke(member, meta_object, text)
 
     return {
-        f"{kind}.list": listed,
+        f"{kind}.list": list_ids,
         f"{kind}.lookup": lookup,
         f"{kind}.match": match,
-        f"{kind}.get": lambda caller, id_: object_details(one(caller, id_)),
-        f"{kind}.list_{members_name}s": lambda caller, id_: [number(each.id) for each in one(caller, id_).sessions],
-        f"{kind}.count_{members_name}s": lambda caller, id_: len(one(caller, id_).sessions),
+        f"{kind}.get": lambda caller, id_: object_details(get_object(caller, id_)),
+        f"{kind}.list_{members_name}s": lambda caller, id_: [
+            number(candidate.id) for candidate in get_object(caller, id_).sessions
+        ],
+        f"{kind}.count_{members_name}s": lambda caller, id_: len(get_object(caller, id_).sessions),
         f"{kind}.remove_{members_name}": remove,
     }
 
 
 def session_of(realm: Realm, id_: int) -> Session:
     """Return the session with this WAMP ID, or raise ``no_such_session``."""
-    found = next((each for each in realm.sessions if number(each.id) == id_), None)
-    if found is None:
-        raise _Unknown("no_such_session")
-    return found
+    for session in realm.sessions:
+        if number(session.id) == id_:
+            return session
+    raise _WampError("no_such_session")
 
 
 def kill(caller: Session, sessions: Iterable[Session], text: str) -> int:
     """Close ``sessions``, except the caller's, and return how many were closed."""
-    others = [each for each in sessions if each is not caller]
-    for each in others:
-        each.close(kinds.KICKED, text)
+    others = [session for session in sessions if session is not caller]
+    for session in others:
+        session.close(kinds.KICKED, text)
     return len(others)

@@ -44,7 +44,7 @@ EVENT_NAMES: Final = {
 Several sessions can share a subscription or registration. ``on_create`` is sent only for the first session to join it,
 and ``on_delete`` only for the last to leave. The other event of each pair is sent for every session.
 """
-TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in EVENT_NAMES.items() for word in words))
+TOPICS: Final = (ON_JOIN, ON_LEAVE, *(kind + event for (kind, _), events in EVENT_NAMES.items() for event in events))
 
 
 class MetaEventPublisher:
@@ -99,13 +99,14 @@ class MetaEventPublisher:
         kind = SUBSCRIPTION if isinstance(target, Channel) else REGISTRATION
         meta_object = meta_object_of(target, prefix)
         id_ = number(session.id)
-        first_or_last, each = EVENT_NAMES[kind, started]
-        alone = not _others(session, target, prefix)
-        if alone and started:
-            self._queue_event(kind + first_or_last, session, [id_, object_details(meta_object)])
-        self._queue_event(kind + each, session, [id_, meta_object.id])
-        if alone and not started:
-            self._queue_event(kind + first_or_last, session, [id_, meta_object.id])
+        object_event, member_event = EVENT_NAMES[kind, started]
+        is_only_member = not _is_shared(session, target, prefix)
+
+        if is_only_member and started:
+            self._queue_event(kind + object_event, session, [id_, object_details(meta_object)])
+        self._queue_event(kind + member_event, session, [id_, meta_object.id])
+        if is_only_member and not started:
+            self._queue_event(kind + object_event, session, [id_, meta_object.id])
 
     def _queue_event(self, topic: str, session: Session, args: list[Any]) -> None:
         if self._subscribers[topic]:
@@ -115,16 +116,19 @@ class MetaEventPublisher:
 
     def _send(self) -> None:
         """Deliver the buffered events. A session does not receive its own join or leave event."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for topic, session, args in waiting:
             body, codec = payload.pack(msgspec.json.encode(args), b"")
             excluded = session if topic in (ON_JOIN, ON_LEAVE) else None
-            receivers = [each for each in self._subscribers[topic] if each.realm is session.realm]
+            receivers = [subscriber for subscriber in self._subscribers[topic] if subscriber.realm is session.realm]
             self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers, excluded)
 
 
-def _others(session: Session, target: Channel | Procedure, prefix: str) -> bool:
+def _is_shared(session: Session, target: Channel | Procedure, prefix: str) -> bool:
     """Return whether any other session shares this subscription or registration."""
     if isinstance(target, Procedure):
-        return any(each.session is not session for each in target.providers)
-    return any(member is not session and prefix in its.prefixes for member, its in target.members.items())
+        return any(provider.session is not session for provider in target.providers)
+    return any(
+        member is not session and prefix in subscription.prefixes for member, subscription in target.members.items()
+    )

@@ -46,8 +46,10 @@ class MetaObject(msgspec.Struct):
     def sessions(self) -> list[Session]:
         """The subscribers or callees."""
         if isinstance(self.target, Procedure):
-            return [each.session for each in self.target.providers]
-        return [session for session, each in self.target.members.items() if self.prefix in each.prefixes]
+            return [provider.session for provider in self.target.providers]
+        return [
+            session for session, subscription in self.target.members.items() if self.prefix in subscription.prefixes
+        ]
 
 
 def meta_object_of(target: Channel | Procedure, prefix: str = "") -> MetaObject:
@@ -58,32 +60,33 @@ def meta_object_of(target: Channel | Procedure, prefix: str = "") -> MetaObject:
 
 def registrations(realm: Realm) -> dict[int, MetaObject]:
     """Return a realm's registrations by ID."""
-    found = (meta_object_of(each, each.prefix) for each in realm.procedures.values())
-    return {each.id: each for each in found}
+    meta_objects = (meta_object_of(procedure, procedure.prefix) for procedure in realm.procedures.values())
+    return {meta_object.id: meta_object for meta_object in meta_objects}
 
 
 def subscriptions(realm: Realm) -> dict[int, MetaObject]:
     """Return a realm's subscriptions by ID."""
-    found = {}
+    by_id = {}
     for channel in realm.channels.values():
         members = channel.members.values() if channel.pattern else ()
-        for prefix in {prefix for each in members for prefix in each.prefixes} or {""}:
+        for prefix in {prefix for subscription in members for prefix in subscription.prefixes} or {""}:
             meta_object = meta_object_of(channel, prefix)
-            found[meta_object.id] = meta_object
-    return found
+            by_id[meta_object.id] = meta_object
+    return by_id
 
 
 def object_details(meta_object: MetaObject) -> Answer:
     """Return the details of a subscription or registration, as its ``get`` meta procedure reports them."""
-    target, more = meta_object.target, {}
+    target = meta_object.target
+    extra = {}
     if isinstance(target, Procedure):
-        since_ms = min((each.since_ms for each in target.providers), default=0)
-        more = {"invoke": INVOKE.get(target.policy, target.policy)}
+        since_ms = min((provider.since_ms for provider in target.providers), default=0)
+        extra = {"invoke": INVOKE.get(target.policy, target.policy)}
     else:
         since_ms = min(
-            (each.since for each in target.members.values() if meta_object.prefix in each.prefixes), default=0
+            (member.since for member in target.members.values() if meta_object.prefix in member.prefixes), default=0
         )
-    return {"id": meta_object.id, "created": iso(since_ms), "uri": meta_object.uri, "match": meta_object.match, **more}
+    return {"id": meta_object.id, "created": iso(since_ms), "uri": meta_object.uri, "match": meta_object.match, **extra}
 
 
 def session_details(session: Session) -> Answer:
@@ -102,7 +105,7 @@ def session_details(session: Session) -> Answer:
 def sessions_of(realm: Realm, roles: Iterable[str] | None = None) -> list[Session]:
     """Return a realm's sessions, optionally only those with one of ``roles``."""
     role_set = None if roles is None else set(roles)
-    return [each for each in realm.sessions if role_set is None or each.identity.known_as in role_set]
+    return [session for session in realm.sessions if role_set is None or session.identity.known_as in role_set]
 
 
 def uri_and_match(name: str, prefix: str) -> tuple[str, str]:
@@ -112,5 +115,5 @@ def uri_and_match(name: str, prefix: str) -> tuple[str, str]:
     if name == "**" or name.endswith(".**"):
         return PREFIX, uri_of(name[:-2])
     if names.is_pattern(name):
-        return WILDCARD, ".".join("" if each == "*" else uri_of(each) for each in name.split("."))
+        return WILDCARD, ".".join("" if segment == "*" else uri_of(segment) for segment in name.split("."))
     return EXACT, uri_of(name)
